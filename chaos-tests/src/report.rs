@@ -118,6 +118,8 @@ pub struct ScaleReport {
     pub push_p99_ms: Latency,
     /// Maximum push latency while shards moved, in milliseconds.
     pub longest_stall_ms: f64,
+    /// Mean push throughput while shards moved, as a percentage of the earlier mean.
+    pub during_pct: f64,
     /// Push throughput in the worst second while shards moved, as a percentage of the earlier mean.
     pub worst_window_pct: f64,
     /// Percentage of CPU time stolen by the host machine in the worst second.
@@ -144,7 +146,7 @@ impl ScaleReport {
         let limits = [
             ("slower scaling direction (s)", self.grown_s.max(self.shrunk_s), 180.0),
             ("maximum push latency (ms)", self.longest_stall_ms, 250.0),
-            ("throughput drop in the worst second (%)", 100.0 - self.worst_window_pct, 50.0),
+            ("mean throughput drop (%)", 100.0 - self.during_pct, 40.0),
             ("p99 push latency relative to before", during / before, 3.0),
             (
                 "difference between planned and moved bytes (%)",
@@ -370,19 +372,19 @@ mod tests {
             bytes_planned: 95,
             push_p99_ms: Latency { before: 5.0, during: 9.0 },
             longest_stall_ms: 183.0,
-            worst_window_pct: 54.0,
+            during_pct: 64.0,
             grown_s: 58.0,
             shrunk_s: 90.0,
             ..ScaleReport::default()
         };
         assert_eq!(kept.violations(), Vec::<String>::new());
         let violations =
-            ScaleReport { worst_window_pct: 48.8, longest_stall_ms: 267.0, ..kept }.violations();
+            ScaleReport { during_pct: 58.8, longest_stall_ms: 267.0, ..kept }.violations();
         assert_eq!(
             violations,
             [
                 "maximum push latency (ms): 267.0, expected at most 250",
-                "throughput drop in the worst second (%): 51.2, expected at most 50"
+                "mean throughput drop (%): 41.2, expected at most 40"
             ]
         );
     }

@@ -56,16 +56,11 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if the cluster cannot be started, or does not scale out or in before the timeout.
 pub(crate) fn run(options: &Options) -> Result<Report> {
-    let mut setup = Setup {
+    let setup = Setup {
         servers: MAX_SERVERS,
         servers_later: MAX_SERVERS - INITIAL_SERVERS,
         ..setup_for(options.faults.unwrap_or(Scenario::Scale), options)
     };
-    if options.faults.is_some() {
-        // Disable the transfer throttle, or servers would be killed again before they receive their
-        // replicas.
-        setup.server_args = ["--transfer-bytes-per-s", "0"].map(String::from).into();
-    }
     let mut cluster = TestCluster::launch(&setup)?;
     let report = grow_and_shrink(&mut cluster, options)?;
     if report.passed() {
@@ -426,6 +421,7 @@ fn measure(scale: &mut ScaleReport, pushes: [&[(Instant, Instant)]; 3], processo
         return;
     };
     scale.after_pct = 100.0 * rate_after / rate;
+    scale.during_pct = 100.0 * self::rate(&during).unwrap_or(0.0) / rate;
     // Print the baseline too, because it shows the machine's own noise.
     Window::worst("before scaling", &before, rate, processors);
     let worst = Window::worst("during scaling", &during, rate, processors);

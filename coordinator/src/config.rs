@@ -87,7 +87,7 @@ pub struct Config {
     #[arg(long, value_name = "ENTRIES")]
     pub compact_entries: u64,
     /// Maximum concurrent snapshot transfers that one server sends, and also that it receives,
-    /// during re-replication and shard moves
+    /// during re-replication and shard moves. Transfers of a lower priority do not count
     #[arg(long, value_name = "COUNT")]
     pub transfers_per_server: u32,
     /// Maximum concurrent shard moves in the cluster. Further moves are queued
@@ -143,8 +143,8 @@ impl Default for Config {
             compact_entries: 8192,
             // An open transfer slows pushes to its shard and retains their log. Two concurrent
             // transfers finish no sooner than two in sequence, and each stays open twice as long.
-            transfers_per_server: 1,
-            moves_max: 4,
+            transfers_per_server: 4,
+            moves_max: 64,
             auto_rebalance: AutoRebalance::Off,
             tls_dir: None,
             dashboard: None,

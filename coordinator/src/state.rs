@@ -256,6 +256,7 @@ impl State {
             Command::AddLearners(learners) => self.add_learners(&learners),
             Command::Place(placements) => self.place(placements),
             Command::Admit(node, admission) => self.admit(node, admission),
+            Command::DrainWithin(node, within_ms) => self.drain_within(node, within_ms),
             Command::RemoveNode(node) => self.remove_node(node),
             Command::ChangeInSync(change) => self.change_in_sync(&change),
             Command::CreateJob(spec) => self.create_job(spec),

@@ -2,6 +2,7 @@
 
 pub mod checkpoint;
 pub mod placement;
+pub mod priority;
 pub mod promotion_rate;
 pub mod rebalance;
 pub mod view;

@@ -533,6 +533,7 @@ impl From<&NodeView> for v1::NodeView {
             zone: node.zone.clone(),
             alive: node.alive,
             admission: v1::Admission::from(node.admission).into(),
+            drain_deadline_ms: node.drain_deadline_ms,
         }
     }
 }
@@ -567,6 +568,7 @@ impl TryFrom<v1::NodeView> for NodeView {
         let server = v1::ServerRef { node: node.node, incarnation: node.incarnation };
         Ok(NodeView {
             admission,
+            drain_deadline_ms: node.drain_deadline_ms,
             name: node.name,
             server: server.try_into()?,
             address: node.address,

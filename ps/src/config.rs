@@ -13,11 +13,6 @@ const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 const DATA_THREADS_MAX: usize = 1024;
 
-/// Default snapshot transfer rate per core. While a cluster grew, push throughput in the worst
-/// second was 52% of its earlier value at this rate, and 40 to 50% at twice the rate
-/// (docs/benchmarks.md).
-const TRANSFER_BYTES_PER_S_PER_CORE: u64 = 4 << 20;
-
 /// Run a parameter server, which stores shards, applies pushes and serves pulls
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
 #[serde(default)]
@@ -78,8 +73,8 @@ pub struct Config {
     /// limit
     #[arg(long, value_name = "BYTES")]
     pub contribution_bytes_max: usize,
-    /// Rate limit in bytes per second for all outgoing snapshot transfers, for both moves and
-    /// recovery. 0 means unlimited. The default is 4 MiB per core
+    /// Ceiling in bytes per second on outgoing snapshot transfers and checkpoints, for a shared
+    /// network. 0 means no ceiling: they use whatever capacity training leaves free
     #[arg(long, value_name = "BYTES")]
     pub transfer_bytes_per_s: u64,
     /// Maximum requests per push stream that may wait for backups. At the limit, the server stops
@@ -124,7 +119,7 @@ impl Default for Config {
             log_bytes_max: 512 << 20,
             shard_log_bytes_max: 32 << 20,
             contribution_bytes_max: 1 << 30,
-            transfer_bytes_per_s: TRANSFER_BYTES_PER_S_PER_CORE * cores() as u64,
+            transfer_bytes_per_s: 0,
             push_requests_max: 64,
             data_threads: 0,
             memory_limit: 0,

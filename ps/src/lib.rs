@@ -33,6 +33,7 @@ mod config;
 pub mod fuzzing;
 pub mod host;
 mod metrics;
+mod pacing;
 mod rpc;
 mod server;
 pub mod shard;

@@ -3,7 +3,7 @@
 pub(crate) mod staleness;
 
 use downpour_node::metrics::{
-    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
+    CounterVec, Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
 };
 
 /// The metrics of one process. Metric names end in their unit.
@@ -12,6 +12,7 @@ pub(crate) struct ServerMetrics {
     pub(crate) pull_seconds: Histogram,
     pub(crate) push_seconds: Histogram,
     pub(crate) apply_seconds: Histogram,
+    pub(crate) replicate_seconds: Histogram,
     pub(crate) pulled_bytes: IntCounter,
     pub(crate) pushed_bytes: IntCounter,
     pub(crate) parts: IntCounterVec,
@@ -25,6 +26,10 @@ pub(crate) struct ServerMetrics {
     pub(crate) isr_expands: IntCounter,
     pub(crate) diverged_replicas: IntCounter,
     pub(crate) transferred_bytes: IntCounter,
+    pub(crate) background_bytes: IntCounterVec,
+    pub(crate) background_wait_seconds: CounterVec,
+    pub(crate) background_budget: Gauge,
+    pub(crate) training_slowdown: Gauge,
     pub(crate) primaries: IntGauge,
     pub(crate) backups: IntGauge,
     pub(crate) learners: IntGauge,
@@ -48,6 +53,10 @@ impl ServerMetrics {
             apply_seconds: metrics.latency(
                 "downpour_ps_apply_seconds",
                 "Time to validate, log and apply a push request, excluding replication",
+            ),
+            replicate_seconds: metrics.latency(
+                "downpour_ps_replicate_seconds",
+                "Time to apply a message with records from a primary",
             ),
             pulled_bytes: counter("downpour_ps_pulled_bytes_total", "Bytes of pulled values"),
             pushed_bytes: counter("downpour_ps_pushed_bytes_total", "Bytes of received push parts"),
@@ -102,6 +111,25 @@ impl ServerMetrics {
                 "downpour_ps_transferred_bytes_total",
                 "Bytes sent to learners in snapshots, plus bytes logged during those transfers",
             ),
+            background_bytes: metrics.counter_by(
+                "downpour_ps_background_bytes_total",
+                "Bytes of snapshots sent to learners and to checkpoints, by priority",
+                &["priority"],
+            ),
+            background_wait_seconds: metrics.seconds_by(
+                "downpour_ps_background_wait_seconds_total",
+                "Time that transfers and checkpoints waited for their budget or the ceiling",
+                &["priority"],
+            ),
+            background_budget: metrics.register(Gauge::new(
+                "downpour_ps_background_budget_cores",
+                "Cores that transfers and checkpoints may use; 0 if none runs or the server is \
+                 idle",
+            )),
+            training_slowdown: metrics.register(Gauge::new(
+                "downpour_ps_training_slowdown_ratio",
+                "Share of their speed that requests have lost, compared with the baseline",
+            )),
             primaries: gauge(
                 "downpour_ps_primaries",
                 "Shards for which this server is the serving primary",
@@ -142,6 +170,9 @@ mod tests {
         let names: Vec<&str> = dump.lines().filter_map(|line| line.split('\t').next()).collect();
         let expected = [
             "downpour_ps_apply_seconds",
+            "downpour_ps_background_budget_cores",
+            "downpour_ps_background_bytes_total",
+            "downpour_ps_background_wait_seconds_total",
             "downpour_ps_backups",
             "downpour_ps_contributed_bytes",
             "downpour_ps_diverged_replicas_total",
@@ -159,9 +190,11 @@ mod tests {
             "downpour_ps_push_seconds",
             "downpour_ps_pushed_bytes_total",
             "downpour_ps_rejected_keys_total",
+            "downpour_ps_replicate_seconds",
             "downpour_ps_rows",
             "downpour_ps_stale_clocks",
             "downpour_ps_stale_records",
+            "downpour_ps_training_slowdown_ratio",
             "downpour_ps_transferred_bytes_total",
             "downpour_ps_unacknowledged_bytes",
             "downpour_ps_unacknowledged_records",

@@ -23,11 +23,11 @@ use crate::host::server_state::Process;
 use crate::host::threads::DataThreads;
 use crate::host::{origin, redundancy};
 use crate::metrics::ServerMetrics;
+use crate::pacing::Pacer;
 use crate::rpc::accept::{self, Dispatcher};
 use crate::rpc::decode_limits::BoundedServer;
 use crate::rpc::{clock, replica, service};
 use crate::storage::memory::Memory;
-use crate::throttle::RateLimiter;
 
 /// Grace period for open connections during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +39,10 @@ const UNARY_REQUESTS_MAX: usize = 32;
 /// Maximum HTTP/2 streams per connection. A response counts until it is sent, which bounds the
 /// memory used for a client that never reads.
 const STREAMS_MAX: u32 = 64;
+
+/// Bytes that a peer may send on one stream before they are read. This bounds the memory of an
+/// incoming snapshot, and still fills a 25 Gbit/s link with a round trip of 1 ms.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// Maximum size of a `Clock` request, which lists a round's contributors and a job's shards.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
@@ -81,10 +85,9 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let metrics = ServerMetrics::new(&node.registry);
     let shutdown = node.shutdown.clone();
     let memory = Memory::new(config.memory_limit, config.data_threads())?;
-    let transfer_budget = RateLimiter::new(config.transfer_bytes_per_s);
+    let pacer = Pacer::new(config.transfer_bytes_per_s, metrics.clone());
     let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_TIMEOUT)?;
-    let process =
-        Process { config, coordinators, metrics, memory, transfer_budget, threads, shutdown };
+    let process = Process { config, coordinators, metrics, memory, pacer, threads, shutdown };
     let process = Arc::new(process);
     let (watched, token) = (Arc::clone(&process), node.shutdown.token());
     node.shutdown.spawn("memory", async move {
@@ -124,6 +127,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let serving = server_builder()
         .concurrency_limit_per_connection(UNARY_REQUESTS_MAX)
         .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .layer(trace::GrpcLayer)
         .add_service(BoundedServer(shards))
         .add_service(replicas)

@@ -15,9 +15,9 @@ use crate::host::membership::Current;
 use crate::host::server_state::{Process, ServerState};
 use crate::host::threads::DataThreads;
 use crate::metrics::ServerMetrics;
+use crate::pacing::Pacer;
 use crate::shard::tests::fixture::{route, server, view};
 use crate::storage::memory::Memory;
-use crate::throttle::RateLimiter;
 
 /// Data threads shared by all test servers.
 static THREADS: LazyLock<DataThreads> =
@@ -32,12 +32,13 @@ pub(crate) fn serving() -> (Arc<ServerState>, Current) {
 pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState>, Current) {
     let mut config = Config::default();
     change(&mut config);
+    let metrics = ServerMetrics::new(&Registry::new());
     let process = Process {
+        pacer: Pacer::new(config.transfer_bytes_per_s, metrics.clone()),
         config,
         coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
-        metrics: ServerMetrics::new(&Registry::new()),
+        metrics,
         memory: Memory::unlimited(),
-        transfer_budget: RateLimiter::new(0),
         threads: THREADS.clone(),
         shutdown: Shutdown::new(),
     };

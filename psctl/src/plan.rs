@@ -1,5 +1,7 @@
 //! Planning, cost estimates and progress reporting for the commands that move shards.
 
+mod progress;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -13,25 +15,28 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cli::{Confirm, Exit};
 use crate::output::{self, Format, Row, bytes, count, plural, table};
 use crate::view::{Cluster, Shard};
+pub(crate) use progress::Progress;
 
 /// Interval between polls of the moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum timeout for a poll, so that the last one before the deadline can succeed.
 const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// Interval between progress messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a command waits for its moves by default.
+const WAIT_DEFAULT: Duration = Duration::from_secs(600);
+/// Time after which a drain reports the replicas whose moves have not been planned.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// Fixed overhead per move, in seconds. Its start, promotion and completion are committed in
 /// sequence.
 const MOVE_OVERHEAD_S: f64 = 0.5;
-/// Default number of concurrent moves.
-const CONCURRENT_MOVES: f64 = 4.0;
-/// Seconds until a server has dropped its departed replicas and reported it. It keeps a replica for
-/// 5 s, in case the primary has not seen the change yet, and reports every 2 s.
-const DROP_S: f64 = 6.0;
+/// Number of moves that share this overhead, because their promotions are batched.
+const CONCURRENT_MOVES: f64 = 32.0;
+/// Seconds until a server has dropped its departed replicas and reported it.
+const DROP_S: f64 = 0.5;
 /// Maximum number of placements per request.
 const REQUEST_MAX: usize = 1000;
-/// Assumed transfer rate, in bytes per second, for a server without a rate limit.
-const DEFAULT_TRANSFER_RATE: u64 = 256 << 20;
+/// Assumed transfer rates of an idle server and of one that serves training, in bytes per second.
+const IDLE_TRANSFER_RATE: u64 = 512 << 20;
+const BUSY_TRANSFER_RATE: u64 = 64 << 20;
 /// Push rate during a transfer, as a fraction of the rate before it. Transfers use CPU, which slows
 /// pushes down. Without this factor, plans overestimated the bytes moved by 7 to 10 % (see
 /// docs/benchmarks.md).
@@ -65,8 +70,10 @@ impl TransferCost {
 /// Returns a server's snapshot transfer rate, in bytes per second.
 fn transfer_rate(cluster: &v1::GetClusterResponse, server: v1::ServerRef) -> u64 {
     let status = cluster.loads.iter().find(|status| status.server == Some(server));
-    let rate = status.and_then(|status| status.load).map_or(0, |load| load.transfer_bytes_per_s);
-    if rate == 0 { DEFAULT_TRANSFER_RATE } else { rate }
+    let load = status.and_then(|status| status.load).unwrap_or_default();
+    let is_busy = load.pushed_bytes_per_s + load.pulled_bytes_per_s > 0.0;
+    let rate = if is_busy { BUSY_TRANSFER_RATE } else { IDLE_TRANSFER_RATE };
+    if load.transfer_bytes_per_s == 0 { rate } else { rate.min(load.transfer_bytes_per_s) }
 }
 
 /// Options shared by the commands that move shards.
@@ -74,12 +81,19 @@ fn transfer_rate(cluster: &v1::GetClusterResponse, server: v1::ServerRef) -> u64
 pub(crate) struct Options {
     #[command(flatten)]
     pub(crate) confirm: Confirm,
-    /// How long to wait for the moves; they continue in the background afterwards
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
-    pub(crate) wait: Duration,
+    /// How long to wait for the moves; they continue in the background afterwards [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) wait: Option<Duration>,
     /// Return without waiting for the moves to finish
     #[arg(long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
+}
+
+impl Options {
+    /// Returns how long to wait for the moves.
+    pub(crate) fn wait(&self) -> Duration {
+        self.wait.unwrap_or(WAIT_DEFAULT)
+    }
 }
 
 /// A set of planned shard changes.
@@ -169,8 +183,7 @@ impl Plan {
             let node = server.unwrap_or_default().node;
             names.get(&node).map_or_else(|| format!("node {node}"), ToString::to_string)
         };
-        // Seconds that each server spends sending and receiving snapshots. It handles one transfer
-        // at a time in each direction.
+        // Seconds that each server spends sending and receiving snapshots.
         let mut sending: BTreeMap<u32, f64> = BTreeMap::new();
         let mut receiving: BTreeMap<u32, f64> = BTreeMap::new();
         let steps: Vec<Step> = placements
@@ -298,6 +311,7 @@ impl Plan {
         &self,
         coordinators: &Coordinators,
         options: &Options,
+        format: Format,
     ) -> anyhow::Result<()> {
         let mut problems = Vec::new();
         for chunk in self.placements.chunks(REQUEST_MAX) {
@@ -308,7 +322,8 @@ impl Plan {
         if !options.no_wait {
             let started =
                 self.steps.iter().zip(&problems).filter(|(_, problem)| problem.is_empty());
-            wait(coordinators, started.map(|(step, _)| step).collect(), options.wait).await?;
+            wait(coordinators, started.map(|(step, _)| step).collect(), options.wait(), format)
+                .await?;
         }
         match failed.len() {
             0 => Ok(()),
@@ -328,17 +343,18 @@ async fn wait(
     coordinators: &Coordinators,
     steps: Vec<&Step>,
     wait_timeout: Duration,
+    format: Format,
 ) -> anyhow::Result<()> {
     let in_flight = |cluster: &Cluster| {
-        let in_flight = |step: &&&Step| {
-            let promoted = step.action == "promote";
-            let shard = step.shard_in(cluster);
-            shard.is_some_and(|shard| shard.moving.is_some() || promoted && !shard.serves)
+        let unsent = |step: &&Step| {
+            let shard = step.shard_in(cluster)?;
+            let is_promoting = step.action == "promote" && !shard.serves;
+            shard.moving.as_ref().map(|_| shard.unsent_bytes).or(is_promoting.then_some(0))
         };
-        steps.iter().filter(in_flight).count()
+        steps.iter().filter_map(unsent).collect()
     };
     let label = format!("of {}", plural(steps.len(), "change"));
-    let cluster = until_none(coordinators, wait_timeout, &label, in_flight).await?;
+    let cluster = until_none(coordinators, wait_timeout, &label, format, in_flight).await?;
     let aborted = steps.iter().filter(|step| {
         !step.shard_in(&cluster).is_some_and(|shard| match step.action {
             "move" => shard.in_sync.contains(&step.to) && !shard.in_sync.contains(&step.from),
@@ -364,10 +380,13 @@ async fn wait(
 pub(crate) async fn wait_settled(
     coordinators: &Coordinators,
     wait_timeout: Duration,
+    format: Format,
 ) -> anyhow::Result<()> {
-    let moving =
-        |cluster: &Cluster| cluster.shards.iter().filter(|shard| shard.moving.is_some()).count();
-    until_none(coordinators, wait_timeout, "earlier moves", moving).await.map(drop)
+    let moving = |cluster: &Cluster| {
+        let moving = cluster.shards.iter().filter(|shard| shard.moving.is_some());
+        moving.map(|shard| shard.unsent_bytes).collect()
+    };
+    until_none(coordinators, wait_timeout, "earlier moves", format, moving).await.map(drop)
 }
 
 /// Fetches the cluster state. Returns `None` if no coordinator responds before `deadline` has
@@ -375,12 +394,13 @@ pub(crate) async fn wait_settled(
 async fn poll_cluster(
     coordinators: &Coordinators,
     deadline: Instant,
+    progress: &Progress,
 ) -> anyhow::Result<Option<Cluster>> {
     let left = deadline.saturating_duration_since(Instant::now()).max(POLL_TIMEOUT_MIN);
     match timeout(left, coordinators.cluster()).await {
         Ok(Ok(cluster)) => Ok(Some(cluster.into())),
         Ok(Err(error @ Error::Deadline { .. })) if Instant::now() < deadline => {
-            print_status!("{error}; retrying");
+            progress.note(&format!("{error}; retrying"));
             Ok(None)
         }
         Ok(Err(error)) => Err(error.into()),
@@ -391,26 +411,27 @@ async fn poll_cluster(
     }
 }
 
-/// Polls until `count` returns 0, and returns the cluster state at that point. `label` names the
-/// counted items in messages.
+/// Polls until no change is pending, and returns the cluster state at that point. `pending` returns
+/// the unsent bytes of each pending change, and `label` names these changes in messages.
 async fn until_none(
     coordinators: &Coordinators,
     wait_timeout: Duration,
     label: &str,
-    count: impl Fn(&Cluster) -> usize,
+    format: Format,
+    pending: impl Fn(&Cluster) -> Vec<u64>,
 ) -> anyhow::Result<Cluster> {
     let deadline = Instant::now() + wait_timeout;
-    let mut last_report = Instant::now();
+    let mut progress = Progress::new(format);
     loop {
-        let Some(cluster) = poll_cluster(coordinators, deadline).await? else { continue };
-        let left = count(&cluster);
+        let Some(cluster) = poll_cluster(coordinators, deadline, &progress).await? else {
+            continue;
+        };
+        let pending = pending(&cluster);
+        let left = pending.len();
         if left == 0 {
             return Ok(cluster);
         }
-        if last_report.elapsed() >= PROGRESS_INTERVAL {
-            last_report = Instant::now();
-            print_status!("{left} {label} remaining");
-        }
+        progress.update(pending.iter().sum(), &format!("{left} {label} remaining"));
         if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
                 "{left} {label} did not finish within {} and continue in the background; see \
@@ -423,54 +444,54 @@ async fn until_none(
     }
 }
 
+/// Returns the shards that have an in-sync replica on the server `name`.
+pub(crate) fn hosted<'a>(cluster: &'a Cluster, name: &str) -> Vec<&'a Shard> {
+    let is_hosted = |shard: &&Shard| shard.in_sync.iter().any(|replica| replica == name);
+    cluster.shards.iter().filter(is_hosted).collect()
+}
+
+/// Shows the progress of a drain, given the shards that are still on the server `name`.
+pub(crate) fn show_drain(progress: &mut Progress, hosted: &[&Shard], name: &str) {
+    let description = match hosted.len() as u64 {
+        0 => format!("all shards have moved off {name}; waiting for it to drop its replicas"),
+        left => format!("{} remaining on {name}", plural(count(left), "replica")),
+    };
+    progress.update(hosted.iter().map(|shard| shard.unsent_bytes).sum(), &description);
+}
+
 /// Waits until a server is in no in-sync set and reports that it has dropped all replicas. After
 /// that, no primary waits for it when it stops.
 pub(crate) async fn wait_drained(
     coordinators: &Coordinators,
     name: &str,
     wait_timeout: Duration,
+    format: Format,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + wait_timeout;
-    let mut last_report: Option<Instant> = None;
-    let mut most = 0;
+    let started = Instant::now();
+    let deadline = started + wait_timeout;
+    let mut progress = Progress::new(format);
+    let mut reported_stuck = BTreeSet::new();
     loop {
-        let Some(cluster) = poll_cluster(coordinators, deadline).await? else { continue };
-        let hosted: Vec<_> = cluster
-            .shards
-            .iter()
-            .filter(|shard| shard.in_sync.iter().any(|replica| replica == name))
-            .collect();
+        let Some(cluster) = poll_cluster(coordinators, deadline, &progress).await? else {
+            continue;
+        };
+        let hosted = hosted(&cluster, name);
         let node = cluster.nodes.iter().find(|node| node.name == name && node.alive);
         let reported = node.map_or(0, |node| node.load.replicas.unwrap_or(1));
         let replicas = (hosted.len() as u64).max(reported.into());
-        most = most.max(hosted.len() as u64);
         if replicas == 0 {
+            drop(progress);
             print_status!("{name} is drained");
             return Ok(());
         }
+        show_drain(&mut progress, &hosted, name);
         let stuck = hosted.iter().filter(|shard| shard.moving.is_none());
-        let stuck: BTreeSet<&str> = stuck.map(|shard| shard.job.as_str()).collect();
-        if last_report.is_none_or(|last_report| last_report.elapsed() >= PROGRESS_INTERVAL) {
-            last_report = Some(Instant::now());
-            match hosted.len() as u64 {
-                0 => print_status!(
-                    "all shards have moved off {name}; waiting for it to drop its replicas"
-                ),
-                left => {
-                    print_status!(
-                        "{} of {} replicas remaining on {name}",
-                        count(left),
-                        count(most)
-                    );
-                }
-            }
-            if !stuck.is_empty() && Instant::now() + wait_timeout > deadline + PROGRESS_INTERVAL {
-                let jobs: Vec<_> = stuck.iter().copied().collect();
-                print_status!(
-                    "shards of {} are waiting for a destination: an open server with no replica \
-                     of the same shard",
-                    jobs.join(", ")
-                );
+        for Shard { job, .. } in stuck.filter(|_| started.elapsed() > STUCK_AFTER) {
+            if reported_stuck.insert(job.clone()) {
+                progress.note(&format!(
+                    "shards of {job} are waiting for a destination: an open server with no replica \
+                     of the same shard"
+                ));
             }
         }
         if Instant::now() >= deadline {

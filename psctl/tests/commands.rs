@@ -187,6 +187,15 @@ fn commands_support_dry_run_repeat_and_reject_unknown_names() {
 
     check_verify_and_eviction(&operator);
 
+    // The ceiling also applies to a drain that is going to miss its deadline.
+    let source = &before.0;
+    let late = operator.command(&format!("node drain {source} --yes --deadline 300ms")).output();
+    let late = late.expect("psctl starts");
+    assert_eq!(late.status.code(), Some(3), "{}", String::from_utf8_lossy(&late.stderr));
+    for node in runtime.block_on(coordinators.cluster()).expect("answered").nodes {
+        assert_eq!(node.drain_deadline_ms.is_some(), node.name == *source, "{node:?}");
+    }
+
     // Run this last, because a new leader has no server reports yet.
     let members = operator.run_json("coordinator list");
     let members = members.as_array().expect("a list");

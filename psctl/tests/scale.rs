@@ -216,10 +216,8 @@ fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
 
         let planned = json("-o json scale ps 2 --dry-run", &dir);
         assert_eq!(planned["drain"], serde_json::json!(["ps-3", "ps-2"]));
-        assert!(
-            planned["plan"]["seconds"].as_f64() > Some(5.0),
-            "replicas are kept for 5 s: {planned}"
-        );
+        let seconds = planned["plan"]["seconds"].as_f64();
+        assert!(seconds >= Some(1.0), "moving and dropping take half a second each: {planned}");
         let moves = self::moves(&planned);
         assert_eq!(moves.len(), counts[2].1 + counts[3].1, "all their replicas move");
         let stay = |name: &str| ["ps-0", "ps-1"].contains(&name);

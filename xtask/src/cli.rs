@@ -1,6 +1,7 @@
 //! The command line of `cargo xtask`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::builder::{BoolValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args, Parser, ValueEnum};
@@ -15,6 +16,7 @@ Examples:
   cargo xtask bench --quick
   cargo xtask bench --python -o json
   cargo xtask bench --data
+  cargo xtask bench --state -o json
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
   KUBECONFIG=~/.kube/config cargo xtask k8s --overlay dev --restarts 1
@@ -77,7 +79,7 @@ pub(crate) enum Command {
     Onnxruntime,
 }
 
-#[derive(Args, Clone, Copy, PartialEq, Eq)]
+#[derive(Args, Clone, PartialEq, Eq)]
 pub(crate) struct Bench {
     /// Run a shorter benchmark
     #[arg(long)]
@@ -94,6 +96,15 @@ pub(crate) struct Bench {
     /// Compare the model server with PyTorch behind FastAPI instead
     #[arg(long, conflicts_with_all = ["train", "python", "data"])]
     pub(crate) serve: bool,
+    /// Time drains, checkpoints and recovery, next to the disk and a raw socket, instead
+    #[arg(long, conflicts_with_all = ["train", "python", "data", "serve"])]
+    pub(crate) state: bool,
+    /// Size of the job of --state, in MiB [default: 2048, or 256 with --quick]
+    #[arg(long, requires = "state")]
+    pub(crate) mib: Option<u64>,
+    /// Directory with the binaries that --state measures, such as those of an older build
+    #[arg(long, requires = "state", value_name = "DIR")]
+    pub(crate) bin_dir: Option<PathBuf>,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -183,6 +194,9 @@ mod tests {
             python: false,
             data: false,
             serve: false,
+            state: false,
+            mib: None,
+            bin_dir: None,
             output,
         };
         for (line, expected) in [
@@ -191,6 +205,7 @@ mod tests {
             ("bench --python", Bench { python: true, ..bench(false, false, Output::Text) }),
             ("bench --data", Bench { data: true, ..bench(false, false, Output::Text) }),
             ("bench --serve", Bench { serve: true, ..bench(false, false, Output::Text) }),
+            ("bench --state", Bench { state: true, ..bench(false, false, Output::Text) }),
             ("bench --train --output=json", bench(false, true, Output::Json)),
         ] {
             assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));

@@ -94,6 +94,23 @@ pub(crate) fn bench_serve(root: &Path, bench: Bench) -> Result<()> {
     process::exec(&mut python)
 }
 
+/// Uses release binaries, because the results are published.
+pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
+    let mut state = build(root, "release", &[BENCH], BENCH.1)?;
+    state.arg("state");
+    state.args(bench.mib.or(bench.quick.then_some(256)).map(|mib| format!("--mib={mib}")));
+    if let Some(dir) = bench.bin_dir {
+        // The benchmark runs in the root of the repository.
+        let dir =
+            std::path::absolute(dir).map_err(|error| format!("invalid --bin-dir: {error}"))?;
+        state.arg("--bin-dir").arg(dir);
+    }
+    if bench.output == Output::Json {
+        state.args(["-o", "json"]);
+    }
+    process::exec(&mut state)
+}
+
 /// Uses release binaries, so that timing matches production.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
     let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");

@@ -40,6 +40,7 @@ enum Command {
     All(commands::all::Args),
     Baseline(commands::baseline::Args),
     Consistency(commands::consistency::Args),
+    State(commands::state::Args),
     Table(table::Args),
 }
 
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         Command::All(args) => commands::all::run(&args, output),
         Command::Baseline(args) => commands::baseline::run(&args, output),
         Command::Consistency(args) => commands::consistency::run(&args, output),
+        Command::State(args) => commands::state::run(&args, output),
         Command::Table(args) => table::run(&args, output),
     };
     exit_code("downpour-bench", result)

@@ -1,5 +1,7 @@
 //! Operator RPCs: shard placement, cluster membership and job control.
 
+use std::time::Duration;
+
 use downpour_core::cluster::promotion_rate;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, NodeId, SessionId, VariableId};
@@ -96,8 +98,20 @@ impl Coordinators {
     /// Fails if the server does not exist.
     pub async fn admit_node(&self, node: NodeId, admission: Admission) -> Result<(), Error> {
         let admission = v1::Admission::from(admission).into();
-        let request = v1::AdmitNodeRequest { node: node.0, admission };
+        let request = v1::AdmitNodeRequest { node: node.0, admission, within_ms: None };
         call!(self, "admit the node", admit_node(request)).map(drop)
+    }
+
+    /// Starts to drain a server. With `within`, its transfers take priority over checkpoints, and
+    /// slow training down as much as is needed to finish in that time.
+    ///
+    /// # Errors
+    /// Fails if the server does not exist.
+    pub async fn drain_node(&self, node: NodeId, within: Option<Duration>) -> Result<(), Error> {
+        let within_ms = within.map(|within| within.as_millis().try_into().unwrap_or(u64::MAX));
+        let admission = v1::Admission::Draining.into();
+        let request = v1::AdmitNodeRequest { node: node.0, admission, within_ms };
+        call!(self, "drain the node", admit_node(request)).map(drop)
     }
 
     /// Removes a dead server that has no replicas from the cluster.

@@ -143,6 +143,7 @@ pub(crate) mod tests {
             zone: String::new(),
             alive,
             admission: downpour_core::cluster::view::Admission::Open,
+            drain_deadline_ms: None,
         }
     }
 

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use downpour_core::cluster::placement::replacement;
+use downpour_core::cluster::priority::Priority;
 use downpour_core::id::{JobId, ServerRef, ShardId};
 use downpour_core::routing::{MoveStep, ShardRoute};
 
 use crate::leader::capacity::ClusterHeadroom;
-use crate::state::learners::{LearnerAssignment, is_under_replicated};
+use crate::state::learners::LearnerAssignment;
 use crate::state::{Cluster, ServerStatus};
 
-/// Limits on concurrent snapshot transfers and moves.
+/// Limits on concurrent snapshot transfers and moves. A transfer does not wait for those of a lower
+/// [`Priority`], so they do not count toward its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum concurrent snapshot transfers that one server sends, and also that it receives.
@@ -22,7 +24,7 @@ pub struct Limits {
 /// Maximum number of learners in one command. Later commands add the rest.
 const LIST_MAX: usize = 1000;
 
-/// Returns the learners to add now: first for under-replicated shards, then for queued moves.
+/// Returns the learners to add now, for under-replicated shards and queued moves, by priority.
 ///
 /// `tried` holds each shard's previous learner. Another server is preferred, because the primary
 /// may be unable to reach that one. Servers without `headroom` are skipped. Shards that are still
@@ -36,21 +38,32 @@ pub fn plan(
     headroom: &mut ClusterHeadroom,
 ) -> Vec<LearnerAssignment> {
     let mut busy = TransferCounts::up_to(limits.transfers_per_server);
-    let transferable = cluster.routes().filter(|&(id, shard, ..)| !headroom.is_loading(id, shard));
-    transferable.for_each(|(.., route)| busy.count(route));
-    let in_flight = |route: &ShardRoute| route.step().is_some_and(|step| step != MoveStep::Queued);
-    let moves = cluster.routes().filter(|(_, _, _, route)| in_flight(route)).count();
-    let mut moves_left = limits.moves.saturating_sub(moves);
+    let mut wanted: BTreeMap<Priority, Vec<_>> = BTreeMap::new();
+    for (id, shard, replicas, route) in cluster.routes() {
+        let source = route.moving.and_then(|moving| cluster.nodes.get(&moving.from.node));
+        let priority = Priority::of_transfer(route, replicas, source.map(|node| &node.view));
+        if priority == Priority::Redundancy || route.moving.is_some() || route.learner.is_some() {
+            wanted.entry(priority).or_default().push((id, shard, route));
+        }
+    }
+    let mut moves_left = limits.moves;
     let mut candidates = cluster.candidates();
     let mut learners = Vec::new();
-    for repair_phase in [true, false] {
-        for (id, shard, replicas, route) in cluster.routes() {
+    for (priority, routes) in wanted.into_iter().rev() {
+        for &(id, shard, route) in &routes {
+            if !headroom.is_loading(id, shard) {
+                busy.count(route);
+            }
+            let in_flight = route.step().is_some_and(|step| step != MoveStep::Queued);
+            moves_left = moves_left.saturating_sub(in_flight.into());
+        }
+        let under_replicated = priority == Priority::Redundancy;
+        for (id, shard, route) in routes {
             let Some(primary) = route.primary else { continue };
-            let under_replicated = is_under_replicated(route, replicas);
             let free =
                 route.learner.is_none() && cluster.server_status(primary) == ServerStatus::Alive;
             let free = free && !headroom.is_loading(id, shard);
-            if under_replicated != repair_phase || !free || !busy.can_send(primary) {
+            if !free || !busy.can_send(primary) {
                 continue;
             }
             let queued = route.moving.filter(|_| route.step() == Some(MoveStep::Queued));

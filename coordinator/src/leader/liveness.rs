@@ -342,6 +342,7 @@ mod tests {
             zone: String::new(),
             alive: true,
             admission: downpour_core::cluster::view::Admission::Open,
+            drain_deadline_ms: None,
         };
         let nodes = [(
             NodeId(1),

@@ -108,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn promotions_are_batched_and_all_placements_commit() {
-        for (promotions, limiter) in [(0, 0), (2, 1), (5, 3)] {
+        for (promotions, limiter) in [(0, 0), (16, 1), (17, 2)] {
             let made = Mutex::new(Vec::new());
             let commit = |batch: Vec<v1::ShardPlacement>| {
                 made.lock().push(batch);
@@ -121,7 +121,7 @@ mod tests {
             let made = made.into_inner();
             let shards: Vec<u32> = made.iter().flatten().map(|one| one.shard).collect();
             assert_eq!(shards, (0..30 + promotions).collect::<Vec<_>>());
-            assert!(made.len() == 1 + limiter && made[1..].iter().all(|batch| batch.len() <= 2));
+            assert!(made.len() == 1 + limiter && made[1..].iter().all(|batch| batch.len() <= 16));
         }
     }
 

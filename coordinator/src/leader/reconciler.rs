@@ -108,9 +108,16 @@ pub async fn run(
     // Placements share a rate limit with operator requests, so they run in the background to avoid
     // delaying failure detection.
     let mut placing = KeyedTasks::new();
+    let (mut commits, mut transferring) = (handle.watch_cluster(), false);
     loop {
+        // A commit may have ended a transfer, and the next one should not wait for a tick.
+        let commit = async {
+            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
+            commits.changed().await
+        };
         tokio::select! {
             _ = checks.tick() => {}
+            Ok(()) = commit, if transferring => {}
             () = stop.cancelled() => return,
         }
         let (status, cluster) = (handle.status(), handle.cluster());
@@ -123,6 +130,7 @@ pub async fn run(
         }
         super::nonfinite::evict(&handle, &liveness, nonfinite_steps_max, &metrics).await;
         let leads = status.is_leader().then_some(status.term);
+        transferring &= leads.is_some();
         let busy = placing.is_busy(&());
         if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {
             let placements = load_checks.due((leads, now), &cluster, &liveness, options);
@@ -133,6 +141,7 @@ pub async fn run(
         {
             continue;
         }
+        transferring = cluster.routes().any(|(.., route)| route.learner.is_some());
         let mut placements = moves::promotions(&cluster);
         let evacuations = balance::evacuations(&cluster, &liveness, &tried);
         placements.extend(evacuations.next_batch(&cluster));
@@ -153,6 +162,7 @@ pub async fn run(
             planned = None;
         }
         if !learners.is_empty() {
+            transferring = true;
             let assignments = list(learners.iter().map(|one| {
                 format!("job {} shard {} to {}", one.job, one.shard, cluster.name(one.server))
             }));

@@ -351,6 +351,8 @@ pub enum Command {
     Place(Vec<Placement>),
     /// Uncordons, cordons or drains a server.
     Admit(NodeId, Admission),
+    /// Drains a server within this many milliseconds.
+    DrainWithin(NodeId, u64),
     /// Removes a dead server from the cluster.
     RemoveNode(NodeId),
     /// Replaces a primary that has diverged, or that cannot reach backups that the leader can
@@ -547,7 +549,10 @@ impl TryFrom<Body> for Command {
             Body::Admit(request) => {
                 let unknown = |_| Invalid::new("admission", "is unknown");
                 let admission = v1::Admission::try_from(request.admission).map_err(unknown)?;
-                Command::Admit(node(request.node)?, admission.into())
+                match (node(request.node)?, admission.into(), request.within_ms) {
+                    (node, Admission::Draining, Some(ms)) => Command::DrainWithin(node, ms),
+                    (node, admission, _) => Command::Admit(node, admission),
+                }
             }
             Body::RemoveNode(request) => Command::RemoveNode(node(request.node)?),
             Body::BeginCheckpoint(begin) => Command::BeginCheckpoint(begin.try_into()?),

@@ -195,6 +195,7 @@ impl State {
         }
         let node = Arc::make_mut(entry);
         (node.view.admission, node.version) = (admission, version);
+        node.view.drain_deadline_ms = None;
         let (server, name) = (node.view.server, node.view.name.clone());
         let now = match admission {
             Admission::Open => "uncordoned: it accepts replicas again",
@@ -224,6 +225,18 @@ impl State {
         let changed: Vec<_> = changed.collect();
         for (job, shard, route) in changed {
             self.set_route(job, shard, route);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Drains a server, and sets or replaces the deadline of its drain.
+    pub(super) fn drain_within(&mut self, id: NodeId, within_ms: u64) -> Outcome {
+        self.admit(id, Admission::Draining)?;
+        if let Some(node) = self.cluster.nodes.get_mut(&id).map(Arc::make_mut) {
+            node.view.drain_deadline_ms = Some(self.now_ms.saturating_add(within_ms));
+            node.version = self.cluster.version;
+            let text = format!("{} must be drained within {} s", node.view.name, within_ms / 1000);
+            self.record_event("node", text);
         }
         Ok(Reply::Done)
     }

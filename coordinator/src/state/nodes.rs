@@ -93,7 +93,15 @@ impl State {
         let admission = self.cluster.nodes.get(&node).map(|node| node.view.admission);
         let admission = admission.unwrap_or_default();
         self.record_event("node", format!("{name} registered at {address}"));
-        let view = NodeView { name, server, address, zone, alive: true, admission };
+        let view = NodeView {
+            name,
+            server,
+            address,
+            zone,
+            alive: true,
+            admission,
+            drain_deadline_ms: None,
+        };
         let version = self.cluster.version;
         self.cluster.nodes.insert(node, Arc::new(Node { view, version, origin, isolation_ms }));
         self.cluster.lease_ms = self.cluster.lease_ms.max(lease_ms);

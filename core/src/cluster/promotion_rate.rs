@@ -5,8 +5,8 @@ use std::time::Duration;
 
 /// The interval between batches of promotions.
 pub const BATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// The default number of promotions per batch.
-const BATCH_SIZE_MIN: usize = 2;
+/// The default number of promotions per batch. They run concurrently, so pushes stall once.
+const BATCH_SIZE_MIN: usize = 16;
 /// Maximum number of batches per request. Larger requests use larger batches.
 const BATCHES_MAX: usize = 20;
 
@@ -28,9 +28,9 @@ mod tests {
 
     #[test]
     fn promotions_use_small_batches_but_at_most_twenty() {
-        assert_eq!([0, 40, 41, 400].map(batch_size), [2, 2, 3, 20], "at most twenty batches");
+        assert_eq!([0, 320, 321, 400].map(batch_size), [16, 16, 17, 20], "at most twenty batches");
         assert_eq!(
-            [0, 1, 5, 40, 400].map(duration),
+            [0, 1, 33, 320, 400].map(duration),
             [0, 1, 3, 20, 20].map(|turns| BATCH_INTERVAL * turns)
         );
     }

@@ -57,6 +57,8 @@ pub struct NodeView {
     pub alive: bool,
     /// Whether the server may be assigned replicas.
     pub admission: Admission,
+    /// The time by which a draining server should be empty, in milliseconds since the Unix epoch.
+    pub drain_deadline_ms: Option<u64>,
 }
 
 /// An operator's setting for whether a server hosts replicas.

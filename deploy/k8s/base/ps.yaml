@@ -150,7 +150,7 @@ spec:
                     # The coordinators' Service is gone when the whole cluster is being deleted.
                     deleted() { ! getent hosts downpour-coordinator > /dev/null; }
                     deleted ||
-                      psctl node drain "$DOWNPOUR_NAME" --yes --partial --timeout 60s --wait 480s ||
+                      psctl node drain "$DOWNPOUR_NAME" --yes --partial --timeout 60s --deadline 480s ||
                       deleted
           # A server is ready once it is registered, has finished its promotions and holds every
           # under-replicated shard. Until then, rollouts and evictions stop no other server.

@@ -274,9 +274,9 @@ def check_server(pod, objects):
     hook = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [""])[-1]
     drain = 0
     if hook:
-        # The hook waits up to --timeout for a coordinator, then up to --wait for the drain.
-        limits = dict(re.findall(r"--(timeout|wait) (\S+)", hook))
-        drain = sum(int(limit.removesuffix("s")) for limit in (limits["wait"], limits.get("timeout", "0s")))
+        # The hook waits up to --timeout for a coordinator, then up to --deadline for the drain.
+        limits = dict(re.findall(r"--(timeout|deadline) (\S+)", hook))
+        drain = sum(int(limit.removesuffix("s")) for limit in (limits["deadline"], limits.get("timeout", "0s")))
     if (
         pod.spec["terminationGracePeriodSeconds"]
         < drain + (settings.get("save_timeout_ms", 0) + settings["shutdown_ms"]) / 1000 + 10

@@ -294,10 +294,10 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
     let header =
         v1::InstallSnapshotHeader { source, job, epoch, set_version, ..Default::default() };
     let mut messages =
-        vec![encoded(&v1::InstallSnapshotRequest { header: Some(header), chunk: None })];
+        vec![encoded(&v1::InstallSnapshotRequest { header: Some(header), ..Default::default() })];
     for chunk in job::snapshot(&mut replicas.primary) {
         let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
-        messages.push(encoded(&v1::InstallSnapshotRequest { header: None, chunk }));
+        messages.push(encoded(&v1::InstallSnapshotRequest { chunk, ..Default::default() }));
     }
     let then_serve = |job, first| {
         let mut push = v1::PushRequest { job, ..job::training(model).remove(1) };

@@ -1,7 +1,7 @@
 //! A shard replica on this server: its state machine, lock and waiters.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -51,6 +51,8 @@ pub(crate) struct Hosted {
     pub(crate) transferring: AtomicBool,
     /// Number of snapshot transfers started for the current learner.
     pub(crate) transfer_attempts: Mutex<Attempts>,
+    /// Bytes of the current snapshot transfer that have been sent.
+    pub(crate) sent_bytes: AtomicU64,
     /// True while a task proposes adding the learner to the in-sync set.
     pub(crate) proposing: AtomicBool,
     /// Primary epoch and attempt number of the snapshot that created this replica, if any.
@@ -64,6 +66,8 @@ pub(crate) struct Hosted {
     pub(crate) staleness: OnceLock<StalenessMetrics>,
     /// When this backup was first seen to be out of the in-sync set.
     pub(crate) removed_at: OnceLock<Instant>,
+    /// The latest set version in which the primary is known to have seen this replica's removal.
+    pub(crate) released: AtomicU64,
     /// This replica's share of the server's memory for rounds.
     pub(crate) round_bytes: RoundBytes,
     pub(crate) traced: TracedRecords,
@@ -103,6 +107,7 @@ impl Hosted {
             shrinking: AtomicBool::new(false),
             transferring: AtomicBool::new(false),
             transfer_attempts: Mutex::default(),
+            sent_bytes: AtomicU64::new(0),
             proposing: AtomicBool::new(false),
             attempt,
             saves: AtomicU32::new(0),
@@ -110,6 +115,7 @@ impl Hosted {
             pulled_bytes: AtomicU64::new(0),
             staleness: OnceLock::new(),
             removed_at: OnceLock::new(),
+            released: AtomicU64::new(0),
             round_bytes: RoundBytes::default(),
             traced: TracedRecords::default(),
         })
@@ -123,7 +129,8 @@ impl Hosted {
         let removed = !route.in_sync.contains(&me) && route.learner != Some(me);
         let follows = || {
             let shard = self.shard.lock();
-            matches!(shard.role(), Role::Backup) && shard.epoch() == route.epoch
+            let is_released = self.released.load(Ordering::Relaxed) > shard.set_version();
+            matches!(shard.role(), Role::Backup) && shard.epoch() == route.epoch && !is_released
         };
         removed && follows() && self.removed_at.get_or_init(Instant::now).elapsed() < REMOVAL_GRACE
     }

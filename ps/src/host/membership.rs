@@ -146,7 +146,8 @@ pub(crate) async fn admit(
     me: ServerRef,
     admission: v1::Admission,
 ) -> Result<(), Status> {
-    let request = v1::AdmitNodeRequest { node: me.node.0, admission: admission.into() };
+    let request =
+        v1::AdmitNodeRequest { node: me.node.0, admission: admission.into(), within_ms: None };
     let call = process.coordinators.at_leader(REGISTER_TIMEOUT, |connection| async move {
         OperatorClient::new(connection).admit_node(request).await
     });

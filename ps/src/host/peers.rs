@@ -36,6 +36,11 @@ impl Peers {
         node.map(|node| node.address.clone()).ok_or_else(unknown)
     }
 
+    /// Returns the view of `server`, or `None` if it is not its node's current incarnation.
+    pub(crate) fn node(&self, server: ServerRef) -> Option<NodeView> {
+        self.nodes.read().get(&server.node).filter(|node| node.server == server).cloned()
+    }
+
     /// Returns the admission state of `server`, or `None` unless that incarnation is alive.
     pub(crate) fn admission(&self, server: ServerRef) -> Option<Admission> {
         let nodes = self.nodes.read();

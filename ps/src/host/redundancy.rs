@@ -86,7 +86,7 @@ async fn survivors(server: &ServerState) -> BTreeSet<ServerRef> {
     let pings = peers.into_iter().map(|peer| async move {
         server.peers.admission(peer).filter(|&admission| admission != Admission::Draining)?;
         let mut client = server.peers.replica(&server.peers.address(peer).ok()?).ok()?;
-        let ping = client.ping(v1::PingRequest { incarnation: peer.incarnation.0 });
+        let ping = client.ping(v1::PingRequest { incarnation: peer.incarnation.0, released: None });
         matches!(timeout(PING_TIMEOUT, ping).await, Ok(Ok(_))).then_some(peer)
     });
     join_all(pings).await.into_iter().flatten().collect()

@@ -5,3 +5,4 @@ pub(crate) mod monitor;
 pub(crate) mod promote;
 pub(crate) mod send_snapshot;
 pub(crate) mod stream;
+mod urgency;

@@ -29,6 +29,8 @@ pub(crate) struct Reporter {
     stats: HashMap<ShardKey, ShardStats>,
     /// The last shard of the previous report, if not all shards fit.
     after: Option<ShardKey>,
+    /// True if the server had no replicas at the previous heartbeat.
+    was_empty: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -74,6 +76,7 @@ impl Reporter {
             served: RequestCounters::now(metrics),
             stats: HashMap::new(),
             after: None,
+            was_empty: true,
         }
     }
 
@@ -83,7 +86,10 @@ impl Reporter {
         server: &ServerState,
         now: Instant,
     ) -> (Vec<v1::ShardReport>, Option<v1::NodeLoad>) {
-        if now - self.reported < INTERVAL {
+        // A drain is complete once the server reports that it is empty.
+        let is_empty = server.is_empty();
+        let was_emptied = !std::mem::replace(&mut self.was_empty, is_empty) && is_empty;
+        if now - self.reported < INTERVAL && !(was_emptied && now > self.reported) {
             return (Vec::new(), None);
         }
         let elapsed_s = (now - self.reported).as_secs_f64();
@@ -164,6 +170,7 @@ fn report(
         rows_per_s: stats.rows_per_s,
         log_bytes_per_s: stats.log_bytes_per_s,
         replica_bytes: state.snapshot_bytes(),
+        sent_bytes: shard.learner().map_or(0, |_| hosted.sent_bytes.load(Ordering::Relaxed)),
         pull_rows_per_s: stats.pull_rows_per_s,
         pull_bytes_per_s: stats.pull_bytes_per_s,
         clock: state.clock(),

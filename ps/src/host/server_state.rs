@@ -45,10 +45,10 @@ use crate::host::threads::DataThreads;
 use crate::host::traces::TracedWork;
 use crate::metrics::ServerMetrics;
 use crate::metrics::staleness::StalenessMetrics;
+use crate::pacing::Pacer;
 use crate::shard::state::{RejectedNewKeys, ShardState, Staleness};
 use crate::shard::{NotServed, Redirect, Role, Shard};
 use crate::storage::memory::Memory;
-use crate::throttle::RateLimiter;
 
 /// State shared by all incarnations of this process.
 #[derive(Debug)]
@@ -57,8 +57,7 @@ pub(crate) struct Process {
     pub(crate) coordinators: Coordinators,
     pub(crate) metrics: ServerMetrics,
     pub(crate) memory: Memory,
-    /// Rate limiter for outgoing snapshot transfers.
-    pub(crate) transfer_budget: RateLimiter,
+    pub(crate) pacer: Pacer,
     /// Threads that serve framed connections.
     pub(crate) threads: DataThreads,
     pub(crate) shutdown: Shutdown,
@@ -137,6 +136,11 @@ impl ServerState {
     /// Returns all hosted replicas, in arbitrary order.
     pub(crate) fn all(&self) -> Vec<Arc<Hosted>> {
         self.shards.iter().map(|hosted| Arc::clone(&hosted)).collect()
+    }
+
+    /// Returns true if this server hosts no replicas.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shards.is_empty()
     }
 
     /// Returns the bytes available on this server for the new rows of one push.
@@ -240,6 +244,14 @@ impl ServerState {
             && !hosted.in_removal_grace(self.me, route)
         {
             self.with(hosted, |shard| shard.on_route(route));
+        }
+    }
+
+    /// Ends the grace period of a backup whose primary has seen its removal in `set_version`.
+    pub(crate) fn release(self: &Arc<Self>, key: ShardKey, set_version: u64) {
+        if let Some(hosted) = self.hosted(key) {
+            hosted.released.fetch_max(set_version, Ordering::Relaxed);
+            self.expire_removal_grace(&hosted);
         }
     }
 
@@ -527,7 +539,7 @@ impl ServerState {
         hosted: &Arc<Hosted>,
         replica: ServerRef,
     ) -> Result<(), Status> {
-        let (mut request, last, is_in_sync) = {
+        let (mut request, last, is_in_sync, is_moving) = {
             let shard = hosted.shard.lock();
             if !shard.involves(replica) {
                 return Ok(());
@@ -546,7 +558,7 @@ impl ServerState {
                 unreachable: false,
                 diverged: false,
             };
-            (request, last, is_in_sync)
+            (request, last, is_in_sync, shard.retiring() == Some(replica))
         };
         if last && let Ok(address) = self.peers.address(replica) {
             request.unreachable = unreachable(&address).await;
@@ -559,7 +571,26 @@ impl ServerState {
                 self.process.metrics.isr_shrinks.inc();
             }
         }
+        if is_moving {
+            self.send_release(hosted, replica);
+        }
         Ok(())
+    }
+
+    /// Tells a replica that moved away that this primary no longer waits for it. If the message is
+    /// lost, the replica is dropped after its grace period.
+    fn send_release(&self, hosted: &Hosted, replica: ServerRef) {
+        let shard = hosted.shard.lock();
+        let set_version = (!shard.involves(replica)).then(|| shard.set_version());
+        drop(shard);
+        let client = self.peers.address(replica).and_then(|address| self.peers.replica(&address));
+        let (Some(set_version), Ok(mut client)) = (set_version, client) else { return };
+        let ShardKey { job, shard } = hosted.key;
+        let released = Some(v1::ReleasedReplica { job: job.0, shard: shard.0, set_version });
+        let request = v1::PingRequest { incarnation: replica.incarnation.0, released };
+        self.spawn("release replica", async move {
+            _ = tokio::time::timeout(CHANGE_TIMEOUT, client.ping(request)).await;
+        });
     }
 
     /// Asks the coordinator to change the in-sync set and applies the committed route. Returns true
@@ -650,6 +681,18 @@ mod tests {
         let identity = ShardIdentity { shard: hosted.key.shard, shards: 1, seed: 11 };
         server.restored(hosted.key, PrimaryEpoch(1), ShardState::new(identity));
         assert!(Arc::ptr_eq(&hosted, &server.hosted(hosted.key).expect("served")));
+    }
+
+    #[tokio::test]
+    async fn removed_backup_is_dropped_once_its_primary_releases_it() {
+        let (server, _) = serving();
+        let key = server.all().pop().expect("one shard").key;
+        server.on_view(JobView::clone(&view(2, route(2, 2, 2, &[1, 2]))));
+        server.release(key, 2);
+        server.on_view(JobView::clone(&view(3, route(2, 3, 2, &[2]))));
+        assert!(server.hosted(key).is_some(), "the release concerns an earlier removal");
+        server.release(key, 3);
+        assert!(server.hosted(key).is_none());
     }
 
     #[tokio::test]

@@ -199,12 +199,13 @@ async fn a_snapshot() -> Vec<v1::InstallSnapshotRequest> {
         set_version: 2,
         attempt: 1,
     };
-    let mut requests = vec![v1::InstallSnapshotRequest { header: Some(header), chunk: None }];
+    let mut requests =
+        vec![v1::InstallSnapshotRequest { header: Some(header), ..Default::default() }];
     loop {
         let chunk = shard.read_snapshot(id, 30).expect("the snapshot is open");
         let end = matches!(chunk, Chunk::End(_));
         let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
-        requests.push(v1::InstallSnapshotRequest { header: None, chunk });
+        requests.push(v1::InstallSnapshotRequest { chunk, ..Default::default() });
         if end {
             return requests;
         }

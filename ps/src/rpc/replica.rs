@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_node::failpoint;
@@ -129,7 +130,11 @@ impl Replica for Service {
         &self,
         request: Request<v1::PingRequest>,
     ) -> Result<Response<v1::PingResponse>, Status> {
-        let server = self.server(request.into_inner().incarnation)?;
+        let v1::PingRequest { incarnation, released } = request.into_inner();
+        let server = self.server(incarnation)?;
+        if let Some(v1::ReleasedReplica { job, shard, set_version }) = released {
+            server.release(ShardKey { job: JobId(job), shard: ShardId(shard) }, set_version);
+        }
         if server.process.shutdown.is_stopping() {
             return Err(Status::unavailable(format!("server {} is stopping", server.me)));
         }
@@ -165,6 +170,7 @@ pub(crate) async fn apply_records(
 ) -> Result<v1::ReplicateResponse, Status> {
     let server = addressed(current, request.incarnation)?;
     let source = convert::server("source", request.source)?;
+    let started = Instant::now();
     let spans = replication_spans(&server, &request.shards);
     let mut shards = Vec::with_capacity(request.shards.len());
     let mut throttle = Throttle::start();
@@ -179,6 +185,7 @@ pub(crate) async fn apply_records(
             span.fail(format_args!("the replica of shard {} {problem}", ack.shard));
         }
     }
+    server.process.metrics.replicate_seconds.observe(started.elapsed().as_secs_f64());
     let headroom = server.process.memory.is_limited().then(|| server.headroom());
     Ok(v1::ReplicateResponse { shards, headroom })
 }

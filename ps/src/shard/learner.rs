@@ -205,8 +205,8 @@ impl Shard {
         Some(SnapshotTransfer { server, snapshot, epoch, set_version })
     }
 
-    /// Returns true if the transfer should ignore its throttle, because otherwise pushes will stall
-    /// or the learner will lag too far once the snapshot is loaded.
+    /// Returns true if the transfer should not be paced, because otherwise pushes will stall or the
+    /// learner will lag too far once the snapshot is loaded.
     #[must_use]
     pub fn transfer_is_urgent(&self) -> bool {
         let lag = self.learner().map_or(0, |learner| learner.log.bytes());

@@ -87,6 +87,7 @@ impl Script {
                 zone: String::new(),
                 alive: true,
                 admission: 0,
+                drain_deadline_ms: None,
             });
             v1::ServerRef { node, incarnation }
         })

@@ -132,7 +132,7 @@ impl Command {
             }
         }
         set_admission(&coordinators, &change.reopen, Admission::Open).await?;
-        drain(&coordinators, &change.drain, args.wait).await?;
+        drain(&coordinators, &change.drain, args.wait, format).await?;
         owner.resize(&change).await?;
         remove_servers(&coordinators, change.drain.iter().chain(&change.forget), args.wait).await?;
         wait_until_alive(&coordinators, &desired.target, args.wait, owner.diagnostic_hint())
@@ -140,11 +140,11 @@ impl Command {
         // An earlier server with the same name may have been left draining.
         set_admission(&coordinators, &change.start, Admission::Open).await?;
         // Wait for moves that an interrupted command started.
-        plan::wait_settled(&coordinators, args.wait).await?;
+        plan::wait_settled(&coordinators, args.wait, format).await?;
         let (mut moves, mut moved) = (change.plan.steps.len(), change.plan.bytes);
         if change.drain.is_empty() && !change.is_empty() {
             // Plan again from current measurements, now that the new servers have registered.
-            let plan = rebalance(&coordinators, args.wait).await?;
+            let plan = rebalance(&coordinators, args.wait, format).await?;
             (moves, moved) = (plan.steps.len(), plan.bytes);
         }
         let scaled = ScaleResult {
@@ -188,11 +188,12 @@ async fn drain(
     coordinators: &Coordinators,
     names: &[String],
     wait: Duration,
+    format: Format,
 ) -> anyhow::Result<()> {
     // Mark all of them first, so that none receives replicas from another.
     set_admission(coordinators, names, Admission::Draining).await?;
     for name in names {
-        plan::wait_drained(coordinators, name, wait).await?;
+        plan::wait_drained(coordinators, name, wait, format).await?;
     }
     Ok(())
 }
@@ -255,16 +256,23 @@ async fn wait_until_alive(
     }
 }
 
-async fn rebalance(coordinators: &Coordinators, wait: Duration) -> anyhow::Result<Plan> {
+async fn rebalance(
+    coordinators: &Coordinators,
+    wait: Duration,
+    format: Format,
+) -> anyhow::Result<Plan> {
     let planned = coordinators.plan_placement(None).await?;
     let plan = Plan::new(&coordinators.cluster().await?, planned, &[]);
     if plan.is_empty() {
         print_status!("no moves needed: the load is already balanced");
     } else {
         plan.announce();
-        let options =
-            Options { confirm: Confirm { dry_run: false, yes: true }, wait, no_wait: false };
-        plan.execute(coordinators, &options).await?;
+        let options = Options {
+            confirm: Confirm { dry_run: false, yes: true },
+            wait: Some(wait),
+            no_wait: false,
+        };
+        plan.execute(coordinators, &options, format).await?;
     }
     Ok(plan)
 }

@@ -34,6 +34,9 @@ pub(crate) struct Shard {
     /// Number of rows, as last reported by the primary.
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
+    /// Bytes that a move of this shard still has to send.
+    #[serde(skip)]
+    pub(crate) unsent_bytes: u64,
     pub(crate) last_lsn: u64,
     /// The error that prevents the primary from loading or saving the shard's checkpoint file.
     pub(crate) file_failure: Option<String>,
@@ -131,6 +134,10 @@ pub(super) fn shards(
             lost: !route.primary.as_ref().is_some_and(&is_alive),
             rows: report.map_or(0, |report| report.rows),
             bytes: report.map_or(0, |report| report.bytes),
+            unsent_bytes: match route.moving.and_then(|moving| moving.to) {
+                Some(to) if route.in_sync.contains(&to) => 0,
+                _ => report.map_or(0, |one| one.replica_bytes.saturating_sub(one.sent_bytes)),
+            },
             last_lsn: report.map_or(0, |report| report.last_lsn),
             file_failure: { status.file_failures.iter() }
                 .find(|failure| failure.shard == route.shard)

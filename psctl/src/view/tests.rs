@@ -35,6 +35,7 @@ fn node(node: u32, name: &str, alive: bool) -> v1::NodeView {
         zone: String::new(),
         alive,
         admission: 0,
+        drain_deadline_ms: None,
     }
 }
 

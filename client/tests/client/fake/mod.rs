@@ -178,6 +178,7 @@ impl Cluster {
                 zone: String::new(),
                 alive: true,
                 admission: downpour_core::cluster::view::Admission::Open,
+                drain_deadline_ms: None,
             };
             state.nodes.insert(node, view);
             server

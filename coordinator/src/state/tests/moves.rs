@@ -455,3 +455,43 @@ fn servers_exchanging_shards_send_and_receive_concurrently() {
     let receivers: BTreeSet<_> = planned.iter().map(|one| one.server).collect();
     assert_eq!((planned.len(), receivers), (2, BTreeSet::from(servers)), "{planned:?}");
 }
+
+#[test]
+fn drain_keeps_its_deadline_until_it_is_canceled() {
+    let mut machine = Machine::default();
+    let node = machine.register(0).node;
+    machine.state.advance_time(1000);
+    let mut after = |command| {
+        machine.apply(command).unwrap();
+        let view = &machine.state.cluster().nodes[&node].view;
+        (view.admission, view.drain_deadline_ms)
+    };
+    assert_eq!(after(Command::DrainWithin(node, 500)), (Admission::Draining, Some(1500)));
+    assert_eq!(after(Command::Admit(node, Admission::Draining)).1, Some(1500));
+    assert_eq!(after(Command::DrainWithin(node, u64::MAX)).1, Some(u64::MAX));
+    assert_eq!(after(Command::Admit(node, Admission::Open)), (Admission::Open, None));
+}
+
+#[test]
+fn transfers_do_not_wait_for_those_of_a_lower_priority() {
+    let mut machine = Machine::default();
+    let [first, second] = [machine.register(0), machine.register(1)];
+    machine.apply(Command::CreateJob(job_spec("ctr", 12, 1))).unwrap();
+    machine.apply(Command::Admit(second.node, Admission::Cordoned)).unwrap();
+    let spare = machine.register(2);
+    let senders = |machine: &Machine| -> Vec<ServerRef> {
+        let routes = machine.state.cluster().routes().map(|(.., route)| route);
+        routes.filter(|route| route.learner == Some(spare)).filter_map(|one| one.primary).collect()
+    };
+    machine.apply(Command::Admit(first.node, Admission::Draining)).unwrap();
+    machine.reconcile();
+    assert_eq!(senders(&machine), [first; 2]);
+    machine.apply(Command::Admit(second.node, Admission::Draining)).unwrap();
+    machine.reconcile();
+    assert_eq!(senders(&machine), [first; 2], "the destination is at its limit");
+    machine.apply(Command::DrainWithin(second.node, 1000)).unwrap();
+    machine.reconcile();
+    let mut senders = senders(&machine);
+    senders.sort();
+    assert_eq!(senders, [first, first, second, second]);
+}

@@ -1,9 +1,8 @@
 //! Saves the shards for which this server is the primary, while pushes continue. Each job saves one
 //! shard at a time, or several if they are small or workers are waiting at a barrier.
 //!
-//! The snapshot is taken at the shard's last record and read in chunks. To leave CPU time for
-//! pushes, the reader sleeps after each chunk for at least as long as it read, up to 4.5 ms. It
-//! does not sleep during a barrier, or when the snapshot is about to block pushes.
+//! The snapshot is taken at the shard's last record and read in chunks. The [pacer](crate::pacing)
+//! decides how long the reader waits after each chunk.
 //!
 //! The file name is unique to the primary epoch, LSN and attempt. The file is reported only once
 //! the commit LSN reaches its LSN, so a checkpoint never contains a write that could still be lost.
@@ -22,6 +21,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
 use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
+use downpour_core::cluster::priority::Priority;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 use downpour_node::trace::Span;
@@ -36,9 +36,9 @@ use tracing::{info, warn};
 use crate::host::checkpoint::failures::Severity;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
+use crate::pacing::Work;
 use crate::shard::Role;
 use crate::storage::snapshot::SnapshotId;
-use crate::throttle::next_sleep;
 
 /// Interval between checks for new checkpoint requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,12 +46,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum ratio of a sleep to the read time of the preceding chunk.
-const SLEEP_RATIO_MAX: u32 = 11;
-/// Time budget for one chunk and its sleep, so that even slow CPUs save 2 GiB per minute. A chunk
-/// that takes more than half of the budget is followed by an equally long sleep, capped at this
-/// value.
-const CHUNK_TIME: Duration = Duration::from_micros(4500);
 /// Number of shards saved concurrently while workers wait at a barrier.
 const BARRIER_CONCURRENCY: usize = 4;
 /// Total size below which shards are saved `SMALL_CONCURRENCY` at a time. This shortens the time
@@ -219,7 +213,8 @@ async fn save(
         let (hosted, snapshot, server, checkpoint) = reading;
         let stopped =
             || server.token.is_cancelled() || has_ended(&server, hosted.key.job, &checkpoint);
-        read(&hosted, snapshot, writer, &progress, |took| sleep_time(barrier, took), stopped)
+        let pace = |took, bytes| pace(&server, &hosted, barrier, took, bytes);
+        read(&hosted, snapshot, writer, &progress, pace, stopped)
     });
     let file = tokio::select! {
         file = reading => file.context("cannot read the shard")??,
@@ -296,22 +291,31 @@ impl Drop for SnapshotGuard<'_> {
     }
 }
 
-/// Returns how long to sleep after a chunk whose read time was `took`.
-fn sleep_time(barrier: BarrierState, took: Duration) -> Duration {
-    if barrier != BarrierState::None {
-        return Duration::ZERO;
-    }
-    CHUNK_TIME.saturating_sub(took).max(took).min(took * SLEEP_RATIO_MAX).min(CHUNK_TIME)
+/// Waits after a chunk of `sent_bytes` that `took` this long, unless something depends on the
+/// checkpoint: workers at a barrier, a server that is stopping, or pushes that are about to stall.
+fn pace(
+    server: &ServerState,
+    hosted: &Hosted,
+    barrier: BarrierState,
+    took: Duration,
+    sent_bytes: usize,
+) {
+    let work = Work { priority: Priority::Checkpoint, took, sent_bytes, behind: false };
+    server.process.pacer.pace_blocking(work, || {
+        barrier != BarrierState::None
+            || server.process.shutdown.is_stopping()
+            || hosted.shard.lock().snapshot_backlog_high()
+    });
 }
 
-/// Reads an entire snapshot into a file, sleeping for `sleep_time(elapsed)` after each chunk. Must
-/// run on a blocking thread.
+/// Reads an entire snapshot into a file, calling `pace` with the duration and the size of each
+/// chunk. Must run on a blocking thread.
 fn read(
     hosted: &Hosted,
     snapshot: SnapshotId,
     mut writer: ShardWriter,
     progress: &watch::Sender<()>,
-    sleep_time: impl Fn(Duration) -> Duration,
+    pace: impl Fn(Duration, usize),
     stopped: impl Fn() -> bool,
 ) -> anyhow::Result<ShardFile> {
     loop {
@@ -320,15 +324,13 @@ fn read(
         }
         let started = Instant::now();
         let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
+        let bytes = chunk.encoded_len();
         match writer.write_piece(chunk)? {
             Progress::Complete(file) => return Ok(file),
             Progress::More(more) => writer = more,
         }
         progress.send_replace(());
-        let wake_at = Instant::now() + sleep_time(started.elapsed());
-        while let Some(nap) = next_sleep(wake_at, || hosted.shard.lock().snapshot_backlog_high()) {
-            std::thread::sleep(nap);
-        }
+        pace(started.elapsed(), bytes);
     }
 }
 
@@ -401,7 +403,7 @@ mod tests {
             ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
         let writer = ShardWriter::new(owner, Scratch::default());
         let (progress, _) = watch::channel(());
-        let file = read(&hosted, snapshot.1, writer, &progress, |_| Duration::ZERO, || false)
+        let file = read(&hosted, snapshot.1, writer, &progress, |_, _| (), || false)
             .expect("read the snapshot");
         let dir = tempfile::tempdir().expect("create a directory");
         let uri = format!("file://{}", dir.path().display());
@@ -411,33 +413,20 @@ mod tests {
         assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
 
-    #[test]
-    fn sleep_time_follows_the_chunk_budget() {
-        let sleep_time =
-            |barrier, took| sleep_time(barrier, Duration::from_micros(took)).as_micros();
-        let rests =
-            [100, 1_400, 3_000, 10_000_000].map(|took| sleep_time(BarrierState::None, took));
-        assert_eq!(rests, [1_100, 3_100, 3_000, 4_500]);
-        assert_eq!(sleep_time(BarrierState::Complete, 1_400), 0, "no sleep during a barrier");
-    }
-
     #[tokio::test]
-    async fn reader_does_not_sleep_when_it_would_block_pushes() {
-        // With this limit, the snapshot is always about to block pushes.
-        let (server, _) = serving_with(|config| config.shard_log_bytes_max = 1);
-        let hosted = server.all().pop().expect("one shard");
-        ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
-        let snapshot = hosted.shard.lock().open_snapshot(Lsn::ZERO).expect("the shard is serving");
-        let owner =
-            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
-        let writer = ShardWriter::new(owner, Scratch::default());
-        let reading = threads::blocking(move || {
-            let (progress, _) = watch::channel(());
-            read(&hosted, snapshot, writer, &progress, |_| Duration::from_secs(3600), || false)
-        });
-        let read = tokio::time::timeout(Duration::from_secs(60), reading).await;
-        let read = read.expect("the reader does not sleep");
-        read.expect("the reader does not panic").expect("read the snapshot");
+    async fn reader_does_not_wait_if_pushes_or_workers_would() {
+        // With a limit of 1, the snapshot is always about to block pushes.
+        for (limit, barrier) in [(1, BarrierState::None), (1 << 20, BarrierState::Complete)] {
+            let (server, _) = serving_with(|config| {
+                (config.shard_log_bytes_max, config.transfer_bytes_per_s) = (limit, 1);
+            });
+            let hosted = server.all().pop().expect("one shard");
+            let pacing = threads::blocking(move || {
+                (0..2).for_each(|_| pace(&server, &hosted, barrier, Duration::ZERO, 100));
+            });
+            let paced = tokio::time::timeout(Duration::from_secs(60), pacing).await;
+            paced.expect("the reader does not wait").expect("the reader does not panic");
+        }
     }
 
     #[test]

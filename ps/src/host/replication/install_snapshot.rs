@@ -1,6 +1,7 @@
 //! Installs a snapshot received from a primary, creating a learner replica.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ShardId};
 use downpour_node::failpoint;
@@ -10,7 +11,9 @@ use tonic::Status;
 use tracing::info;
 
 use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::replication::urgency;
 use crate::host::server_state::ServerState;
+use crate::pacing::Work;
 use crate::shard::Shard;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::ShardIdentity;
@@ -46,7 +49,9 @@ pub(crate) async fn install_snapshot(
             return Err(Status::aborted("the stream ended before the snapshot was complete"));
         };
         let missing = || Invalid::new("chunk", "is required");
-        let chunk = request?.chunk.and_then(|chunk| chunk.chunk).ok_or_else(missing)?;
+        let v1::InstallSnapshotRequest { chunk, urgent, .. } = request?;
+        let chunk = chunk.and_then(|chunk| chunk.chunk).ok_or_else(missing)?;
+        let started = Instant::now();
         if loader.load(chunk)? {
             break;
         }
@@ -55,6 +60,10 @@ pub(crate) async fn install_snapshot(
                 "cannot install snapshot of {key}: the server reached its --memory-limit"
             )));
         }
+        // While this server waits, flow control holds back the primary.
+        let priority = urgency::priority(server, key);
+        let work = Work { priority, took: started.elapsed(), sent_bytes: 0, behind: false };
+        server.process.pacer.pace(work, || urgent).await;
     }
     let state = loader.finish()?;
     let last = state.last();

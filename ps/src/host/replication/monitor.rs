@@ -1,5 +1,5 @@
 //! Monitors the shards for which this server is the primary. Removes stalled or moved replicas,
-//! sends the commit LSN to idle backups, and updates gauges.
+//! sends the commit LSN to idle backups, and updates the pacer and the gauges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,6 +31,7 @@ pub(crate) async fn run(host: Arc<ServerState>) {
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for tick in 0u32.. {
         ticker.tick().await;
+        host.process.pacer.sample();
         // Spread the checks over ticks, because sampling all shards at once takes 100 ms.
         let check_due = |shard: ShardId| (tick + shard.0).checked_rem(check_ticks) == Some(0);
         check_replicas(&host, &mut stalls, check_due);

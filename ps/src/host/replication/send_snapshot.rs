@@ -3,10 +3,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use downpour_core::cluster::priority::Priority;
 use downpour_node::failpoint;
 use downpour_node::trace::Span;
+use downpour_proto::access::Role;
+use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
+use downpour_proto::v1::replica_client::ReplicaClient;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::v1::{self, WorkKind};
 use prost::Message;
@@ -17,22 +21,28 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::host::hosted::Hosted;
+use crate::host::replication::urgency::{self, Schedule};
 use crate::host::server_state::ServerState;
+use crate::pacing::Work;
 use crate::shard::{Shard, SnapshotTransfer};
 
 /// Approximate chunk size, in bytes. The shard is locked while one chunk is read.
 const CHUNK_BYTES: usize = if cfg!(downpour_sim) { 512 } else { 256 << 10 };
 /// Maximum number of chunks queued for the connection.
 const QUEUED_CHUNKS_MAX: usize = 2;
-/// Time to wait for the learner to accept a chunk or send its final response.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The cost of a chunk as a multiple of the time to read it. Encoding and sending it take about as
+/// long each, on tasks that cannot be timed from here.
+const SEND_COST_FACTOR: u32 = 3;
+/// Time to wait for the learner to accept a chunk or send its final response. A learner that paces
+/// a transfer at its slowest needs 4 s for the chunks that are in flight.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a transfer, multiplied by the number of attempts so far.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const BACKOFF_FACTOR_MAX: u32 = 20;
 /// Number of attempts after which the primary requests a different learner.
 const ATTEMPTS_MAX: u32 = 5;
-/// A transfer ignores the throttle once the retained log uses `1 / N` of its limit, well before the
-/// learner would be dropped.
+/// A transfer is not paced once the retained log uses `1 / N` of its limit, well before the learner
+/// would be dropped.
 const URGENT_LOG_FRACTION: usize = 4;
 /// Delay between attempts to add the learner to the in-sync set.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -67,6 +77,11 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         let attempts = *hosted.transfer_attempts.lock().for_set(set);
         tokio::time::sleep(RETRY_DELAY * attempts.min(BACKOFF_FACTOR_MAX)).await;
         failpoint::pass("before-snapshot").await;
+        let is_exempt = || {
+            urgency::priority(host, hosted.key) > Priority::Drain
+                || !hosted.shard.lock().needs_transfer()
+        };
+        let turn = host.process.pacer.take_turn(is_exempt).await;
         let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
         let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
         let set = (transfer.epoch, transfer.set_version);
@@ -76,6 +91,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
             host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
             *hosted.transfer_attempts.lock().for_set(set) = 0;
             host.remove_replica(hosted, server);
+            drop(turn);
             tokio::time::sleep(RETRY_DELAY * ATTEMPTS_MAX).await;
             continue;
         }
@@ -83,7 +99,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         info!(%job, %shard, %server, epoch = %transfer.epoch, "sending snapshot to learner");
         let span = host.span(WorkKind::Transfer, hosted.key, "send snapshot");
         let sent = span.check(send(host, hosted, &transfer, &span).await);
-        drop(span);
+        drop((span, turn));
         match sent {
             Ok(()) => {
                 info!(%job, %shard, %server, "snapshot sent");
@@ -106,7 +122,9 @@ async fn send(
     span: &Span,
 ) -> Result<(), Status> {
     let address = host.peers.address(transfer.server)?;
-    let mut client = host.peers.replica(&address)?;
+    // With a connection of its own, a transfer can use its own core and never delays a fence.
+    let client = ReplicaClient::new(channel(&address, Role::Server)?);
+    let mut client = client.max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let header = v1::InstallSnapshotHeader {
         source: Some(host.me.into()),
@@ -117,28 +135,39 @@ async fn send(
         set_version: transfer.set_version,
         attempt: transfer.snapshot.number(),
     };
-    let header = v1::InstallSnapshotRequest { header: Some(header), chunk: None };
+    let header = v1::InstallSnapshotRequest { header: Some(header), ..Default::default() };
     let calling = client.install_snapshot(span.grpc(ReceiverStream::new(receiver)));
     tokio::pin!(calling);
     let timed_out = |_| Status::deadline_exceeded("timed out sending the snapshot to the learner");
     let sending = async {
         let closed = |_| Status::unavailable("the stream was closed");
         timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
-        let mut total_bytes = 0;
+        let (mut total_bytes, mut schedule) = (0, Schedule::default());
         loop {
+            hosted.sent_bytes.store(total_bytes as u64, Ordering::Relaxed);
+            let started = Instant::now();
             let chunk = hosted.shard.lock().read_snapshot(transfer.snapshot, CHUNK_BYTES);
+            let took = started.elapsed() * SEND_COST_FACTOR;
             let chunk = chunk.map_err(|gone| Status::aborted(gone.to_string()))?;
             let end = matches!(chunk, Chunk::End(_));
             let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
-            let request = v1::InstallSnapshotRequest { header: None, chunk };
+            let mut request = v1::InstallSnapshotRequest { chunk, ..Default::default() };
             let bytes = request.encoded_len();
             total_bytes += bytes;
             host.process.metrics.transferred_bytes.inc_by(bytes as u64);
+            let priority = urgency::priority(host, hosted.key);
+            let behind =
+                priority >= Priority::Deadline && schedule.is_behind(host, hosted.key, bytes);
             let is_urgent = || {
-                host.log_exceeds_fraction(URGENT_LOG_FRACTION)
-                    || hosted.shard.lock().transfer_is_urgent()
+                let shard = hosted.shard.lock();
+                // A canceled transfer must not keep the next one waiting.
+                shard.learner().is_none()
+                    || shard.transfer_is_urgent()
+                    || host.log_exceeds_fraction(URGENT_LOG_FRACTION)
             };
-            host.process.transfer_budget.acquire(bytes, is_urgent).await;
+            let work = Work { priority, took, sent_bytes: bytes, behind };
+            host.process.pacer.pace(work, &is_urgent).await;
+            request.urgent = behind || is_urgent();
             timeout(STALL_TIMEOUT, chunks.send(request))
                 .await
                 .map_err(timed_out)?
@@ -246,6 +275,7 @@ mod tests {
             zone: String::new(),
             alive: true,
             admission: Admission::Open,
+            drain_deadline_ms: None,
         });
         let mut learner_route = route(1, 2, 1, &[1]);
         learner_route.learner = Some(server(2));

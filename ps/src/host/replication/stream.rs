@@ -368,6 +368,7 @@ mod tests {
             zone: String::new(),
             alive: true,
             admission: Admission::Open,
+            drain_deadline_ms: None,
         });
         let two = changed(&view(2, route(2, 1, 1, &[1, 2])), |view| view.job = JobId(2));
         host.on_view(JobView::clone(&two));

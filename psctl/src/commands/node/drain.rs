@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use downpour_client::Coordinators;
-use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
@@ -11,25 +10,31 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::{Connection, Exit};
 use crate::output::{Format, count, plural};
-use crate::plan::{self, Options, Plan};
+use crate::plan::{self, Options, Plan, Progress};
 
 /// Interval between polls of a partial drain. The coordinator computes a plan for each one.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEADLINE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl node drain ps-1 --dry-run  # show the moves, their size and the estimated time
-  psctl node drain ps-1 --yes      # do not prompt
-  psctl node drain ps-1 --no-wait  # let the drain continue in the background
-  psctl node drain ps-1 --partial  # before a restart, in a cluster without a spare server
+  psctl node drain ps-1 --dry-run      # show the moves, their size and the estimated time
+  psctl node drain ps-1 --yes          # do not prompt
+  psctl node drain ps-1 --deadline 2m  # the machine shuts down in two minutes
+  psctl node drain ps-1 --no-wait      # let the drain continue in the background
+  psctl node drain ps-1 --partial      # before a restart, in a cluster without a spare server
 
-The server accepts no new replicas, and its replicas move to other servers a few at a time while training continues. Use `psctl node uncordon` to cancel the drain.
+The server accepts no new replicas, and its replicas move to other servers while training continues. The moves use the capacity that training leaves free, or as much as --deadline requires. Use `psctl node uncordon` to cancel the drain.
 
-Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait (with --dry-run: some replicas cannot be moved).")]
+Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait or --deadline (with --dry-run: some replicas cannot be moved).")]
 pub(crate) struct Args {
     /// Server name
     name: String,
+    /// Finish within this time, even if that slows down training and checkpoints. Also the default
+    /// for --wait
+    #[arg(long, value_name = "TIME", value_parser = parse_deadline)]
+    deadline: Option<Duration>,
     /// Do not wait for replicas that have no destination. They stay on the server, and another
     /// replica becomes the primary where there is one
     #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
@@ -40,7 +45,17 @@ pub(crate) struct Args {
     connection: Connection,
 }
 
-pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
+fn parse_deadline(text: &str) -> anyhow::Result<Duration> {
+    let deadline = humantime::parse_duration(text)?;
+    anyhow::ensure!(
+        !deadline.is_zero() && deadline <= DEADLINE_MAX,
+        "must be above 0 and at most 30d"
+    );
+    Ok(deadline)
+}
+
+pub(crate) async fn run(mut args: Args, format: Format) -> anyhow::Result<()> {
+    args.options.wait = args.options.wait.or(args.deadline);
     let coordinators = args.connection.coordinators()?;
     let node = NodeId(super::find(&args.connection.cluster().await?, &args.name)?.node);
     let planned = coordinators.plan_drain(&[node]).await?;
@@ -59,11 +74,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     plan.announce();
     warning.iter().for_each(|warning| print_status!("{warning}"));
     plan.confirm(&args.options)?;
-    coordinators.admit_node(node, Admission::Draining).await?;
+    coordinators.drain_node(node, args.deadline).await?;
     if args.partial {
-        wait_partial(&coordinators, node, &args).await?;
+        wait_partial(&coordinators, node, &args, format).await?;
     } else if !args.options.no_wait {
-        plan::wait_drained(&coordinators, &args.name, args.options.wait).await?;
+        plan::wait_drained(&coordinators, &args.name, args.options.wait(), format).await?;
     }
     plan.print_result(format)
 }
@@ -74,30 +89,36 @@ async fn wait_partial(
     coordinators: &Coordinators,
     node: NodeId,
     args: &Args,
+    format: Format,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + args.options.wait;
+    let deadline = Instant::now() + args.options.wait();
+    let mut progress = Progress::new(format);
     while Instant::now() < deadline {
         let planned = coordinators.plan_drain(&[node]).await?;
         let cluster = coordinators.cluster().await?;
-        let mut hosted = hosted(&cluster, node).peekable();
-        if hosted.peek().is_none() {
+        let view = cluster.clone().into();
+        let hosted = plan::hosted(&view, &args.name);
+        if hosted.is_empty() {
             break;
         }
-        let is_moving = hosted.any(|(_, _, route)| route.moving.is_some());
+        let is_moving = hosted.iter().any(|shard| shard.moving.is_some());
         if planned.stuck > 0 && planned.placements.is_empty() && !is_moving {
+            drop(progress);
             let stuck = plural(count(planned.stuck.into()), "replica");
             let placements = promotions(&cluster, node);
             let handover =
                 Plan::new(&cluster, v1::PlanPlacementResponse { placements, ..planned }, &[]);
-            handover.execute(coordinators, &args.options).await?;
+            handover.execute(coordinators, &args.options, format).await?;
             print_status!("{} is drained except for {stuck} without a destination", args.name);
             return Ok(());
         }
+        plan::show_drain(&mut progress, &hosted, &args.name);
         sleep(POLL_INTERVAL).await;
     }
+    drop(progress);
     // Whole seconds, because the error message shows this time.
     let left = Duration::from_secs(deadline.saturating_duration_since(Instant::now()).as_secs());
-    plan::wait_drained(coordinators, &args.name, left).await
+    plan::wait_drained(coordinators, &args.name, left, format).await
 }
 
 /// Returns the job, the index and the route of each shard that has an in-sync replica on `node`.

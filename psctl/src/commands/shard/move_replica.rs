@@ -72,7 +72,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
     plan.announce();
     plan.confirm(&args.options)?;
-    plan.execute(&coordinators, &args.options).await?;
+    plan.execute(&coordinators, &args.options, format).await?;
     plan.print_result(format)
 }
 
