@@ -196,7 +196,7 @@ impl Sampler {
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);
         let mut operator = OperatorClient::new(channel.clone());
         let calls = futures::future::try_join(
-            coordinator.get_cluster(v1::GetClusterRequest {}),
+            coordinator.get_cluster(v1::GetClusterRequest::default()),
             operator.get_events(v1::GetEventsRequest {}),
         );
         let replies =

@@ -26,6 +26,7 @@ use crate::raft::peers::{Group, PeerQueues, PeerTransport, Receiver};
 use crate::raft::sled_disk::SledDisk;
 use crate::raft::{Driver, Fatal, Handle};
 use crate::service::Service;
+use crate::service::watch::Watches;
 
 /// Time allowed for connections to close after their streams have ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,12 +111,14 @@ pub async fn run_on<D: Disk>(
     // Raft streams must stay open until leadership is transferred, so they close after `stop`.
     let closed = CancellationToken::new();
     let _close = closed.clone().drop_guard();
+    let (watches, publishing) = Watches::new(&handle, group.clone(), traces, closed.clone());
+    node.shutdown.spawn("watches", publishing);
     let (service, operator) = Service::servers(
         handle.clone(),
         liveness,
         group.clone(),
         placer,
-        traces,
+        watches,
         config.timing(),
         closed.clone(),
     );

@@ -32,13 +32,13 @@ use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
 use crate::leader::store_checks;
-use crate::leader::traces::Traces;
 use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
 use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
 use membership_guard::MembershipGuard;
+use watch::Watches;
 
 /// Maximum number of rolled-back push ranges in one session renewal.
 const ROLLED_BACK_MAX: u64 = 64;
@@ -46,6 +46,13 @@ const ROLLED_BACK_MAX: u64 = 64;
 /// once decoded. The largest valid requests are commands, and heartbeats with about 30 bytes per
 /// primary shard.
 const REQUEST_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
+
+/// Returns the minimum interval between two wakeups of all `waiters`. It limits them to 10,000
+/// wakeups per second in total, however fast the state changes, and delays none in a small cluster.
+fn wakeup_interval(waiters: usize) -> Duration {
+    // A client reconnects if its watch sends no first event within 400 ms.
+    Duration::from_millis(if waiters < 50 { 0 } else { (waiters as u64 / 10).min(250) })
+}
 
 /// Intervals and timeouts that are sent to servers and clients.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +75,7 @@ pub struct Service {
     liveness: Arc<Mutex<Liveness>>,
     group: Group,
     placer: Placer,
-    traces: Traces,
+    watches: Watches,
     timing: Timing,
     stop: CancellationToken,
 }
@@ -86,12 +93,12 @@ impl Service {
         liveness: Arc<Mutex<Liveness>>,
         group: Group,
         placer: Placer,
-        traces: Traces,
+        watches: Watches,
         timing: Timing,
         stop: CancellationToken,
     ) -> (Guarded<CoordinatorServer<Service>>, Guarded<OperatorServer<Service>>) {
         let guard = MembershipGuard(handle.clone());
-        let service = Service { handle, liveness, group, placer, traces, timing, stop };
+        let service = Service { handle, liveness, group, placer, watches, timing, stop };
         let operator = OperatorServer::new(service.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -114,7 +121,7 @@ impl Service {
         self.handle.read().await.map_err(|error| self.status(error))
     }
 
-    fn view(&self, job: JobId) -> Result<(Arc<Cluster>, JobView), Status> {
+    fn view(&self, job: JobId) -> Result<(Arc<Cluster>, Arc<JobView>), Status> {
         let cluster = self.handle.cluster();
         let view = cluster.job(job).map(|job| job.view.clone());
         let view = view.ok_or_else(|| Status::not_found(format!("job {job} was deleted")))?;
@@ -296,11 +303,7 @@ impl Coordinator for Service {
                 "this coordinator has not caught up with the cluster state yet",
             ));
         }
-        let job = Some(request.job).filter(|&job| job != 0).map(JobId);
-        let (group, traces) = (self.group.clone(), self.traces.clone());
-        let events =
-            watch::events(self.handle.watch_cluster(), job, group, traces, self.stop.clone());
-        Ok(Response::new(events))
+        Ok(Response::new(self.watches.open(request, self.handle.cluster().version)))
     }
 
     async fn change_in_sync(
@@ -341,7 +344,7 @@ impl Coordinator for Service {
         let Reply::Created { job, created } = reply else { return Err(mismatch()) };
         let (_, view) = self.view(job)?;
         info!(%job, name = view.spec.name, created, "job created or found");
-        Ok(Response::new(v1::CreateJobResponse { view: Some((&view).into()), created }))
+        Ok(Response::new(v1::CreateJobResponse { view: Some(view.as_ref().into()), created }))
     }
 
     async fn delete_job(
@@ -406,7 +409,7 @@ impl Coordinator for Service {
         Ok(Response::new(v1::OpenSessionResponse {
             session: session.0,
             timeout_ms: self.timing.session_timeout_ms,
-            view: Some((&view).into()),
+            view: Some(view.as_ref().into()),
             nodes: cluster.nodes.values().map(|node| (&node.view).into()).collect(),
         }))
     }
@@ -547,7 +550,11 @@ impl Coordinator for Service {
         request: Request<v1::GetClusterRequest>,
     ) -> RpcResult<v1::GetClusterResponse> {
         let cluster = self.read().await?;
-        let (caller, mut reply) = (Caller::of(&request), self.cluster_reply(&cluster));
+        let caller = Caller::of(&request);
+        let mut reply = match request.get_ref() {
+            request if request.brief_job.is_empty() => self.cluster_reply(&cluster),
+            request => self.brief_reply(&cluster, request),
+        };
         reply.jobs.retain(|job| {
             let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
             spec.is_some_and(|spec| caller.may_access(&spec.name))

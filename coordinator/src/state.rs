@@ -121,12 +121,13 @@ pub struct Node {
 /// The state of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Job {
-    /// The job as clients and servers see it.
-    pub view: JobView,
+    /// The job as clients and servers see it. Copies of the job share it, because most commands
+    /// leave it unchanged.
+    pub view: Arc<JobView>,
     /// Key-value labels for operators and tools.
     pub labels: BTreeMap<String, String>,
     /// Open sessions.
-    pub sessions: BTreeMap<SessionId, Session>,
+    pub sessions: BTreeMap<SessionId, Arc<Session>>,
     /// The job's open, last complete and last failed checkpoints, and its schedule.
     pub checkpoints: v1::JobCheckpoints,
     /// Initialization state of the dense variables.
@@ -317,6 +318,13 @@ impl State {
         Arc::make_mut(
             self.cluster.jobs.get_mut(&job).expect("the caller checked that the job exists"),
         )
+    }
+}
+
+impl Job {
+    /// Returns the view for modification, cloning it if a published state still shares it.
+    fn view_mut(&mut self) -> &mut JobView {
+        Arc::make_mut(&mut self.view)
     }
 }
 

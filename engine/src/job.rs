@@ -243,10 +243,11 @@ impl JobBuilder {
                 // The previous run may have been interrupted before it restored its best model.
                 best::restore_if_due(coordinators, &self.name, false).await?;
             }
-            let known = match coordinators.job(&self.name).await {
-                Ok(view) => Some(view.spec),
-                Err(downpour_client::Error::NotFound { .. }) if !self.must_exist => None,
-                Err(error) => return Err(error),
+            let status = resume::status(coordinators, &self.name).await?;
+            let known = match status.and_then(|job| job.view?.spec?.try_into().ok()) {
+                // This call reports why the job cannot be opened.
+                None if self.must_exist => Some(coordinators.job(&self.name).await?.spec),
+                known => known,
             };
             let is_new = known.is_none();
             let spec = self.spec(known.clone());

@@ -232,7 +232,10 @@ impl TrainBuilder {
             dataset.as_ref(),
             self.job.request_seq(),
             validation,
-            |status, plan| optimizers.check_join(status, plan, self.restart_schedule),
+            |status, plan| {
+                let view = self.job.session().state().view.clone();
+                optimizers.check_join(view, status, plan, self.restart_schedule)
+            },
         );
         cluster.block_on(joined)?.map(Some)
     }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{error, info};
 
 use crate::config::Common;
@@ -28,6 +29,14 @@ pub struct Node {
     pub registry: Registry,
 }
 
+/// Raises this process's soft limit on open files to its hard limit. The usual soft limit of 1,024
+/// is too low for a connection from every worker of a large job.
+pub fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If this fails, the process still works with fewer connections.
+    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
 /// Runs `serve` as the process `service`, with a multi-threaded runtime, telemetry, signal handling
 /// and the HTTP endpoint.
 ///
@@ -39,6 +48,7 @@ where
     S: FnOnce(Node) -> F,
     F: Future<Output = anyhow::Result<()>>,
 {
+    raise_open_file_limit();
     let ended = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

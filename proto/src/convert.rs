@@ -1,6 +1,7 @@
 //! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
 pub mod clock;
+pub mod delta;
 mod task_queue;
 pub mod validate;
 mod validation;
@@ -397,24 +398,31 @@ impl TryFrom<v1::ClosedSessions> for ClosedSessions {
 
 impl From<&JobView> for v1::JobView {
     fn from(view: &JobView) -> Self {
-        let shards = (0..).map(ShardId).zip(&view.shards);
-        v1::JobView {
-            job: view.job.0,
-            spec: Some((&view.spec).into()),
-            version: view.version,
-            variables: view.variables.iter().map(Into::into).collect(),
-            shards: shards.map(|(shard, route)| shard_route(shard, route)).collect(),
-            sessions: Some((&view.sessions).into()),
-            checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
-            restore: view.requests.restore.as_ref().map(Into::into),
-            rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
-            paused: view.requests.paused,
-            evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
-            eviction_reasons: (view.requests.eviction_reasons.clone().into_iter())
-                .map(|(session, reason)| v1::EvictionReason { session: session.0, reason })
-                .collect(),
-            consistency: Some((&view.consistency).into()),
-        }
+        job_view(view, (0..).map(ShardId).zip(&view.shards))
+    }
+}
+
+/// Converts a job's view, with only the routes in `shards`.
+pub fn job_view<'a>(
+    view: &JobView,
+    shards: impl Iterator<Item = (ShardId, &'a ShardRoute)>,
+) -> v1::JobView {
+    v1::JobView {
+        job: view.job.0,
+        spec: Some((&view.spec).into()),
+        version: view.version,
+        variables: view.variables.iter().map(Into::into).collect(),
+        shards: shards.map(|(shard, route)| shard_route(shard, route)).collect(),
+        sessions: Some((&view.sessions).into()),
+        checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
+        restore: view.requests.restore.as_ref().map(Into::into),
+        rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
+        paused: view.requests.paused,
+        evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
+        eviction_reasons: (view.requests.eviction_reasons.clone().into_iter())
+            .map(|(session, reason)| v1::EvictionReason { session: session.0, reason })
+            .collect(),
+        consistency: Some((&view.consistency).into()),
     }
 }
 

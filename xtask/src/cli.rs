@@ -105,6 +105,9 @@ pub(crate) struct Bench {
     /// Directory with the binaries that --state measures, such as those of an older build
     #[arg(long, requires = "state", value_name = "DIR")]
     pub(crate) bin_dir: Option<PathBuf>,
+    /// Measure a coordinator with up to 200 simulated servers and 2,000 workers instead
+    #[arg(long, conflicts_with_all = ["train", "python", "data", "serve"])]
+    pub(crate) coordinator: bool,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -197,6 +200,7 @@ mod tests {
             state: false,
             mib: None,
             bin_dir: None,
+            coordinator: false,
             output,
         };
         for (line, expected) in [

@@ -111,6 +111,19 @@ pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
     process::exec(&mut state)
 }
 
+/// Uses release binaries, because the results are published.
+pub(crate) fn bench_coordinator(root: &Path, bench: Bench) -> Result<()> {
+    let mut command = build(root, "release", &[BENCH], BENCH.1)?;
+    command.arg("coordinator");
+    if bench.quick {
+        command.args(["--size=50,500,1024", "--steady=4s"]);
+    }
+    if bench.output == Output::Json {
+        command.args(["-o", "json"]);
+    }
+    process::exec(&mut command)
+}
+
 /// Uses release binaries, so that timing matches production.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
     let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");

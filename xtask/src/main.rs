@@ -56,6 +56,7 @@ fn run(command: Command) -> Result<()> {
         Command::Bench(bench) if bench.data => cluster::bench_data(root, bench)?,
         Command::Bench(bench) if bench.serve => cluster::bench_serve(root, bench)?,
         Command::Bench(bench) if bench.state => cluster::bench_state(root, bench)?,
+        Command::Bench(bench) if bench.coordinator => cluster::bench_coordinator(root, bench)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {

@@ -17,6 +17,7 @@ use downpour_psctl::output::Format;
 mod baseline;
 mod commands;
 mod consistency;
+mod coordinator;
 mod plot;
 mod table;
 
@@ -41,6 +42,7 @@ enum Command {
     Baseline(commands::baseline::Args),
     Consistency(commands::consistency::Args),
     State(commands::state::Args),
+    Coordinator(coordinator::Args),
     Table(table::Args),
 }
 
@@ -55,6 +57,7 @@ fn main() -> ExitCode {
         Command::Baseline(args) => commands::baseline::run(&args, output),
         Command::Consistency(args) => commands::consistency::run(&args, output),
         Command::State(args) => commands::state::run(&args, output),
+        Command::Coordinator(args) => coordinator::run(&args, output),
         Command::Table(args) => table::run(&args, output),
     };
     exit_code("downpour-bench", result)

@@ -1,5 +1,6 @@
 //! RPCs to the coordinator group, with leader discovery and retries.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -208,6 +209,27 @@ impl Coordinators {
         }
     }
 
+    /// Returns the brief status of the job with the given name, or `None` if there is no such job.
+    /// Unlike [`Coordinators::cluster`], it is cheap enough for every worker to call.
+    ///
+    /// The status has no shard reports, only `loaded_shards`, and has sessions only if
+    /// `with_sessions` is set. Its view has only the routes of shards without a live primary.
+    ///
+    /// # Errors
+    /// See [`Coordinators::call`].
+    pub async fn brief_status(
+        &self,
+        name: &str,
+        with_sessions: bool,
+    ) -> Result<Option<v1::JobStatus>, Error> {
+        let request = v1::GetClusterRequest { brief_job: name.into(), with_sessions };
+        let reply = self.call("read the cluster", |mut member| {
+            let request = request.clone();
+            async move { member.get_cluster(request).await }
+        });
+        Ok(brief_status(reply.await?, name))
+    }
+
     /// Deletes a job and all its state.
     ///
     /// # Errors
@@ -361,7 +383,7 @@ impl Coordinators {
     /// See [`Coordinators::call`].
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse, Error> {
         self.call("read the cluster", |mut member| async move {
-            member.get_cluster(v1::GetClusterRequest {}).await
+            member.get_cluster(v1::GetClusterRequest::default()).await
         })
         .await
     }
@@ -424,6 +446,20 @@ fn view(view: Option<v1::JobView>) -> Result<JobView, Error> {
     JobView::try_from(view).map_err(|invalid| protocol_error(invalid.to_string()))
 }
 
+/// Extracts a job's brief status, also from the full response of an older coordinator.
+fn brief_status(cluster: v1::GetClusterResponse, name: &str) -> Option<v1::JobStatus> {
+    let mut status = cluster.jobs.into_iter().find(|job| {
+        job.view.as_ref().and_then(|view| view.spec.as_ref()).is_some_and(|spec| spec.name == name)
+    })?;
+    let alive = cluster.nodes.iter().filter(|node| node.alive);
+    let alive = BTreeSet::from_iter(alive.map(|node| (node.node, node.incarnation)));
+    let is_alive = |server: v1::ServerRef| alive.contains(&(server.node, server.incarnation));
+    status.view.as_mut()?.shards.retain(|route| !route.primary.is_some_and(is_alive));
+    let loaded = status.reports.drain(..).filter(|report| report.last_lsn > 0);
+    status.loaded_shards += loaded.count() as u32;
+    Some(status)
+}
+
 /// Returns an error for the first field in which two specs of a job differ.
 pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error> {
     let fields = [
@@ -439,4 +475,25 @@ pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error>
         cluster: cluster.to_string(),
         wanted: wanted_value.to_string(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::state::tests::{node, view};
+
+    #[test]
+    fn full_response_of_an_old_coordinator_is_made_brief() {
+        let report = |last_lsn| v1::ShardReport { last_lsn, ..Default::default() };
+        let (view, reports) = (Some((&view(1)).into()), vec![report(0), report(7)]);
+        let cluster = v1::GetClusterResponse {
+            jobs: vec![v1::JobStatus { view, reports, ..Default::default() }],
+            nodes: vec![(&node(1, 1, true)).into(), (&node(2, 2, false)).into()],
+            ..Default::default()
+        };
+        assert_eq!(brief_status(cluster.clone(), "other"), None);
+        let status = brief_status(cluster, "job").unwrap();
+        let down = Vec::from_iter(status.view.unwrap().shards.iter().map(|route| route.shard));
+        assert_eq!((down, status.loaded_shards), (vec![1], 1));
+    }
 }

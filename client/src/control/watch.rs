@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::JobId;
+use downpour_proto::convert::delta::WatchedViews;
 use downpour_proto::v1;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::control::state::JobState;
 use crate::{Coordinators, Error};
@@ -56,16 +57,21 @@ impl JobWatch {
     pub(crate) async fn follow(self, coordinators: Coordinators) {
         let job = self.current().view.job;
         let (mut turn, mut attempt, mut first_event_timeout) = (0, 0, FIRST_EVENT_TIMEOUT_MIN);
+        let mut resumes = true;
         loop {
             let started = Instant::now();
-            let ended = match timeout(first_event_timeout, open_watch(&coordinators, job, turn))
-                .await
-            {
+            let known = resumes.then(|| self.current());
+            let opening = open_watch(&coordinators, job, known, turn);
+            let ended = match timeout(first_event_timeout, opening).await {
                 Ok(Ok(events)) => {
                     first_event_timeout = FIRST_EVENT_TIMEOUT_MIN;
                     self.follow_one(&coordinators, events, started).await
                 }
-                Ok(Err(status)) => Err(status.message().to_owned()),
+                Ok(Err(status)) => {
+                    // The known view may be from a group that has since lost its data.
+                    resumes &= status.code() != Code::InvalidArgument;
+                    Err(status.message().to_owned())
+                }
                 Err(_) => {
                     first_event_timeout = (2 * first_event_timeout).min(FIRST_EVENT_TIMEOUT_MAX);
                     Err("the coordinator sent no initial event".into())
@@ -83,7 +89,7 @@ impl JobWatch {
     async fn follow_one(
         &self,
         coordinators: &Coordinators,
-        (mut events, mut next): (Streaming<v1::WatchEvent>, Option<v1::WatchEvent>),
+        (mut events, mut next): (Events, Option<v1::WatchEvent>),
         started: Instant,
     ) -> Result<(), String> {
         let refresh_requested = async {
@@ -95,7 +101,7 @@ impl JobWatch {
                 coordinators.update_members(event.coordinators.clone(), event.coordinators_version);
                 let event = Event::read(event).map_err(|error| error.to_string())?;
                 self.update(|state| event.apply(state));
-                next = events.message().await.map_err(|status| status.message().to_owned())?;
+                next = events.next().await.map_err(|status| status.message().to_owned())?;
             }
             Ok(())
         };
@@ -106,17 +112,37 @@ impl JobWatch {
     }
 }
 
-/// Opens a watch on a job, and returns the stream and its first event.
+/// Opens a watch on a job, and returns the stream and its first event. The coordinator does not
+/// send the routes of the `known` state again.
 async fn open_watch(
     coordinators: &Coordinators,
     job: JobId,
+    known: Option<Arc<JobState>>,
     turn: usize,
-) -> Result<(Streaming<v1::WatchEvent>, Option<v1::WatchEvent>), Status> {
+) -> Result<(Events, Option<v1::WatchEvent>), Status> {
     let member = coordinators.any_member(turn);
     let mut member = member.map_err(|error| Status::unavailable(error.to_string()))?;
-    let mut events = member.watch(v1::WatchRequest { job: job.0 }).await?.into_inner();
-    let first = events.message().await?;
+    let (view_version, views) = known
+        .map(|known| (known.view.version, WatchedViews::starting_from(&known.view)))
+        .unwrap_or_default();
+    let request = v1::WatchRequest { job: job.0, deltas: true, view_version };
+    let mut events = Events { stream: member.watch(request).await?.into_inner(), views };
+    let first = events.next().await?;
     Ok((events, first))
+}
+
+/// A watch stream whose events have complete views.
+struct Events {
+    stream: Streaming<v1::WatchEvent>,
+    views: WatchedViews,
+}
+
+impl Events {
+    async fn next(&mut self) -> Result<Option<v1::WatchEvent>, Status> {
+        let Some(mut event) = self.stream.message().await? else { return Ok(None) };
+        self.views.expand(&mut event)?;
+        Ok(Some(event))
+    }
 }
 
 struct Event {

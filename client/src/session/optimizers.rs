@@ -65,6 +65,14 @@ impl Session {
         &self,
         change: impl Fn(&mut Variable, ScheduleTime) -> Result<(), E>,
     ) -> Result<Vec<(Variable, Variable)>, E> {
+        // Every worker checks its optimizers when it starts, and usually changes nothing.
+        let name = self.state().view.spec.name.clone();
+        let brief = self.0.coordinators.brief_status(&name, false).await?.and_then(|job| job.view);
+        let brief = brief.filter(|view| view.job == self.job().0).ok_or(Error::JobDeleted)?;
+        self.wait_for_version(brief.version).await?;
+        if changes_at(&self.state().view, UNKNOWN_TIME, &change)?.is_empty() {
+            return Ok(Vec::new());
+        }
         let (view, status, loads) = self.committed().await?;
         self.wait_for_version(view.version).await?;
         let mut changes = changes_at(&view, UNKNOWN_TIME, &change)?;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use downpour_core::id::ShardId;
 use downpour_core::protocol::task_queue::TaskQueue;
-use downpour_proto::v1;
+use downpour_core::routing::ShardRoute;
+use downpour_proto::{convert, v1};
 
 use super::Service;
 use crate::leader::liveness::Liveness;
 use crate::state::members::Member;
-use crate::state::{Cluster, Job, Node};
+use crate::state::{Cluster, Job, Node, ServerStatus};
 
 impl Service {
     pub(super) fn cluster_reply(&self, cluster: &Cluster) -> v1::GetClusterResponse {
@@ -32,25 +33,60 @@ impl Service {
             server: Some(node.view.server.into()),
             load: liveness.load(node.view.server),
         };
-        let jobs = cluster.jobs.iter();
+        let job_status = |job: &Arc<Job>| {
+            let task_queue = cluster.task_queues.get(&job.view.job);
+            v1::JobStatus {
+                view: Some(job.view.as_ref().into()),
+                sessions: sessions(job, task_queue, &liveness),
+                reports: reports(job, &liveness).collect(),
+                ..summary(job, task_queue, &liveness)
+            }
+        };
         v1::GetClusterResponse {
             version: cluster.version,
             members: self.group.current_members(cluster).list.into_iter().map(member).collect(),
             nodes: cluster.nodes.values().map(|node| (&node.view).into()).collect(),
-            jobs: jobs
-                .map(|(id, job)| job_status(job, cluster.task_queues.get(id), &liveness))
-                .collect(),
+            jobs: cluster.jobs.values().map(job_status).collect(),
             loads: cluster.nodes.values().map(load).collect(),
         }
     }
+
+    /// Returns the brief status of one job, which every worker reads several times.
+    pub(super) fn brief_reply(
+        &self,
+        cluster: &Cluster,
+        request: &v1::GetClusterRequest,
+    ) -> v1::GetClusterResponse {
+        let job_status = |job: &Arc<Job>| {
+            let is_alive = |server| cluster.server_status(server) == ServerStatus::Alive;
+            let is_down =
+                |(_, route): &(ShardId, &ShardRoute)| !route.primary.is_some_and(is_alive);
+            let routes = (0..).map(ShardId).zip(&job.view.shards);
+            let view = convert::job_view(&job.view, routes.filter(is_down));
+            let view = Some(v1::JobView { sessions: None, ..view });
+            let (task_queue, liveness) =
+                (cluster.task_queues.get(&job.view.job), self.liveness.lock());
+            let mut status = v1::JobStatus { view, ..summary(job, task_queue, &liveness) };
+            if job.view.requests.restore.is_some() {
+                let loaded = reports(job, &liveness).filter(|report| report.last_lsn > 0);
+                status.loaded_shards = loaded.count() as u32;
+            }
+            if request.with_sessions {
+                status.sessions = sessions(job, task_queue, &liveness);
+            }
+            status
+        };
+        let named = cluster.jobs.values().filter(|job| job.view.spec.name == request.brief_job);
+        let jobs = named.map(job_status).collect();
+        v1::GetClusterResponse { version: cluster.version, jobs, ..Default::default() }
+    }
 }
 
-fn job_status(
+fn sessions(
     job: &Job,
     task_queue: Option<&Arc<TaskQueue>>,
     liveness: &Liveness,
-) -> v1::JobStatus {
-    let id = job.view.job;
+) -> Vec<v1::SessionView> {
     let sessions = job.sessions.iter().map(|(&number, session)| {
         let holder = task_queue.and_then(|task_queue| task_queue.leases(number));
         v1::SessionView {
@@ -64,21 +100,24 @@ fn job_status(
             tasks_started: holder.map_or(0, |one| one.started.len()) as u32,
         }
     });
-    let reports = (0..)
-        .map(ShardId)
-        .zip(&job.view.shards)
-        .filter(|(_, route)| !route.lost())
-        .filter_map(|(shard, _)| liveness.last_report(id, shard));
+    sessions.collect()
+}
+
+fn reports(job: &Job, liveness: &Liveness) -> impl Iterator<Item = v1::ShardReport> {
+    let routes = (0..).map(ShardId).zip(&job.view.shards).filter(|(_, route)| !route.lost());
+    routes.filter_map(|(shard, _)| liveness.last_report(job.view.job, shard))
+}
+
+/// Returns a job's status without its view, sessions and reports.
+fn summary(job: &Job, task_queue: Option<&Arc<TaskQueue>>, liveness: &Liveness) -> v1::JobStatus {
     let checkpoints = &job.checkpoints;
     v1::JobStatus {
-        view: Some((&job.view).into()),
         labels: job.labels.clone().into_iter().collect(),
-        sessions: sessions.collect(),
-        reports: reports.collect(),
         file_failures: liveness.file_failures(&job.view),
         saved_shards: checkpoints.open.as_ref().map_or(0, |open| open.saved.len() as u32),
         checkpoints: Some(without_files(checkpoints)),
         task_queue: task_queue.map(|task_queue| task_queue.as_ref().into()),
+        ..v1::JobStatus::default()
     }
 }
 

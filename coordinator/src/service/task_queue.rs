@@ -1,14 +1,13 @@
 //! RPCs through which workers get tasks from their job's task queue.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::task_queue::{Advance, TaskQueue};
+use downpour_core::protocol::task_queue::Advance;
 use downpour_proto::v1;
 use tonic::Status;
 
-use super::Service;
+use super::{Service, wakeup_interval};
 use crate::state::Cluster;
 use crate::state::command::{self, Body};
 
@@ -53,16 +52,25 @@ impl Service {
 
     async fn wait_for_update(&self, task_request: &TaskRequest, wait: Duration) {
         let mut changes = self.handle.watch_cluster();
-        let mut seen: Option<Arc<TaskQueue>> = None;
-        let update = changes.wait_for(|cluster| {
-            // Skip the check if this task queue is unchanged, as it is after most commands.
-            let now = cluster.task_queues.get(&task_request.job);
-            let same = now.zip(seen.as_ref()).is_some_and(|(now, seen)| Arc::ptr_eq(now, seen));
-            seen = now.cloned();
-            !(same && task_request.is_open(cluster)) && task_request.update(cluster) != Update::None
-        });
+        let update = async {
+            loop {
+                let cluster = changes.borrow_and_update().clone();
+                if task_request.update(&cluster) != Update::None {
+                    return;
+                }
+                let task_queue = cluster.task_queues.get(&task_request.job);
+                let interval = wakeup_interval(task_queue.map_or(0, |one| one.worker_count()));
+                drop(cluster);
+                if !interval.is_zero() {
+                    tokio::time::sleep(interval).await;
+                }
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
         tokio::select! {
-            _ = update => {}
+            () = update => {}
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}
         }
@@ -113,11 +121,14 @@ impl TaskRequest {
             return v1::AdvanceTaskQueueResponse::default();
         };
         let holder = task_queue.leases(self.session);
+        let mut view = v1::TaskQueueView::from(task_queue.as_ref());
+        // Workers do not use this list, which may name all of them.
+        view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
         v1::AdvanceTaskQueueResponse {
             started: holder.map_or_else(Vec::new, |one| one.started.iter().copied().collect()),
             ahead: holder.map_or_else(Vec::new, |one| one.ahead.iter().copied().collect()),
             slow: task_queue.is_straggler(self.session),
-            task_queue: Some(task_queue.as_ref().into()),
+            task_queue: Some(view),
         }
     }
 }

@@ -3,6 +3,8 @@
 //! Workers wait at the barrier until all shards are saved. The checkpoint therefore contains no
 //! partial push, and its task queue matches its rows exactly.
 
+use std::sync::Arc;
+
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::consistency::Consistency;
@@ -64,8 +66,9 @@ impl Job {
     }
 
     pub(super) fn set_barrier(&mut self, barrier: BarrierState, version: u64) {
-        if let Some(spec) = &mut self.view.requests.checkpoint {
-            (spec.barrier, self.view.version) = (barrier, version);
+        let view = Arc::make_mut(&mut self.view);
+        if let Some(spec) = &mut view.requests.checkpoint {
+            (spec.barrier, view.version) = (barrier, version);
             let open = self.checkpoints.open.as_mut().and_then(|open| open.spec.as_mut());
             open.into_iter()
                 .for_each(|known| known.barrier = v1::CheckpointSpec::from(&*spec).barrier);

@@ -79,8 +79,8 @@ impl State {
             awaited,
             ..v1::OpenCheckpoint::default()
         });
-        job.view.requests.checkpoint = Some(request);
-        job.view.version = version;
+        job.view_mut().requests.checkpoint = Some(request);
+        job.view_mut().version = version;
         self.capture(id);
         Ok(Reply::Done)
     }
@@ -131,7 +131,7 @@ impl State {
             return Ok(Reply::Done);
         }
         let job = self.job_mut(end.job);
-        job.view.version = version;
+        job.view_mut().version = version;
         match end.error.is_empty() {
             true => _ = job.end_checkpoint(String::new(), Some(end.ended_ms)),
             false => self.abort_checkpoint(end.job, &end.error, Some(end.ended_ms)),
@@ -224,7 +224,7 @@ impl State {
         let is_dense = |variable: &&Variable| matches!(variable.spec.shape, Shape::Dense(_));
         let job = Job {
             dense: variables.iter().filter(is_dense).map(dense).collect(),
-            view: JobView {
+            view: Arc::new(JobView {
                 job: id,
                 spec,
                 version: self.cluster.version,
@@ -233,7 +233,7 @@ impl State {
                 sessions: ClosedSessions { high_water, open: [].into() },
                 requests: JobRequests { restore: Some(request), ..JobRequests::default() },
                 consistency,
-            },
+            }),
             labels,
             sessions: [].into(),
             checkpoints: v1::JobCheckpoints { schedule, ..v1::JobCheckpoints::default() },
@@ -265,7 +265,7 @@ impl Job {
         ended_ms: Option<u64>,
     ) -> Option<CheckpointRef> {
         let (open, request) =
-            self.checkpoints.open.take().zip(self.view.requests.checkpoint.take())?;
+            self.checkpoints.open.take().zip(self.view_mut().requests.checkpoint.take())?;
         let checkpoint_ref =
             CheckpointRef::new(&request.uri, &*self.view.spec.name, &*request.checkpoint);
         let ended = v1::EndedCheckpoint {

@@ -35,7 +35,7 @@ impl State {
             "consistency",
             format!("job {name}: consistency changed from {was} to {wanted}"),
         );
-        let view = &mut self.job_mut(id).view;
+        let view = self.job_mut(id).view_mut();
         (view.consistency, view.version) = (wanted, version);
         Ok(Reply::ViewVersion(version))
     }

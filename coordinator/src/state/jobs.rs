@@ -68,7 +68,7 @@ impl State {
             consistency: downpour_core::protocol::consistency::Consistency::default(),
         };
         let job_state = Job {
-            view,
+            view: Arc::new(view),
             labels: BTreeMap::new(),
             sessions: BTreeMap::new(),
             checkpoints: downpour_proto::v1::JobCheckpoints::default(),
@@ -99,7 +99,7 @@ impl State {
     pub(super) fn pause_job(&mut self, id: JobId, paused: bool) -> Outcome {
         let version = self.cluster.version;
         let name = self.job(id)?.view.spec.name.clone();
-        let view = &mut self.job_mut(id).view;
+        let view = self.job_mut(id).view_mut();
         let changed = view.requests.paused != paused;
         if changed {
             (view.requests.paused, view.version) = (paused, version);
@@ -171,8 +171,8 @@ impl State {
         self.check_size_limit(more * VARIABLE_BYTES)?;
         let job = self.job_mut(id);
         if variables.len() > job.view.variables.len() {
-            job.view.variables = variables;
-            job.view.version = version;
+            job.view_mut().variables = variables;
+            job.view_mut().version = version;
         }
         let defined = numbers.into_iter().map(|number| define_one(job, number, session)).collect();
         Ok(Reply::Defined { variables: defined, version: job.view.version })
@@ -291,7 +291,7 @@ fn define_one(job: &mut Job, number: VariableId, session: SessionId) -> Defined 
 /// Rejects the command if the job has changed since the caller read it. It may have been rolled
 /// back and be training again, so the caller must decide again whether to delete it.
 pub(super) fn check_version(job: &Job, if_version: Option<u64>) -> Result<(), Rejection> {
-    let JobView { version, spec, .. } = &job.view;
+    let JobView { version, spec, .. } = &*job.view;
     if if_version.is_none_or(|seen| seen == *version) {
         return Ok(());
     }

@@ -211,14 +211,14 @@ impl State {
             job.view.shards.len(),
         );
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();
-        job.view.requests.add_rollback(Rollback { shards: epochs, ..from });
+        job.view_mut().requests.add_rollback(Rollback { shards: epochs, ..from });
         if all {
             job.labels = labels;
         }
         for (shard, route) in routes {
-            job.view.shards[shard.0 as usize] = route;
+            job.view_mut().shards[shard.0 as usize] = route;
         }
-        job.view.version = version;
+        job.view_mut().version = version;
         job.revoke_initializers();
         self.abort_checkpoint(id, "a shard was rolled back to an older checkpoint", None);
         if all {

@@ -33,7 +33,7 @@ impl State {
         for line in describe_changes(&changes) {
             self.record_event("optimizer", format!("job {name}: {line}"));
         }
-        let view = &mut self.job_mut(id).view;
+        let view = self.job_mut(id).view_mut();
         (view.variables, view.version) = (variables, version);
         Ok(Reply::ViewVersion(version))
     }
@@ -41,7 +41,7 @@ impl State {
     /// Makes the schedules that are given in epochs start again, because the job has new data.
     pub(super) fn start_new_data(&mut self, id: JobId) {
         let version = self.cluster.version;
-        let view = &mut self.job_mut(id).view;
+        let view = self.job_mut(id).view_mut();
         for variable in &mut view.variables {
             let mut new = variable.clone();
             new.start_new_data();

@@ -144,7 +144,7 @@ impl State {
             self.record_event("move", text);
         }
         let version = self.cluster.version;
-        let view = &mut self.job_mut(id).view;
+        let view = self.job_mut(id).view_mut();
         view.version = version;
         view.shards[shard.0 as usize] = route;
     }

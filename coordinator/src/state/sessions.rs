@@ -1,5 +1,7 @@
 //! Client sessions. Session IDs increase across all jobs and are never reused (protocol 1.4).
 
+use std::sync::Arc;
+
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::id::{JobId, SessionId};
 
@@ -27,7 +29,7 @@ impl State {
         self.check_size_limit(SESSION_BYTES)?;
         self.last.session += 1;
         let session = SessionId(self.last.session);
-        self.job_mut(job).sessions.insert(session, Session { name, kind });
+        self.job_mut(job).sessions.insert(session, Arc::new(Session { name, kind }));
         self.requests.insert(request, CachedResponse::Session(session));
         Ok(Reply::Opened(session))
     }
@@ -42,11 +44,15 @@ impl State {
             self.release_tasks(id, session);
             let job = self.job_mut(id);
             job.sessions.remove(&session);
-            let closed = &mut job.view.sessions;
-            closed.high_water = closed.high_water.max(session.0);
-            let below = ..=SessionId(closed.high_water);
-            closed.open = job.sessions.range(below).map(|(&open, _)| open).collect();
-            job.view.version = version;
+            let view = Arc::make_mut(&mut job.view);
+            let closed = &mut view.sessions;
+            closed.open.remove(&session);
+            if session.0 > closed.high_water {
+                let passed = job.sessions.range(SessionId(closed.high_water + 1)..session);
+                closed.open.extend(passed.map(|(&open, _)| open));
+                closed.high_water = session.0;
+            }
+            view.version = version;
             self.no_longer_awaited(id, session);
         }
         Ok(Reply::Done)
@@ -64,12 +70,13 @@ impl State {
         if session.0 > self.last.session {
             return Err(Rejection::NotFound(format!("session {session} has never existed")));
         }
-        let Some(Session { name, .. }) = job.sessions.get(&session) else {
+        let Some(Session { name, .. }) = job.sessions.get(&session).map(AsRef::as_ref) else {
             return Ok(Reply::Changed(false));
         };
         let (name, job_name) = (name.clone(), job.view.spec.name.clone());
         let why = reason.as_ref().map_or_else(String::new, |reason| format!(" because {reason}"));
-        let JobRequests { evicted, eviction_reasons, .. } = &mut self.job_mut(id).view.requests;
+        let JobRequests { evicted, eviction_reasons, .. } =
+            &mut self.job_mut(id).view_mut().requests;
         if evicted.len() == JobRequests::EVICTED_MAX {
             eviction_reasons.remove(&evicted.remove(0));
         }

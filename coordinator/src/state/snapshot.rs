@@ -227,7 +227,7 @@ fn record(request: &str, response: CachedResponse) -> RequestRecord {
 
 impl From<&Job> for JobRecord {
     fn from(job: &Job) -> Self {
-        let session = |(id, session): (&SessionId, &Session)| v1::SessionView {
+        let session = |(id, session): (&SessionId, &Arc<Session>)| v1::SessionView {
             session: id.0,
             name: session.name.clone(),
             kind: session.kind.into(),
@@ -239,7 +239,7 @@ impl From<&Job> for JobRecord {
             initialized: dense.initialized,
         };
         JobRecord {
-            view: Some((&job.view).into()),
+            view: Some(job.view.as_ref().into()),
             labels: job.labels.clone(),
             sessions: job.sessions.iter().map(session).collect(),
             dense: job.dense.iter().map(dense).collect(),
@@ -257,14 +257,14 @@ impl TryFrom<JobRecord> for Job {
         let view: JobView = required("snapshot.jobs.view", record.view)?.try_into()?;
         let session = |session: v1::SessionView| {
             let kind = session.kind();
-            (SessionId(session.session), Session { name: session.name, kind })
+            (SessionId(session.session), Arc::new(Session { name: session.name, kind }))
         };
         let dense = |dense: DenseRecord| {
             let initializer = SessionId(dense.initializer);
             (VariableId(dense.variable), DenseInit { initializer, initialized: dense.initialized })
         };
         Ok(Job {
-            view,
+            view: Arc::new(view),
             labels: record.labels,
             sessions: record.sessions.into_iter().map(session).collect(),
             dense: record.dense.into_iter().map(dense).collect(),

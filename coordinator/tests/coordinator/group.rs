@@ -40,7 +40,7 @@ async fn group_survives_leader_loss_and_old_leader_catches_up() {
     // Every member serves watches, including the restarted one.
     let mut events = eventually("the member is ready", || {
         let mut client = group.client(leader);
-        async move { client.watch(v1::WatchRequest { job: 0 }).await }
+        async move { client.watch(v1::WatchRequest::default()).await }
     })
     .await
     .into_inner();

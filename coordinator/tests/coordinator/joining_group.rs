@@ -126,7 +126,7 @@ async fn rebootstrapped_group_does_not_fence_old_clients() {
     let address = group.join(2).await;
     add(&group, 2, &address).await.unwrap();
     await_voter(&group, &[1], 2).await;
-    let request = v1::WatchRequest { job: 0 };
+    let request = v1::WatchRequest::default();
     let mut events = group.client(1).watch(request).await.unwrap().into_inner();
     let known = events.message().await.unwrap().unwrap().coordinators_version;
     assert!(known > 0, "the membership has changed");
@@ -147,6 +147,6 @@ async fn rebootstrapped_group_does_not_fence_old_clients() {
     let renew = v1::RenewSessionRequest { job: 1, session: 1, ..Default::default() };
     unavailable(client.renew_session(renew).await.err().map(|status| status.code()));
     unavailable(client.watch(request).await.err().map(|status| status.code()));
-    let same = group.client_at_version(1, 0).get_cluster(v1::GetClusterRequest {}).await;
+    let same = group.client_at_version(1, 0).get_cluster(v1::GetClusterRequest::default()).await;
     assert!(same.unwrap().into_inner().nodes.is_empty());
 }

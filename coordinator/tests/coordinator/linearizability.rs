@@ -297,7 +297,7 @@ async fn isolated_old_leader_serves_no_reads_or_heartbeats() {
     group.client(old).heartbeat(heartbeat.clone()).await.unwrap();
     // A leader may serve heartbeats before it has determined the index it must reach to serve
     // watches.
-    let watch = || async { group.client(old).watch(v1::WatchRequest { job: 0 }).await.map(drop) };
+    let watch = || async { group.client(old).watch(v1::WatchRequest::default()).await.map(drop) };
     eventually("the leader serves watches", watch).await;
     group.isolate(old, true);
     let new = group.leader_among(&others).await;

@@ -136,7 +136,8 @@ async fn acknowledged_writes_survive_sigkill() {
         let _process = Process::spawn(coordinator(data.path(), &listen).args(["--http", &http]));
         ready(&http);
         let mut client = CoordinatorClient::new(channel(&listen).unwrap());
-        let cluster = client.get_cluster(v1::GetClusterRequest {}).await.unwrap().into_inner();
+        let cluster =
+            client.get_cluster(v1::GetClusterRequest::default()).await.unwrap().into_inner();
         let newest = cluster.nodes.iter().map(|node| node.incarnation).max();
         assert_eq!((cluster.nodes.len(), newest.unwrap_or(0)), (20 * round, last));
         for number in 0..20 {

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use downpour_coordinator::Config;
+use downpour_core::cluster::view::JobView;
+use downpour_proto::convert::delta::WatchedViews;
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
@@ -43,7 +45,7 @@ fn keep_alive(group: &Group, server: v1::ServerRef) -> JoinHandle<()> {
 async fn watch(group: &Group, id: u64, job: u64) -> Streaming<v1::WatchEvent> {
     eventually("the member is ready", || {
         let mut client = group.client(id);
-        async move { client.watch(v1::WatchRequest { job }).await }
+        async move { client.watch(v1::WatchRequest { job, ..Default::default() }).await }
     })
     .await
     .into_inner()
@@ -144,6 +146,79 @@ async fn primary_is_replaced_only_if_unreachable_backup_is_alive() {
     assert_ne!(replaced.primary, job.shards[1].primary);
     assert_eq!(replaced.in_sync, [replaced.primary.expect("the shard has a primary")]);
     alive.iter().for_each(JoinHandle::abort);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_sends_only_what_the_watcher_lacks() {
+    let group = Group::start_with(1, |config| config.failure_timeout_ms = 600_000).await;
+    let servers = [group.register("ps-0", "").await, group.register("ps-1", "").await];
+    let _alive = servers.map(|server| keep_alive(&group, server));
+    let created = group.create_job("ctr", 64, 2).await;
+    let (job, first) = (created.job, JobView::try_from(created.clone()).unwrap());
+    let resume = async |view_version| {
+        let request = v1::WatchRequest { job, deltas: true, view_version };
+        let events = group.call(async |mut client| client.watch(request).await).await.unwrap();
+        (events, WatchedViews::starting_from(&first))
+    };
+    // Returns the next view, and the shards that its delta lists.
+    let receive = async |(events, views): &mut (Streaming<v1::WatchEvent>, WatchedViews)| {
+        let mut event = next(events).await;
+        let routes = &event.deltas[0].view.as_ref().unwrap().shards;
+        let listed = Vec::from_iter(routes.iter().map(|route| route.shard));
+        views.expand(&mut event).unwrap();
+        (event.jobs.remove(0), listed)
+    };
+    let (mut old_client, mut client) = (watch(&group, 1, job).await, resume(first.version).await);
+    assert_eq!(receive(&mut client).await, (next(&mut old_client).await.jobs.remove(0), vec![]));
+
+    for route in &created.shards[5..7] {
+        let change = v1::ChangeInSyncRequest {
+            job,
+            shard: route.shard,
+            epoch: route.epoch,
+            set_version: route.set_version,
+            primary: route.primary,
+            remove: servers.into_iter().filter(|one| Some(*one) != route.primary).collect(),
+            ..Default::default()
+        };
+        // No learner replaces the removed replica on a cordoned server.
+        let admission = v1::Admission::Cordoned.into();
+        let cordon = v1::AdmitNodeRequest { node: change.remove[0].node, admission };
+        group.operator(1).admit_node(cordon).await.unwrap();
+        assert!(next(&mut client.0).await.deltas.is_empty());
+        assert!(next(&mut old_client).await.jobs.is_empty());
+        group.client(1).change_in_sync(change).await.unwrap();
+        let view = next(&mut old_client).await.jobs.remove(0);
+        assert_eq!(receive(&mut client).await, (view, vec![route.shard]));
+    }
+    let sessions = [open_session(&group, job).await, open_session(&group, job).await];
+    let mut view = created;
+    for opened in sessions.iter().rev() {
+        let close = v1::CloseSessionRequest { job, session: opened.session };
+        group.client(1).close_session(close).await.unwrap();
+        view = next(&mut old_client).await.jobs.remove(0);
+        assert_eq!(receive(&mut client).await, (view.clone(), vec![]));
+    }
+    let mut late = resume(first.version).await;
+    assert_eq!(receive(&mut late).await, (view.clone(), vec![5, 6]), "it missed four views");
+    let (mut ahead, _) = resume(view.version + 1).await;
+    assert_eq!(next(&mut ahead).await.jobs, [view], "this member lags behind the watcher");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn brief_status_lists_only_shards_without_a_live_primary() {
+    let group = Group::start_with(1, short_timeouts).await;
+    let (_, healthy) = (group.register("ps-0", "").await, group.register("ps-1", "").await);
+    let _alive = keep_alive(&group, healthy);
+    group.create_job("other", 1, 1).await;
+    let mut job = group.create_job("ctr", 4, 1).await;
+    let mut events = watch(&group, 1, 0).await;
+    while next(&mut events).await.nodes.iter().all(|node| node.alive) {}
+    job.shards.retain(|route| route.primary != Some(healthy));
+    let request = v1::GetClusterRequest { brief_job: "ctr".into(), with_sessions: false };
+    let brief = group.client(1).get_cluster(request).await.unwrap().into_inner();
+    assert_eq!((brief.jobs.len(), brief.nodes.len(), job.shards.len()), (1, 0, 2));
+    assert_eq!(brief.jobs[0].view, Some(v1::JobView { sessions: None, ..job }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -330,7 +330,11 @@ impl Group {
 }
 
 pub async fn get_cluster(client: &Client) -> Result<v1::GetClusterResponse, Status> {
-    client.clone().get_cluster(v1::GetClusterRequest {}).await.map(tonic::Response::into_inner)
+    client
+        .clone()
+        .get_cluster(v1::GetClusterRequest::default())
+        .await
+        .map(tonic::Response::into_inner)
 }
 
 /// Returns true if a retry may succeed.

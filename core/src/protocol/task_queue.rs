@@ -15,6 +15,7 @@ mod order;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,7 @@ pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,
     ValidationSchedule,
 };
+use workers::Workers;
 
 /// Maximum number of tasks in a dataset.
 pub const TASKS_MAX: u32 = 1 << 24;
@@ -38,8 +40,6 @@ pub const OUTSTANDING_MAX: usize = 16_384;
 pub const LEASED_MAX: u32 = 4096;
 /// Maximum length of a dataset's fingerprint in bytes.
 const DATA_BYTES_MAX: u64 = 64;
-/// A worker is a straggler if its step latency exceeds the median of the others by this factor.
-const STRAGGLER_FACTOR: u64 = 2;
 
 /// Describes the data to train on. Workers that share a task queue must agree on everything but the
 /// number of epochs.
@@ -105,7 +105,7 @@ pub struct TaskQueue {
     next: u32,
     /// Tasks that were leased and then returned unfinished.
     returned: BTreeSet<u32>,
-    workers: BTreeMap<SessionId, WorkerLeases>,
+    workers: Workers,
     totals: Totals,
     /// The session that completed the last task of the last epoch.
     finished_by: Option<SessionId>,
@@ -212,7 +212,7 @@ impl TaskQueue {
             epoch: 0,
             next: 0,
             returned: BTreeSet::new(),
-            workers: BTreeMap::new(),
+            workers: Workers::default(),
             totals: Totals::default(),
             finished_by: None,
             validation: Validation::default(),
@@ -270,7 +270,13 @@ impl TaskQueue {
     /// Returns the leases of a session.
     #[must_use]
     pub fn leases(&self, session: SessionId) -> Option<&WorkerLeases> {
-        self.workers.get(&session)
+        self.workers.get(session)
+    }
+
+    /// Returns the number of open sessions that have requested tasks.
+    #[must_use]
+    pub fn worker_count(&self) -> usize {
+        self.workers.len()
     }
 
     /// Returns the numbers of leased and of pending tasks in the current epoch.
@@ -279,8 +285,7 @@ impl TaskQueue {
         if self.is_exhausted() {
             return (0, 0);
         }
-        let leased: usize = self.workers.values().map(WorkerLeases::leased).sum();
-        (leased as u32, self.plan.tasks - self.next + self.returned.len() as u32)
+        (self.workers.leased() as u32, self.plan.tasks - self.next + self.returned.len() as u32)
     }
 
     /// Returns the number of completed tasks in the current epoch.
@@ -293,7 +298,7 @@ impl TaskQueue {
     /// Returns true if no task has been completed and none is leased.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
-        self.totals.tasks == 0 && self.workers.values().all(|leases| leases.leased() == 0)
+        self.totals.tasks == 0 && self.workers.leased() == 0
     }
 
     /// Raises the number of epochs. A smaller number has no effect, and an early stop remains.
@@ -308,33 +313,34 @@ impl TaskQueue {
     /// Records a session's progress and leases it the tasks it requests, as far as they are
     /// available.
     pub fn advance(&mut self, session: SessionId, request: &Advance) {
-        let leases = self.workers.entry(session).or_default();
-        if request.turn <= leases.turn {
+        if !self.workers.update(session, |leases| request.turn > leases.turn) {
             return;
         }
-        (leases.turn, leases.step_us) = (request.turn, request.step_us);
-        leases.validates = request.validation.schedule.filter(|_| !request.leave);
-        // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
-        // tasks are done.
-        if request.epoch == self.epoch {
-            for done in &request.done {
-                if leases.started.remove(&done.position) {
-                    leases.done += 1;
-                    self.totals.tasks += 1;
-                    self.totals.samples = self.totals.samples.saturating_add(done.rows);
-                    self.totals.clock = self.totals.clock.max(done.clock.saturating_add(1));
+        self.workers.update(session, |leases| {
+            (leases.turn, leases.step_us) = (request.turn, request.step_us);
+            leases.validates = request.validation.schedule.filter(|_| !request.leave);
+            // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
+            // tasks are done.
+            if request.epoch == self.epoch {
+                for done in &request.done {
+                    if leases.started.remove(&done.position) {
+                        leases.done += 1;
+                        self.totals.tasks += 1;
+                        self.totals.samples = self.totals.samples.saturating_add(done.rows);
+                        self.totals.clock = self.totals.clock.max(done.clock.saturating_add(1));
+                    }
+                }
+                for position in &request.returned {
+                    if leases.started.remove(position) || leases.ahead.remove(position) {
+                        self.returned.insert(*position);
+                    }
                 }
             }
-            for position in &request.returned {
-                if leases.started.remove(position) || leases.ahead.remove(position) {
-                    self.returned.insert(*position);
-                }
+            if request.leave {
+                self.returned.extend(std::mem::take(&mut leases.started));
+                self.returned.extend(std::mem::take(&mut leases.ahead));
             }
-        }
-        if request.leave {
-            self.returned.append(&mut leases.started);
-            self.returned.append(&mut leases.ahead);
-        }
+        });
         if !self.is_exhausted() && self.leased_and_pending() == (0, 0) {
             (self.epoch, self.next) = (self.epoch + 1, 0);
             self.finished_by = self.is_exhausted().then_some(session);
@@ -346,91 +352,92 @@ impl TaskQueue {
         }
     }
 
-    /// Returns true if [`TaskQueue::advance`] would change more than the session's turn and step
-    /// latency.
+    /// Returns true if [`TaskQueue::advance`] would do more than record the session's turn and step
+    /// latency. Every idle worker polls this, so it does not copy or scan the queue.
     #[must_use]
     pub fn would_change(&self, session: SessionId, request: &Advance) -> bool {
-        let mut after = self.clone();
-        after.advance(session, request);
         let default = WorkerLeases::default();
-        let now = self.leases(session).unwrap_or(&default);
-        let leases_after = after.leases(session).unwrap_or(&default);
-        let same = (&leases_after.started, &leases_after.ahead) == (&now.started, &now.ahead);
+        let leases = self.leases(session).unwrap_or(&default);
+        let WorkerLeases { started, ahead, .. } = leases;
+        let reports = request.epoch == self.epoch
+            && (request.done.iter().any(|done| started.contains(&done.position))
+                || request.returned.iter().any(|one| started.contains(one) || ahead.contains(one)));
+        let wants = |has: &BTreeSet<u32>, wanted: u32| has.len() < wanted.min(LEASED_MAX) as usize;
+        let can_start = !ahead.is_empty() || (started.is_empty() && self.workers.ahead() > 0);
+        let leases_more = (wants(started, request.started) && (self.can_take() || can_start))
+            || (wants(ahead, request.ahead) && self.can_take());
+        let progresses = leases_more || self.leased_and_pending() == (0, 0);
         // Leaving counts even without tasks: it must prevent the session's delayed requests from
         // leasing any.
-        let leaves = request.leave && request.turn > now.turn;
-        let validates =
-            after.validation != self.validation || leases_after.validates != now.validates;
-        !same || leases_after.done != now.done || after.epoch != self.epoch || leaves || validates
+        request.turn > leases.turn
+            && (request.leave
+                || reports
+                || (progresses && !self.is_exhausted())
+                || request.validation.schedule != leases.validates
+                || self.would_change_validation(session, &request.validation))
     }
 
     fn grant(&mut self, session: SessionId, started: u32, ahead: u32) {
-        let mut out = self.workers.values().map(WorkerLeases::leased).sum();
         while self.count(session, |leases| &leases.started) < started {
-            let own = self.workers.get_mut(&session).and_then(|leases| leases.ahead.pop_first());
-            let Some(position) =
-                own.or_else(|| self.take(&mut out)).or_else(|| self.steal(session))
-            else {
+            let own = self.workers.update(session, |leases| leases.ahead.pop_first());
+            let Some(position) = own.or_else(|| self.take()).or_else(|| self.steal(session)) else {
                 break;
             };
-            self.workers.entry(session).or_default().started.insert(position);
+            self.workers.update(session, |leases| leases.started.insert(position));
         }
         while self.count(session, |leases| &leases.ahead) < ahead {
-            let Some(position) = self.take(&mut out) else { break };
-            self.workers.entry(session).or_default().ahead.insert(position);
+            let Some(position) = self.take() else { break };
+            self.workers.update(session, |leases| leases.ahead.insert(position));
         }
     }
 
     fn count(&self, session: SessionId, of: impl Fn(&WorkerLeases) -> &BTreeSet<u32>) -> u32 {
-        self.workers.get(&session).map_or(0, |leases| of(leases).len() as u32)
+        self.workers.get(session).map_or(0, |leases| of(leases).len() as u32)
     }
 
-    /// Takes a pending task, if any. `out` is the number of leased tasks, and is updated.
-    fn take(&mut self, out: &mut usize) -> Option<u32> {
-        let position = self.returned.pop_first().or_else(|| {
-            let new = self.next < self.plan.tasks && *out < OUTSTANDING_MAX;
-            self.next += u32::from(new);
-            new.then(|| self.next - 1)
-        })?;
-        *out += 1;
-        Some(position)
+    /// Returns true if a pending task may be leased.
+    fn can_take(&self) -> bool {
+        !self.returned.is_empty()
+            || (self.next < self.plan.tasks && self.workers.leased() < OUTSTANDING_MAX)
+    }
+
+    /// Takes a pending task, if one may be leased.
+    fn take(&mut self) -> Option<u32> {
+        self.can_take().then(|| {
+            self.returned.pop_first().unwrap_or_else(|| {
+                self.next += 1;
+                self.next - 1
+            })
+        })
     }
 
     /// If `session` has no started task, takes an unstarted one from the session that would reach
     /// it last.
     fn steal(&mut self, session: SessionId) -> Option<u32> {
-        if self.count(session, |leases| &leases.started) > 0 {
+        if self.count(session, |leases| &leases.started) > 0 || self.workers.ahead() == 0 {
             return None;
         }
         let waits =
             |leases: &WorkerLeases| leases.step_us.max(1).saturating_mul(leases.leased() as u64);
-        let others = self.workers.iter().filter(|(id, _)| **id != session);
-        let (&from, _) = others
+        let others = self.workers.iter().filter(|(id, _)| *id != session);
+        let (from, _) = others
             .filter(|(_, leases)| !leases.ahead.is_empty())
-            .max_by_key(|(id, leases)| (waits(leases), **id))?;
-        self.workers.get_mut(&from)?.ahead.pop_last()
+            .max_by_key(|(id, leases)| (waits(leases), *id))?;
+        self.workers.update(from, |leases| leases.ahead.pop_last())
     }
 
     /// Returns true if a session is a straggler: its steps take much longer than those of the
     /// others. It should start a task only when it is idle.
     #[must_use]
     pub fn is_straggler(&self, session: SessionId) -> bool {
-        let mine = self.leases(session).map_or(0, |leases| leases.step_us);
-        let others = self.workers.iter().filter(|(id, _)| **id != session);
-        let mut others: Vec<u64> =
-            others.map(|(_, leases)| leases.step_us).filter(|&step_us| step_us > 0).collect();
-        others.sort_unstable();
-        let median = others.get(others.len().saturating_sub(1) / 2);
-        median.is_some_and(|&median| mine > median.saturating_mul(STRAGGLER_FACTOR))
+        self.workers.is_straggler(session)
     }
 
     /// Releases the tasks of a session that has ended, so that others can lease them.
     pub fn release(&mut self, session: SessionId) {
         self.validation.forget(session);
-        if let Some(mut leases) = self.workers.remove(&session) {
-            self.returned.append(&mut leases.started);
-            self.returned.append(&mut leases.ahead);
-        }
+        let WorkerLeases { started, ahead, .. } = self.workers.remove(session);
+        self.returned.extend(started.into_iter().chain(ahead));
     }
 
     /// Returns a copy without leases, for checkpoints and restores. Completed tasks stay completed,
@@ -438,7 +445,7 @@ impl TaskQueue {
     #[must_use]
     pub fn without_leases(&self, generation: u64) -> TaskQueue {
         let mut queue = self.clone();
-        let sessions: Vec<SessionId> = queue.workers.keys().copied().collect();
+        let sessions: Vec<SessionId> = queue.workers.iter().map(|(session, _)| session).collect();
         sessions.into_iter().for_each(|session| queue.release(session));
         TaskQueue { generation, finished_by: None, ..queue }
     }
@@ -457,6 +464,7 @@ impl TaskQueue {
             finished_by,
             validation,
         } = self.clone();
+        let workers = workers.iter().map(|(session, leases)| (session, leases.clone())).collect();
         TaskQueueParts {
             plan,
             generation,
@@ -502,6 +510,7 @@ impl TaskQueue {
             return Err(InvalidSpec::new("returned", problem));
         }
         check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
+        let workers = workers.into_iter().collect();
         Ok(TaskQueue {
             plan,
             generation,

@@ -65,7 +65,9 @@ impl Job {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn other_workers(&self) -> Result<Vec<String>> {
-        let (sessions, own) = (self.status()?.sessions, self.session().id().0);
+        let (name, own) = (self.job_name(), self.session().id().0);
+        let status = self.cluster().coordinators().brief_status(&name, true);
+        let sessions = self.cluster().block_on_interruptible(status)?.unwrap_or_default().sessions;
         let others = sessions.into_iter().filter(|it| it.session != own);
         Ok(others.filter(|it| it.kind() == SessionKind::Worker).map(|it| it.name).collect())
     }

@@ -182,13 +182,18 @@ pub(super) async fn restore_if_due(
 ) -> std::result::Result<(), ClientError> {
     let started = Instant::now();
     loop {
-        let Some(job) = resume::status(coordinators, name).await? else { return Ok(()) };
+        // The sessions are listed only if they are needed, because every new worker calls this.
+        let has_sessions = was_due;
+        let Some(job) = coordinators.brief_status(name, has_sessions).await? else { return Ok(()) };
         let validation = job.task_queue.as_ref().and_then(|view| view.validation.as_ref());
         let Some(v1::Validation { best: Some(best), restore_due, .. }) = validation else {
             return Ok(());
         };
         let requested = if *restore_due {
             was_due = true;
+            if !has_sessions {
+                continue;
+            }
             if resume::workers(&job).next().is_some() && started.elapsed() < LEAVE_TIMEOUT {
                 sleep(POLL_INTERVAL).await;
                 continue;

@@ -145,12 +145,15 @@ impl Optimizers {
     /// Like [`Optimizers::check_start`], for a loop that is about to share the data of `plan`.
     pub(crate) fn check_join(
         &self,
+        mut view: JobView,
         status: &v1::JobStatus,
         plan: &Plan,
         restart_schedule: bool,
     ) -> Result<()> {
-        let view = JobView::try_from(status.view.clone().unwrap_or_default());
-        let mut view = view.map_err(downpour_client::Error::from)?;
+        // The variables of the status match its task queue, and may be newer than those of `view`.
+        let variables = status.view.iter().flat_map(|committed| committed.variables.clone());
+        let variables = variables.map(Variable::try_from).collect::<std::result::Result<_, _>>();
+        view.variables = variables.map_err(downpour_client::Error::from)?;
         let queue = status.task_queue.clone().unwrap_or_default();
         let stopped = queue.validation.as_ref().is_some_and(|validation| validation.stopped);
         let known = queue.plan.and_then(|known| Plan::try_from(known).ok());

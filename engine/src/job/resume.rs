@@ -53,18 +53,22 @@ pub(crate) fn session_name(worker: usize) -> String {
 /// request a reset wait for this label and then join.
 const RESET_LABEL: &str = "started-over";
 
-/// Returns the status of the job named `name`, if it exists.
+/// Returns the [brief status](Coordinators::brief_status) of the job named `name`, if it exists.
 pub(crate) async fn status(
     coordinators: &Coordinators,
     name: &str,
 ) -> Result<Option<v1::JobStatus>, Error> {
-    let jobs = coordinators.cluster().await?.jobs;
-    Ok(jobs.into_iter().find(|job| has_name(job, name)))
+    coordinators.brief_status(name, false).await
 }
 
-fn has_name(job: &v1::JobStatus, name: &str) -> bool {
-    let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
-    spec.is_some_and(|spec| spec.name == name)
+/// Sleeps until the next status check of a wait that began at `started`. Long waits check less
+/// often, because all workers may be waiting.
+async fn pause(started: Instant) {
+    sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, PROGRESS_INTERVAL)).await;
+}
+
+fn shard_count(status: &v1::JobStatus) -> u32 {
+    status.view.as_ref().and_then(|view| view.spec.as_ref()).map_or(0, |spec| spec.shards)
 }
 
 /// Returns the URI and name of the checkpoint that the job was restored from.
@@ -76,7 +80,7 @@ pub(crate) fn restored_from(status: &v1::JobStatus) -> Option<(&str, &str)> {
 /// Returns true if all shards of the job are lost.
 fn is_lost(status: &v1::JobStatus) -> bool {
     let shards = status.view.as_ref().map_or(&[][..], |view| &view.shards);
-    !shards.is_empty() && shards.iter().all(|route| route.lost)
+    shards.iter().filter(|route| route.lost).count() == shard_count(status) as usize
 }
 
 pub(super) fn version(status: &v1::JobStatus) -> u64 {
@@ -213,21 +217,10 @@ async fn wait_until_settled(
 ) -> Result<Option<v1::JobStatus>, Error> {
     let started = Instant::now();
     loop {
-        let cluster = coordinators.cluster().await?;
-        let Some(job) = { cluster.jobs }.into_iter().find(|job| has_name(job, name)) else {
-            return Ok(None);
-        };
+        let Some(job) = status(coordinators, name).await? else { return Ok(None) };
+        // These are the shards without a live primary.
         let shards = job.view.as_ref().map_or(&[][..], |view| &view.shards);
-        let is_alive = |route: &&v1::ShardRoute| {
-            let primary = route.primary.as_ref();
-            let is_live_primary = |node: &v1::NodeView| {
-                primary.is_some_and(|one| {
-                    (one.node, one.incarnation) == (node.node, node.incarnation) && node.alive
-                })
-            };
-            cluster.nodes.iter().any(is_live_primary)
-        };
-        if is_lost(&job) || shards.iter().all(|route| is_alive(&route)) {
+        if is_lost(&job) || shards.is_empty() {
             return Ok(Some(job));
         }
         if started.elapsed() > SETTLE_TIMEOUT {
@@ -244,7 +237,7 @@ async fn wait_until_settled(
             );
             return Err(Error::Deadline { what: "join the job", timeout: SETTLE_TIMEOUT, last });
         }
-        sleep(POLL_INTERVAL).await;
+        pause(started).await;
     }
 }
 
@@ -253,14 +246,14 @@ pub(super) async fn wait_until_loaded(
     coordinators: &Coordinators,
     name: &str,
 ) -> Result<Option<LoadFailure>, Error> {
-    let (mut logged, mut reported) = (Instant::now(), BTreeSet::new());
+    let started = Instant::now();
+    let (mut logged, mut reported) = (started, BTreeSet::new());
     // The highest number of loaded shards so far, and when it was reached.
     let (mut max_loaded, mut last_progress) = (0, logged);
     loop {
         let Some(job) = status(coordinators, name).await? else { return Ok(None) };
         let Some((uri, checkpoint)) = restored_from(&job) else { return Ok(None) };
-        let shards = job.view.as_ref().map_or(0, |view| view.shards.len());
-        let loaded = job.reports.iter().filter(|report| report.last_lsn > 0).count();
+        let (loaded, shards) = (job.loaded_shards, shard_count(&job));
         if loaded == shards || is_lost(&job) {
             return Ok(None);
         }
@@ -290,7 +283,7 @@ pub(super) async fn wait_until_loaded(
             tracing::info!("{last}");
             logged = Instant::now();
         }
-        sleep(POLL_INTERVAL).await;
+        pause(started).await;
     }
 }
 
@@ -306,7 +299,7 @@ pub(crate) async fn start_over(
     let started = Instant::now();
     let (mut logged, mut is_alive, mut done_before) = (false, false, None);
     loop {
-        let job = status(coordinators, name).await?;
+        let job = coordinators.brief_status(name, true).await?;
         let last = match (&job, worker) {
             (None, 0) => return Ok(()),
             (Some(job), 0) => {
@@ -344,7 +337,7 @@ pub(crate) async fn start_over(
             tracing::info!(job = name, "waiting to reset the job: {last}");
             logged = true;
         }
-        sleep(POLL_INTERVAL).await;
+        pause(started).await;
     }
 }
 

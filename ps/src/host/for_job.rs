@@ -70,7 +70,7 @@ async fn cordon_and_check_free(server: &ServerState) -> Result<bool, Status> {
     membership::admit(process, server.me, v1::Admission::Cordoned).await?;
     let response =
         process.coordinators.call(membership::REGISTER_TIMEOUT, |mut client| async move {
-            Ok(client.get_cluster(v1::GetClusterRequest {}).await?.into_inner())
+            Ok(client.get_cluster(v1::GetClusterRequest::default()).await?.into_inner())
         });
     Ok(is_free(&response.await?, server.me, &process.config.for_job))
 }

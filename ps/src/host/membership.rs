@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef};
+use downpour_proto::convert::delta::WatchedViews;
 use downpour_proto::transport::group;
 use downpour_proto::v1::operator_client::OperatorClient;
 use downpour_proto::{Invalid, convert, v1};
@@ -262,8 +263,11 @@ async fn watch(host: Arc<ServerState>) {
 
 async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> Result<(), Status> {
     let mut client = group::client(host.process.coordinators.group.connection(address)?);
-    let mut events = client.watch(v1::WatchRequest { job: 0 }).await?.into_inner();
-    while let Some(event) = events.message().await? {
+    let request = v1::WatchRequest { job: 0, deltas: true, view_version: 0 };
+    let (mut events, mut views) =
+        (client.watch(request).await?.into_inner(), WatchedViews::default());
+    while let Some(mut event) = events.message().await? {
+        views.expand(&mut event)?;
         // Skip events that were already seen, which a lagging member may send.
         if event.version < *position {
             continue;

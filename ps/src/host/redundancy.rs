@@ -212,7 +212,7 @@ async fn checkpoints(
     job: JobId,
 ) -> anyhow::Result<Option<(String, v1::JobCheckpoints)>> {
     let cluster = server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
-        client.get_cluster(v1::GetClusterRequest {}).await
+        client.get_cluster(v1::GetClusterRequest::default()).await
     });
     let cluster = cluster.await.map_err(|status| anyhow!("{}", status.message()));
     let mut jobs = cluster.context("cannot reach a coordinator")?.into_inner().jobs.into_iter();

@@ -7,7 +7,8 @@ use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_core::routing::{Move, ShardRoute};
-use downpour_proto::v1::ShardSaved;
+use downpour_proto::convert::delta::{self, WatchedViews};
+use downpour_proto::v1::{ShardSaved, WatchEvent};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -397,6 +398,10 @@ fn check(
                 "a change must update the version for watchers"
             );
         }
+        let deltas = vec![delta::between(&earlier.view, &job.view)];
+        let mut event = WatchEvent { deltas, ..WatchEvent::default() };
+        WatchedViews::starting_from(&earlier.view).expand(&mut event).unwrap();
+        assert_eq!(event.jobs, [job.view.as_ref().into()], "a delta must restore the view");
         for (before, after) in earlier.view.shards.iter().zip(&job.view.shards) {
             check_route_step(before, after, new, matches!(outcome, Ok(Reply::Placed(_))));
         }

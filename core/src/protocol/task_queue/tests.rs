@@ -287,8 +287,10 @@ fn each_task_is_in_one_state_in_every_interleaving() {
         truth.check(&task_queue);
         let mut key = task_queue.clone();
         key.totals = Totals::default();
-        key.workers.values_mut().for_each(|leases| (leases.turn, leases.done) = (0, 0));
-        key.workers.retain(|_, leases| leases.leased() > 0);
+        key.workers = (task_queue.workers.iter())
+            .filter(|(_, leases)| leases.leased() > 0)
+            .map(|(session, leases)| (session, WorkerLeases { turn: 0, done: 0, ..leases.clone() }))
+            .collect();
         if !seen.insert((key, truth.ends, truth.restores, truth.sessions.clone())) {
             continue;
         }
@@ -327,6 +329,64 @@ fn each_task_is_in_one_state_in_every_interleaving() {
         }
     }
     assert!(over > 0 && seen.len() > 1000, "{over} of {}", seen.len());
+}
+
+/// Returns a random request that may be stale and may take part in a validation.
+fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
+    let mut draws = (0..).map(|index| crate::hash::mix64(seed << 8 | index));
+    let mut below = |limit: u64| draws.next().unwrap() % limit;
+    let schedule = ValidationSchedule { every_epochs: 1, at_end: true };
+    let result = ValidationResult { stop: below(20) == 0, ..Default::default() };
+    let validation = ValidationRequest {
+        schedule: (number == 1 || below(9) == 0).then_some(schedule),
+        phase: task_queue.validation.phase.saturating_sub(below(3) / 2),
+        parked_at: (below(3) == 0).then(|| below(3)),
+        result: (below(3) == 0).then_some(result),
+    };
+    let request = next(task_queue, number, wants(below(3) as u32, below(3) as u32));
+    Advance {
+        turn: request.turn - below(9) / 8,
+        done: done([below(9) as u32]),
+        returned: vec![below(40) as u32],
+        step_us: 100 * below(6),
+        leave: below(30) == 0,
+        validation,
+        ..request
+    }
+}
+
+#[test]
+fn shortcuts_agree_with_scanning_and_applying() {
+    for seed in 0..100_u64 {
+        let mut queue = TaskQueue::new(plan(6, 3), 1);
+        for step in 0..300 {
+            let number = 1 + crate::hash::mix64(seed << 16 | step) % 4;
+            let (id, request) =
+                (session(number), random_request(&queue, number, seed << 16 | step));
+            let before = queue.clone();
+            queue.advance(id, &request);
+            let now = queue.leases(id).cloned().unwrap_or_default();
+            let was = before.leases(id).cloned().unwrap_or_default();
+            let mut unchanged = before.clone();
+            unchanged.workers.update(id, |one| (one.turn, one.step_us) = (now.turn, now.step_us));
+            // A returned task may be leased again at once.
+            let holds = |one| was.started.contains(one) || was.ahead.contains(one);
+            let counts =
+                now.turn > was.turn && (request.leave || request.returned.iter().any(holds));
+            let changed = queue != unchanged || counts;
+            assert_eq!(before.would_change(id, &request), changed, "{before:?} {request:?}");
+
+            let others = queue.workers.iter().filter(|(other, _)| *other != id);
+            let mut steps = Vec::from_iter(others.map(|(_, one)| one.step_us).filter(|us| *us > 0));
+            steps.sort_unstable();
+            let median = steps.get(steps.len().saturating_sub(1) / 2);
+            assert_eq!(queue.is_straggler(id), median.is_some_and(|us| now.step_us > 2 * us));
+            if step % 50 == 49 {
+                queue.release(id);
+            }
+            assert_eq!(TaskQueue::from_parts(queue.to_parts()).as_ref(), Ok(&queue), "the totals");
+        }
+    }
 }
 
 /// A model worker that knows only what responses have reported to it.

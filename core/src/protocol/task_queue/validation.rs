@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Advance, TaskQueue};
+use super::{Advance, TaskQueue, WorkerLeases};
 use crate::id::SessionId;
 
 /// Maximum length of [`Validation::state`] in bytes.
@@ -130,7 +130,7 @@ impl TaskQueue {
     fn hold(&mut self) {
         if !self.validation.is_held() {
             let training = self.workers.iter().filter(|(_, leases)| !leases.started.is_empty());
-            self.validation.awaited = training.map(|(session, _)| *session).collect();
+            self.validation.awaited = training.map(|(session, _)| session).collect();
             self.validation.phase += 1;
         }
     }
@@ -165,6 +165,28 @@ impl TaskQueue {
         }
     }
 
+    /// Returns true if `advance_validation` would change anything for a worker that stays.
+    pub(super) fn would_change_validation(
+        &self,
+        session: SessionId,
+        request: &ValidationRequest,
+    ) -> bool {
+        let (now, ValidationRequest { schedule, phase, parked_at, result }) =
+            (&self.validation, request);
+        let parks = parked_at.is_some_and(|clock| match now.is_held() {
+            true => {
+                (phase | 1) == now.phase && (now.awaited.contains(&session) || clock > now.clock)
+            }
+            false => *phase == now.phase,
+        });
+        let ends = result.is_some() && (*phase, Some(session)) == (now.phase, now.validator);
+        let is_decided = || match schedule {
+            Some(_) => now.validator.is_none(),
+            None => self.workers.values().all(|leases| leases.validates.is_none()),
+        };
+        parks || ends || (now.is_held() && now.awaited.is_empty() && is_decided())
+    }
+
     fn end_hold(&mut self, ValidationResult { state, best, stop, keep_best }: ValidationResult) {
         let (validator, is_best) = (self.validation.validator.take(), best.is_some());
         self.validation.phase += 1;
@@ -173,10 +195,10 @@ impl TaskQueue {
         if stop && !self.is_exhausted() {
             self.validation.stopped = true;
             self.totals.clock = self.totals.clock.max(self.validation.clock);
-            for leases in self.workers.values_mut() {
-                leases.started.clear();
-                leases.ahead.clear();
-            }
+            let without_tasks = |(session, leases): (SessionId, &WorkerLeases)| {
+                (session, WorkerLeases { started: [].into(), ahead: [].into(), ..*leases })
+            };
+            self.workers = self.workers.iter().map(without_tasks).collect();
         }
         if self.is_exhausted() {
             self.finished_by = validator;

@@ -26,6 +26,8 @@ const WRITER_LABEL: &str = "mlflow-writer";
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The same while a caller waits for another worker to create the run.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// About this many workers of a job send in one interval.
+const WORKERS_PER_INTERVAL: usize = 64;
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +85,9 @@ struct Known {
     /// While this worker is the writer, the first step that the curves did not have yet.
     first_step: Option<u64>,
     warned_of_rejection: bool,
+    /// Extra intervals between sends while another worker is the writer. Each send reads the list
+    /// of all workers, so most workers of a large job must send less often.
+    slowdown: u32,
 }
 
 impl Sender<'_> {
@@ -116,7 +121,7 @@ impl Sender<'_> {
                 }
             }
             let is_idle = |it: &mut State| (it.requested, it.trains) == (request, trains);
-            let pause = if polls { POLL_INTERVAL } else { INTERVAL };
+            let pause = if polls { POLL_INTERVAL } else { INTERVAL * (1 + self.known.slowdown) };
             self.shared.changed.wait_while_for(&mut state, is_idle, pause);
         }
     }
@@ -130,6 +135,9 @@ impl Sender<'_> {
             let rate = |it: &SessionView| it.progress.as_ref().map(|it| it.samples_per_s);
             let rates = workers.others().map(|it| rate(it).filter(|rate| *rate > 0.0));
             self.state(|it| it.others_rate = rates.sum());
+            let follows = !workers.has(WRITER_LABEL) && !workers.may_take(WRITER_LABEL);
+            let slowdown = if follows { workers.all().count() / WORKERS_PER_INTERVAL } else { 0 };
+            self.known.slowdown = slowdown as u32;
         }
         let known = self.state(|it| it.run.clone());
         let run = match (known, &mut status) {
@@ -166,7 +174,7 @@ impl Sender<'_> {
 
     /// Fetches the job's status. A job that has been started over is another job.
     async fn status(&self) -> Result<JobStatus> {
-        let status = resume::status(&self.coordinators, &self.job).await?;
+        let status = self.coordinators.brief_status(&self.job, true).await?;
         let is_same = |status: &JobStatus| {
             let keys = status.labels.get(KEY_LABEL).zip(self.known.key.as_ref());
             keys.is_none_or(|(now, before)| now == before)
