@@ -8,7 +8,6 @@ use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::Scratch;
 use downpour_client::Coordinators;
 use downpour_probe::wait_for;
 use downpour_proto::v1;
@@ -80,7 +79,7 @@ impl ScheduledCheckpoints {
 /// was listed.
 async fn verify_listed(catalog: &Catalog, manifest: Manifest) -> Result<bool> {
     let (job, name) = (manifest.job.name.clone(), manifest.checkpoint.clone());
-    let Err(problem) = catalog.verify(manifest, &Scratch::default(), |_| ()).await else {
+    let Err(problem) = catalog.verify(manifest, |_, _| ()).await else {
         return Ok(true);
     };
     // Deletion marks a checkpoint before it removes any file.

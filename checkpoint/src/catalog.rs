@@ -4,21 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use downpour_core::id::{Lsn, ShardId};
-use downpour_proto::transport::threads;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 
 use crate::manifest::{Manifest, ShardEntry};
 use crate::name::{CheckpointName, DELETED, MANIFEST, job_dir_name, job_from_dir_name};
+use crate::progress::Tracker;
 use crate::read::ShardReader;
 use crate::store::{Store, Stored};
-use crate::write::{Scratch, ShardFile};
-use crate::{Error, Malformed};
+use crate::write::ShardFile;
+use crate::{Error, Malformed, blocking};
 
 /// Maximum size of a manifest. Large enough for 65,536 shards and 4,096 variables.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of concurrent file lookups or directory listings.
 const CONCURRENT_LOOKUPS_MAX: usize = 32;
+/// The number of shard files that a verification or an export reads at the same time.
+pub(crate) const CONCURRENT_READS: usize = 4;
 /// Maximum number of checkpoints that one sweep inspects for leftover files.
 const SWEPT_MAX: usize = 100;
 
@@ -216,7 +218,7 @@ impl Catalog {
         }
     }
 
-    /// Stores a shard file and returns its manifest entry.
+    /// Stores a shard file that is in memory, and returns its manifest entry.
     ///
     /// # Errors
     /// Fails if the file already exists or the store cannot be written.
@@ -228,11 +230,11 @@ impl Catalog {
         attempt: u32,
         file: ShardFile,
     ) -> Result<ShardEntry, Error> {
-        let ShardFile { lsn, newer_than, content, rows, blocks } = file;
-        let entry = ShardEntry { lsn, newer_than, attempt, bytes: 0, crc32: 0, rows, blocks };
+        let ShardFile { entry, content } = file;
+        let entry = ShardEntry { attempt, ..entry };
         let object = self.object(job, name, &entry.object(shard))?;
-        let Stored { bytes, crc32 } = self.store.create(&object, content.size(), content).await?;
-        Ok(ShardEntry { bytes, crc32, ..entry })
+        let stored = self.store.create(&object, entry.bytes, io::Cursor::new(content)).await?;
+        Ok(ShardEntry { crc32: stored.crc32, ..entry })
     }
 
     /// Writes the manifest, which completes the checkpoint. All shard files must already be stored.
@@ -309,34 +311,43 @@ impl Catalog {
         Ok(base)
     }
 
-    /// Opens a shard file of a checkpoint and verifies its checksum and structure.
+    /// Opens a shard file of a checkpoint and verifies its size and header. The reader verifies
+    /// the checksum before it returns the last piece.
     ///
     /// # Errors
-    /// Fails if the file is missing, truncated or corrupt, or belongs to another checkpoint.
+    /// Fails if the file is missing or truncated, or its header is invalid or belongs to another
+    /// checkpoint.
     pub async fn open_file(
         &self,
         manifest: &Manifest,
         shard: ShardId,
-        scratch: &Scratch,
     ) -> Result<ShardReader, Error> {
         let Some(entry) = manifest.files.get(shard.0 as usize) else {
             return Err(Error::Missing(format!("shard {shard} of {}", manifest.checkpoint)));
         };
         let object = self.object(&manifest.job.name, &manifest.checkpoint, &entry.object(shard))?;
         let expected = Stored { bytes: entry.bytes, crc32: entry.crc32 };
-        let file = self.store.fetch(&object, expected, scratch).await?;
+        let file = self.store.download(&object, expected).await?;
         let name = self.store.full_name(&object);
-        let bytes = entry.bytes;
-        let opened = {
-            let name = name.clone();
-            threads::blocking(move || ShardReader::open(&name, bytes, file)).await
-        };
-        let opened = opened.map_err(|error| Error::Io {
-            object: name.clone(),
-            source: io::Error::other(error),
-        })??;
-        manifest.check_header(shard, opened.header()).map_err(|bad| bad.in_object(name))?;
-        Ok(opened)
+        let reader = blocking(name.clone(), move || ShardReader::open(file)).await?;
+        if let Err(bad) = manifest.check_header(shard, reader.header()) {
+            blocking(name.clone(), move || reader.verify_checksum()).await?;
+            return Err(bad.in_object(name));
+        }
+        Ok(reader)
+    }
+
+    /// Returns the total size of the files that restore the last checkpoint of `chain`.
+    ///
+    /// # Errors
+    /// See [`chain_files`].
+    pub fn chain_bytes(&self, chain: &[Manifest]) -> Result<u64, Error> {
+        let mut bytes: u64 = 0;
+        for shard in (0..chain.last().map_or(0, |last| last.job.shards)).map(ShardId) {
+            let files = chain_files(chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?;
+            bytes = files.iter().fold(bytes, |sum, (_, file)| sum.saturating_add(file.entry.bytes));
+        }
+        Ok(bytes)
     }
 
     /// Checks that all files of a checkpoint and its bases exist and have the expected size. Their
@@ -395,30 +406,34 @@ impl Catalog {
         others.map(|(name, bytes)| (format!("{dir}/{name}"), bytes)).collect()
     }
 
-    /// Reads and verifies every byte of a checkpoint and its bases. Calls `progress` with the size
-    /// of each verified file.
+    /// Reads and verifies every byte of a checkpoint and its bases. Calls `progress` with the
+    /// number of bytes verified so far and the total.
     ///
     /// # Errors
     /// Fails on the first invalid file.
     pub async fn verify(
         &self,
         manifest: Manifest,
-        scratch: &Scratch,
-        mut progress: impl FnMut(u64),
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<(), Error> {
         let chain = self.chain(manifest).await?;
+        let tracker = Tracker::new(self.chain_bytes(&chain)?, progress);
         let shards = chain.last().map_or(0, |manifest| manifest.job.shards);
-        for shard in (0..shards).map(ShardId) {
-            for (manifest, chain_file) in
-                chain_files(&chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?
-            {
-                let reader = self.open_file(manifest, shard, scratch).await?;
-                let checked = threads::blocking(move || reader.check()).await;
-                let object = self.store.full_name(&chain_file.entry.object(shard));
-                checked
-                    .map_err(|error| Error::Io { object, source: io::Error::other(error) })??;
-                progress(chain_file.entry.bytes);
-            }
+        let checks = (0..shards).map(|shard| self.verify_shard(&chain, ShardId(shard), &tracker));
+        let checks: Vec<_> = checks.collect();
+        stream::iter(checks).buffered(CONCURRENT_READS).try_collect().await
+    }
+
+    async fn verify_shard(
+        &self,
+        chain: &[Manifest],
+        shard: ShardId,
+        tracker: &Tracker,
+    ) -> Result<(), Error> {
+        let files = chain_files(chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?;
+        for (manifest, file) in files {
+            let (reader, meter) = (self.open_file(manifest, shard).await?, tracker.meter());
+            blocking(file.entry.object(shard), move || meter.read(reader, |_| Ok(()))).await?;
         }
         Ok(())
     }
@@ -445,7 +460,8 @@ impl Catalog {
     }
 
     /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, the
-    /// best one, and their bases. All others are surplus.
+    /// best one, and their bases. All others are surplus. Checkpoints after `latest` may still be
+    /// aborted, so they are retained in addition to `count`.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -454,14 +470,16 @@ impl Catalog {
         job: &str,
         count: usize,
         used: &[CheckpointName],
+        latest: Option<&CheckpointName>,
     ) -> Result<RetentionPlan, Error> {
         let listed = self.list(job).await?;
         let complete: BTreeMap<CheckpointName, Manifest> = listed
             .into_iter()
             .filter_map(|(name, manifest)| Some((name, manifest.ok()?)))
             .collect();
-        let newest = complete.values().rev().take(count);
-        let best = complete.values().next_back().and_then(Manifest::best);
+        let later = complete.keys().filter(|name| latest.is_some_and(|it| *name > it)).count();
+        let newest = complete.values().rev().take(later.saturating_add(count));
+        let best: Vec<_> = complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();
         let used = used.iter().chain(&best).filter_map(|name| complete.get(name));
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
@@ -486,7 +504,7 @@ impl Catalog {
         count: usize,
         used: &[CheckpointName],
     ) -> Result<PruneResult, Error> {
-        let RetentionPlan { mut kept, surplus } = self.plan_retention(job, count, used).await?;
+        let RetentionPlan { mut kept, surplus } = self.plan_retention(job, count, used, None).await?;
         let mut deleted: Vec<_> = surplus.into_iter().map(|manifest| manifest.checkpoint).collect();
         for (name, _) in self.delete_all(job, &deleted).await? {
             deleted.retain(|one| *one != name);

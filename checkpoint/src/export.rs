@@ -1,34 +1,54 @@
 //! Exports a model from a checkpoint for programs that are unaware of shards: one safetensors file
 //! with all dense variables, and one per table with keys in ascending order.
+//!
+//! Several threads read the shards and write sorted runs to temporary files. Each table's runs are
+//! then merged straight into its file, whose layout follows from the number of rows in the runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, mpsc};
 
+use bytes::Bytes;
 use downpour_core::id::ShardId;
 use downpour_core::model::spec::{Shape, Variable};
-use downpour_proto::transport::threads;
+use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES};
+use downpour_proto::tensor::KEY_BYTES;
 use downpour_proto::v1::{self, snapshot_chunk::Chunk};
+use futures::future::try_join_all;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::catalog::{Catalog, chain_files};
+use crate::catalog::{CONCURRENT_READS, Catalog, chain_files};
+use crate::checksum::Checksum;
 use crate::layout::encode_header;
 use crate::manifest::Manifest;
-use crate::read::ShardReader;
-use crate::sort::Sorter;
-use crate::spool::Spool;
-use crate::write::Scratch;
-use crate::{Error, Malformed};
+use crate::progress::{Meter, Tracker};
+use crate::sort::{Runs, SortFile, Unsorted};
+use crate::store::Stored;
+use crate::{Error, Malformed, blocking};
 
 /// The name of the file that holds all dense variables, each as a tensor with the variable's name.
 pub const DENSE_FILE: &str = "dense.safetensors";
-const FLOAT_BYTES: usize = 4;
 /// Maximum number of temporary sort files, to stay below the open file limit. With more tables than
 /// this, adjacent tables share a file, whose space is freed once the last of them is written.
 const SORT_FILES_MAX: usize = 64;
+/// The size of the rows that the merging thread hands to the writing thread at once.
+const BATCH_BYTES: usize = 2 << 20;
+
+/// A stage of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The shard files are read and sorted.
+    Reading,
+    /// The tables are written.
+    Writing,
+}
 
 /// An exported embedding table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -40,12 +60,16 @@ pub struct ExportedTable {
     pub file: String,
     /// The number of rows.
     pub rows: u64,
+    /// The size and checksum of the file as it was written.
+    #[serde(skip)]
+    pub stored: Stored,
 }
 
-/// Exports the variables of the last checkpoint in `chain` to an existing directory.
+/// Exports the variables of the last checkpoint in `chain` to an existing directory, which also
+/// holds the temporary files.
 ///
-/// Memory use is bounded by the limit in `scratch`, plus the dense variables and the keys of one
-/// shard. Calls `progress` after reading each shard.
+/// Memory use is bounded by `memory_bytes_max`, plus the dense variables and the keys of the shards
+/// that are being read. Calls `progress` with the bytes done in the current stage and their total.
 ///
 /// # Errors
 /// Fails if a checkpoint file cannot be read or an output file cannot be written.
@@ -53,34 +77,118 @@ pub async fn export(
     catalog: &Catalog,
     chain: &[Manifest],
     dir: &Path,
-    scratch: &Scratch,
-    mut progress: impl FnMut(ShardId),
+    memory_bytes_max: usize,
+    progress: impl Fn(Stage, u64, u64) + Clone + Send + Sync + 'static,
 ) -> Result<Vec<ExportedTable>, Error> {
     let Some(manifest) = chain.last() else { return Ok(Vec::new()) };
-    // Split the memory limit in two: first between reading and sorting, then between merging and
-    // writing.
-    let half = Scratch { memory_bytes_max: scratch.memory_bytes_max / 2, ..scratch.clone() };
-    let failed = |source| Error::Io { object: scratch.dir.display().to_string(), source };
-    let mut model = Model::new(manifest, dir, &half).map_err(failed)?;
-    for shard in (0..manifest.job.shards).map(ShardId) {
-        for (manifest, chain_file) in
-            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?
-        {
-            let object = chain_file.entry.object(shard);
-            let reader = catalog.open_file(manifest, shard, &half).await?;
-            model = blocking(object, move || model.read_shard(reader)).await?;
-        }
-        progress(shard);
-    }
-    blocking(dir.display().to_string(), move || model.write()).await
+    let model = Arc::new(Model::new(manifest, dir, memory_bytes_max)?);
+    let reading = progress.clone();
+    let reading = move |done, total| reading(Stage::Reading, done, total);
+    let (tracker, next) = (Tracker::new(catalog.chain_bytes(chain)?, reading), AtomicU32::new(0));
+    let lanes = [(); CONCURRENT_READS].map(|()| read_shards(catalog, chain, &next, &model, &tracker));
+    try_join_all(lanes).await?;
+    let writing = move |done, total| progress(Stage::Writing, done, total);
+    let tracker = Tracker::new(model.table_bytes(), writing);
+    let (meter, model) = (tracker.meter(), Arc::into_inner(model));
+    let model = model.expect("the readers have finished");
+    blocking(dir.display().to_string(), move || model.write(&meter)).await
 }
 
-async fn blocking<T: Send + 'static>(
-    object: String,
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    let done = threads::blocking(work).await;
-    done.map_err(|error| Error::Io { object, source: io::Error::other(error) })?
+/// Takes shards from the counter `next` and reads them until none is left.
+async fn read_shards(
+    catalog: &Catalog,
+    chain: &[Manifest],
+    next: &AtomicU32,
+    model: &Arc<Model>,
+    tracker: &Tracker,
+) -> Result<(), Error> {
+    let shards = chain.last().map_or(0, |manifest| manifest.job.shards);
+    let mut lane = Lane::new(Arc::clone(model));
+    loop {
+        let shard = ShardId(next.fetch_add(1, Ordering::Relaxed));
+        if shard.0 >= shards {
+            return blocking(model.checkpoint.clone(), move || lane.spill(0)).await;
+        }
+        let files = chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
+        lane.newer.clear();
+        // The newest version of a row wins, so the files are read from the newest to the oldest.
+        for (position, (manifest, file)) in files.into_iter().enumerate().rev() {
+            let reader = catalog.open_file(manifest, shard).await?.without_slots();
+            let meter = tracker.meter();
+            lane = blocking(file.entry.object(shard), move || {
+                meter.read(reader, |piece| lane.add(piece, position > 0)).map(|()| lane)
+            })
+            .await?;
+        }
+    }
+}
+
+/// The rows that one reader holds in memory.
+struct Lane {
+    model: Arc<Model>,
+    tables: BTreeMap<u32, Unsorted>,
+    bytes: usize,
+    /// The keys in the newer files of the current shard, by table.
+    newer: BTreeMap<u32, HashSet<u64>>,
+}
+
+impl Lane {
+    fn new(model: Arc<Model>) -> Self {
+        Lane { model, tables: BTreeMap::new(), bytes: 0, newer: BTreeMap::new() }
+    }
+
+    /// Adds the weights in `piece`, except those that a newer file has replaced. `has_base` is true
+    /// if older files follow.
+    fn add(&mut self, piece: Chunk, has_base: bool) -> Result<(), Error> {
+        match piece {
+            Chunk::Rows(rows) => self.add_rows(rows, has_base),
+            Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, floats, .. }) => {
+                // A reader returns one block per piece.
+                let mut dense = self.model.dense.lock();
+                if let (Some(values), &[block]) = (dense.get_mut(&variable), &blocks[..]) {
+                    values.entry(block).or_insert(floats);
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn add_rows(&mut self, rows: v1::SnapshotRows, has_base: bool) -> Result<(), Error> {
+        let v1::SnapshotRows { variable, keys, floats, .. } = rows;
+        let Some(runs) = self.model.tables.get(&variable) else { return Ok(()) };
+        if floats.len() != keys.len() / KEY_BYTES * runs.row_bytes() {
+            let problem = format!("table {variable} has another dimension in a base checkpoint");
+            return Err(Malformed::new("chain", problem).in_object(self.model.checkpoint.as_str()));
+        }
+        let newer = self.newer.entry(variable).or_default();
+        let rows = (0..).zip(tensor_bytes::keys(&keys));
+        let rows = rows.filter(|(_, key)| match has_base {
+            true => newer.insert(*key),
+            false => !newer.contains(key),
+        });
+        let unsorted = self.tables.entry(variable).or_default();
+        self.bytes -= unsorted.bytes();
+        unsorted.push(floats, rows);
+        self.bytes += unsorted.bytes();
+        self.spill(self.model.memory_bytes_max / CONCURRENT_READS)
+    }
+
+    /// Writes the largest tables as sorted runs until at most `bytes_max` remain in memory.
+    fn spill(&mut self, bytes_max: usize) -> Result<(), Error> {
+        while self.bytes > bytes_max
+            && let Some((id, rows)) = self.tables.iter_mut().max_by_key(|(_, rows)| rows.bytes())
+        {
+            self.bytes -= rows.bytes();
+            let added = self.model.tables[id].add(std::mem::take(rows));
+            added.map_err(io_error(&self.model.dir))?;
+        }
+        Ok(())
+    }
+}
+
+fn io_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    |source| Error::Io { object: path.display().to_string(), source }
 }
 
 /// The variables read so far.
@@ -89,145 +197,138 @@ struct Model {
     dir: PathBuf,
     memory_bytes_max: usize,
     variables: Vec<Variable>,
-    tables: BTreeMap<u32, Sorter>,
+    tables: BTreeMap<u32, Runs>,
     /// The values read so far, by variable and block. Nothing is preallocated from the sizes in the
     /// manifest.
-    dense: BTreeMap<u32, BTreeMap<u32, Vec<u8>>>,
+    dense: Mutex<BTreeMap<u32, BTreeMap<u32, Bytes>>>,
 }
 
 impl Model {
-    fn new(manifest: &Manifest, dir: &Path, scratch: &Scratch) -> io::Result<Self> {
-        let variables = &manifest.variables;
-        let mut model = Self {
+    fn new(manifest: &Manifest, dir: &Path, memory_bytes_max: usize) -> Result<Self, Error> {
+        let (mut sizes, mut dense) = (Vec::new(), BTreeMap::new());
+        for Variable { id, spec, .. } in &manifest.variables {
+            match &spec.shape {
+                Shape::Table(table) => sizes.push((id.0, table.dim as usize * FLOAT_BYTES)),
+                Shape::Dense(_) => _ = dense.insert(id.0, BTreeMap::new()),
+            }
+        }
+        let mut tables = BTreeMap::new();
+        for adjacent in sizes.chunks(sizes.len().div_ceil(SORT_FILES_MAX).max(1)) {
+            let file = SortFile::new(tempfile::tempfile_in(dir).map_err(io_error(dir))?);
+            for &(id, row_bytes) in adjacent {
+                tables.insert(id, Runs::new(row_bytes, Arc::clone(&file)));
+            }
+        }
+        Ok(Self {
             checkpoint: manifest.checkpoint.to_string(),
             dir: dir.to_owned(),
-            memory_bytes_max: scratch.memory_bytes_max,
-            variables: variables.clone(),
-            tables: BTreeMap::new(),
-            dense: BTreeMap::new(),
-        };
+            memory_bytes_max,
+            variables: manifest.variables.clone(),
+            tables,
+            dense: Mutex::new(dense),
+        })
+    }
+
+    /// Returns the size of the keys and rows of all tables.
+    fn table_bytes(&self) -> u64 {
+        self.tables.values().map(|runs| runs.rows() * (KEY_BYTES + runs.row_bytes()) as u64).sum()
+    }
+
+    fn write(mut self, meter: &Meter) -> Result<Vec<ExportedTable>, Error> {
+        self.write_dense()?;
         let mut tables = Vec::new();
-        for Variable { id, spec, .. } in variables {
-            match &spec.shape {
-                Shape::Table(table) => tables.push((id.0, table.dim as usize * FLOAT_BYTES)),
-                Shape::Dense(_) => {
-                    model.dense.insert(id.0, BTreeMap::new());
-                }
-            }
+        for Variable { id, spec, .. } in &self.variables {
+            let Some(runs) = self.tables.remove(&id.0) else { continue };
+            let (file, rows) = (format!("table-{id}.safetensors"), runs.rows());
+            let path = self.dir.join(&file);
+            let stored = write_table(&path, runs, self.memory_bytes_max, meter);
+            let stored = stored.map_err(io_error(&path))?;
+            tables.push(ExportedTable { name: spec.name.clone(), file, rows, stored });
         }
-        let bytes_per_table = scratch.memory_bytes_max / tables.len().max(1);
-        for adjacent in tables.chunks(tables.len().div_ceil(SORT_FILES_MAX).max(1)) {
-            let file = Arc::new(tempfile::tempfile_in(&scratch.dir)?);
-            for &(id, row_bytes) in adjacent {
-                model.tables.insert(id, Sorter::new(row_bytes, bytes_per_table, Arc::clone(&file)));
-            }
-        }
-        Ok(model)
+        Ok(tables)
     }
 
-    fn read_shard(mut self, mut reader: ShardReader) -> Result<Self, Error> {
-        while let Some(piece) = reader.next_piece()? {
-            match piece {
-                Chunk::Rows(rows) => self.add_rows(&rows).map_err(|error| self.io_error(error))?,
-                Chunk::Blocks(blocks) => self.add_blocks(&blocks),
-                _ => {}
-            }
-        }
-        Ok(self)
-    }
-
-    fn io_error(&self, source: io::Error) -> Error {
-        Error::Io { object: self.dir.display().to_string(), source }
-    }
-
-    /// Adds the weights of `rows` to their table's sorter. The optimizer slots that follow the
-    /// weights in each row are dropped.
-    fn add_rows(&mut self, rows: &v1::SnapshotRows) -> io::Result<()> {
-        let Some(sorter) = self.tables.get_mut(&rows.variable) else { return Ok(()) };
-        let keys = rows.keys.as_chunks::<8>().0;
-        let stride = rows.floats.len() / keys.len().max(1);
-        for (key, row) in keys.iter().zip(rows.floats.chunks_exact(stride.max(1))) {
-            sorter.push(u64::from_le_bytes(*key), &row[..sorter.row_bytes()])?;
-        }
-        Ok(())
-    }
-
-    fn add_blocks(&mut self, blocks: &v1::SnapshotBlocks) {
-        let variable = self.variables.iter().find(|variable| variable.id.0 == blocks.variable);
-        let Some(Shape::Dense(dense)) = variable.map(|variable| &variable.spec.shape) else {
-            return;
-        };
-        let Some(values) = self.dense.get_mut(&blocks.variable) else { return };
-        let slots = blocks.floats.len()
-            / blocks.blocks.iter().map(|&b| dense.block_len(b) * FLOAT_BYTES).sum::<usize>().max(1);
-        let mut floats = &blocks.floats[..];
-        for &block in &blocks.blocks {
-            let bytes = dense.block_len(block) * FLOAT_BYTES;
-            values.insert(block, floats[..bytes].to_vec());
-            floats = &floats[bytes * slots..];
-        }
-    }
-
-    fn write(mut self) -> Result<Vec<ExportedTable>, Error> {
+    fn write_dense(&mut self) -> Result<(), Error> {
         let mut dense = Vec::new();
         for Variable { id, spec, .. } in &self.variables {
-            let (Shape::Dense(shape), Some(values)) = (&spec.shape, self.dense.remove(&id.0))
-            else {
-                continue;
-            };
-            if !values.keys().copied().eq(0..shape.blocks()) {
+            let values = self.dense.get_mut().remove(&id.0);
+            let (Shape::Dense(shape), Some(values)) = (&spec.shape, values) else { continue };
+            let lengths = (0..shape.blocks()).map(|it| (it, shape.block_len(it) * FLOAT_BYTES));
+            if !values.iter().map(|(&block, floats)| (block, floats.len())).eq(lengths) {
                 let problem =
                     "has no values: the checkpoint was taken before the variable was initialized";
                 return Err(Malformed::new(&spec.name, problem).in_object(self.checkpoint.as_str()));
             }
             dense.push((spec.name.as_str(), "F32", shape.shape.clone(), values));
         }
-        let file = |name: &str| {
-            let path = self.dir.join(name);
-            File::create_new(&path)
-                .map_err(|source| Error::Io { object: path.display().to_string(), source })
-        };
-        let head = header(dense.iter().map(|(name, dtype, shape, values)| {
+        let head = Bytes::from(header(dense.iter().map(|(name, dtype, shape, values)| {
             let bytes = values.values().map(|block| block.len() as u64).sum();
             (*name, *dtype, shape.clone(), bytes)
-        }));
-        let mut all = io::BufWriter::new(file(DENSE_FILE)?);
+        })));
+        let path = self.dir.join(DENSE_FILE);
+        let mut all = io::BufWriter::new(File::create_new(&path).map_err(io_error(&path))?);
         let blocks = dense.iter().flat_map(|(.., values)| values.values());
         [&head]
             .into_iter()
             .chain(blocks)
             .try_for_each(|bytes| all.write_all(bytes))
             .and_then(|()| all.flush())
-            .map_err(|error| self.io_error(error))?;
-
-        // Spill all tables first, so that each merge can use the entire memory limit.
-        let spilled = self.tables.values_mut().try_for_each(Sorter::spill);
-        spilled.map_err(|error| self.io_error(error))?;
-        let mut tables = Vec::new();
-        for Variable { id, spec, .. } in &self.variables {
-            let (Shape::Table(table), Some(sorter)) = (&spec.shape, self.tables.remove(&id.0))
-            else {
-                continue;
-            };
-            let name = format!("table-{id}.safetensors");
-            let mut spool = Spool::new(2, self.memory_bytes_max, self.dir.clone());
-            let mut rows = 0;
-            let merged = sorter.merge(self.memory_bytes_max, |key, row| {
-                rows += 1;
-                spool.append(0, &key.to_le_bytes())?;
-                spool.append(1, row)
-            });
-            merged.map_err(|error| self.io_error(error))?;
-            let head = header([
-                ("keys", "U64", vec![rows], spool.bytes(0)),
-                ("rows", "F32", vec![rows, table.dim.into()], spool.bytes(1)),
-            ]);
-            let mut all = spool.into_reader(head, &[0, 1]);
-            io::copy(&mut all, &mut file(&name)?).map_err(|error| self.io_error(error))?;
-            tables.push(ExportedTable { name: spec.name.clone(), file: name, rows });
-        }
-        Ok(tables)
+            .map_err(io_error(&path))
     }
+}
+
+/// Merges a table's runs on one thread, while this thread writes them to a new file.
+fn write_table(
+    path: &Path,
+    runs: Runs,
+    memory_bytes_max: usize,
+    meter: &Meter,
+) -> io::Result<Stored> {
+    let (rows, row_bytes) = (runs.rows(), runs.row_bytes());
+    let sizes = [KEY_BYTES, row_bytes].map(|bytes| rows * bytes as u64);
+    let head = header([
+        ("keys", "U64", vec![rows], sizes[0]),
+        ("rows", "F32", vec![rows, (row_bytes / FLOAT_BYTES) as u64], sizes[1]),
+    ]);
+    let mut offsets = [0, sizes[0]].map(|offset| head.len() as u64 + offset);
+    let bytes = offsets[1] + sizes[1];
+    let (file, mut checksum) = (File::create_new(path)?, Checksum::default());
+    file.write_all_at(&head, 0)?;
+    checksum.update(0, &head);
+    std::thread::scope(|scope| {
+        let (send, batches) = mpsc::sync_channel(2);
+        let merging = scope.spawn(move || {
+            let batch_rows = BATCH_BYTES.div_ceil(row_bytes).min(rows as usize);
+            let empty = || [KEY_BYTES, row_bytes].map(|it| Vec::with_capacity(it * batch_rows));
+            let mut batch: [Vec<u8>; 2] = empty();
+            // Sending fails only after the writer has failed, which reports its own error.
+            let flush = |batch| send.send(batch).map_err(|_| io::ErrorKind::BrokenPipe.into());
+            runs.merge(memory_bytes_max, |key, row| {
+                batch[0].extend_from_slice(&key.to_le_bytes());
+                batch[1].extend_from_slice(row);
+                match batch[1].len() < BATCH_BYTES {
+                    true => Ok(()),
+                    false => flush(std::mem::replace(&mut batch, empty())),
+                }
+            })?;
+            flush(batch)
+        });
+        for batch in batches {
+            let rows = (offsets[1], NonZeroU64::new(batch[1].len() as u64));
+            for (offset, bytes) in offsets.iter_mut().zip(&batch) {
+                file.write_all_at(bytes, *offset)?;
+                checksum.update(*offset, bytes);
+                *offset += bytes.len() as u64;
+                meter.add(bytes.len() as u64)?;
+            }
+            // This starts writing the rows to disk, so that the final sync has little left to do.
+            // They stay in the page cache, because they are still modified.
+            _ = rustix::fs::fadvise(&file, rows.0, rows.1, rustix::fs::Advice::DontNeed);
+        }
+        merging.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
+    let crc32 = checksum.finish(bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(Stored { bytes, crc32 })
 }
 
 /// Builds the header of a safetensors file from its tensors (name, dtype, shape, bytes), in file
@@ -277,25 +378,28 @@ mod tests {
             consistency: Consistency::default(),
         };
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch { dir: dir.path().to_owned(), memory_bytes_max: 0 };
-        let mut model = Model::new(&manifest, dir.path(), &scratch).unwrap();
+        let model = Arc::new(Model::new(&manifest, dir.path(), 0).unwrap());
+        let mut lane = Lane::new(Arc::clone(&model));
         for key in 0..2u64 {
             for variable in 1..=TABLES {
                 let floats = (variable as f32 + key as f32 / 2.0).to_le_bytes().to_vec().into();
                 let keys = key.to_le_bytes().to_vec().into();
                 let rows = v1::SnapshotRows { variable, keys, floats, ..Default::default() };
-                model.add_rows(&rows).unwrap();
+                lane.add_rows(rows, false).unwrap();
             }
         }
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count();
         assert!(open < TABLES as usize / 2, "{open}");
-        let tables = model.write().unwrap();
+        drop(lane);
+        let tracker = Tracker::new(0, |_, _| ());
+        let tables = Arc::into_inner(model).unwrap().write(&tracker.meter()).unwrap();
         assert_eq!(tables.len(), TABLES as usize);
         for (id, table) in (1..).zip(tables) {
             let bytes = std::fs::read(dir.path().join(table.file)).unwrap();
             let first = id as f32;
             let rows = [first, first + 0.5].map(f32::to_le_bytes).concat();
             assert!(table.rows == 2 && bytes.ends_with(&rows), "table {id}");
+            assert_eq!(table.stored.crc32, crc32fast::hash(&bytes));
         }
     }
 }

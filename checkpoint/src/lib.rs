@@ -7,8 +7,8 @@
 //! checkpoint does not exist until it has a manifest.
 //!
 //! To restore, [`catalog::Catalog`] finds the manifest and its chain of base checkpoints.
-//! [`store::Store::fetch`] downloads each file and rejects it unless its size and checksum match
-//! the manifest. [`read::ShardReader`] validates every tensor and yields the rows.
+//! A [`read::ShardReader`] streams the rows of each file, validates every tensor, and fails at the
+//! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
 //!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.
@@ -17,14 +17,15 @@
 #![warn(missing_docs)]
 
 pub mod catalog;
+mod checksum;
 pub mod export;
 pub mod head;
 pub mod layout;
 pub mod manifest;
 pub mod name;
+mod progress;
 pub mod read;
 mod sort;
-mod spool;
 pub mod store;
 pub mod write;
 
@@ -32,6 +33,7 @@ use std::io;
 
 use downpour_core::model::spec::InvalidSpec;
 use downpour_proto::Invalid;
+use downpour_proto::transport::threads;
 use thiserror::Error;
 
 /// An error in a checkpoint or its store. Every variant names the affected object.
@@ -113,6 +115,15 @@ impl Error {
     pub fn is_refusal(&self) -> bool {
         matches!(self, Error::Store { problem, .. } if problem.is_permanent())
     }
+}
+
+/// Runs `work` on a blocking thread. A panic becomes an error about `object`.
+async fn blocking<T: Send + 'static>(
+    object: String,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let done = threads::blocking(work).await;
+    done.map_err(|error| Error::Io { object, source: io::Error::other(error) })?
 }
 
 /// An invalid field in a file. [`Malformed::in_object`] adds the file's name.

@@ -3,13 +3,16 @@
 //! The contents are untrusted even when the checksum matches. A file is rejected if a tensor's
 //! offset or size does not match the variable definitions, a key belongs to another shard, an LSN
 //! is outside the file's range, or a value is not finite.
+//!
+//! Each byte is read once, so the checksum is known only at the end. A caller must discard what it
+//! built from the pieces unless it receives [`Chunk::End`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Read, Seek, SeekFrom};
 
-use downpour_core::id::{Lsn, ShardId};
+use bytes::Bytes;
+use downpour_core::id::Lsn;
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable};
-use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
+use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES, all_finite};
 use downpour_core::routing::shard_of;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
@@ -17,35 +20,69 @@ use serde_json::value::RawValue;
 
 use crate::head::ShardHeader;
 use crate::layout::{Dtype, Tensor, columns, float_widths};
+use crate::store::Download;
 use crate::{Error, Malformed};
 
 /// Maximum header size: enough for 65,536 session states and 4,096 variable definitions. The
 /// safetensors limit is 100 MB.
 const HEADER_BYTES_MAX: u64 = 96 << 20;
-/// Approximate size of the row data in one piece.
-const PIECE_BYTES: usize = 1 << 20;
+/// Approximate size of the row data in one piece, which stays in the CPU's cache while it is
+/// hashed, validated and loaded.
+const PIECE_BYTES: usize = 256 << 10;
 /// Maximum number of session states in one piece.
 const SESSIONS_PER_PIECE_MAX: usize = 256;
 
-/// A seekable input for a [`ShardReader`].
-pub trait Source: Read + Seek + Send {}
-
-impl<T: Read + Seek + Send> Source for T {}
-
-/// Reads a shard file. The structure is validated on open, and the values as they are read.
+/// Reads a shard file. The structure is validated on open, the values as they are read, and the
+/// checksum before the last piece.
+///
+/// Its methods block, so async code must call them on a blocking thread.
 pub struct ShardReader {
-    object: String,
-    input: Box<dyn Source>,
+    input: Download,
     header: ShardHeader,
     /// The variables that have not been fully read.
     remaining: VecDeque<Tensors>,
-    entries_done: u64,
+    /// The keys read so far from the current table.
+    keys: Vec<u64>,
+    /// The id and LSN of each unread block of the current dense variable.
+    unread_blocks: VecDeque<(u32, u64)>,
     /// The number of values read so far from the current dense variable.
     floats_done: u64,
     /// The number of rows in the entire file.
     rows: u64,
     blocks: u64,
     stage: Stage,
+    with_slots: bool,
+}
+
+/// The reason that reading stopped.
+enum Fault {
+    Malformed(Malformed),
+    Unreadable(Error),
+}
+
+impl From<Malformed> for Fault {
+    fn from(bad: Malformed) -> Self {
+        Fault::Malformed(bad)
+    }
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        Fault::Unreadable(error)
+    }
+}
+
+impl Fault {
+    /// Returns the error to report. Corruption usually shows as an invalid field before the end of
+    /// the file, but the checksum is the better explanation.
+    fn explain(self, input: &mut Download) -> Error {
+        match self {
+            Fault::Malformed(bad) => {
+                input.verify().err().unwrap_or_else(|| bad.in_object(input.name()))
+            }
+            Fault::Unreadable(error) => error,
+        }
+    }
 }
 
 enum Stage {
@@ -68,32 +105,55 @@ struct Tensors {
 }
 
 impl ShardReader {
-    /// Reads the header of a file of `bytes` bytes and validates the layout of every tensor.
+    /// Opens a file that is in memory. Its checksum is not known, and therefore not verified.
     ///
     /// # Errors
     /// Fails if the file is malformed. The error names `object` and the field.
-    pub fn open(object: &str, bytes: u64, input: impl Source + 'static) -> Result<Self, Error> {
-        let mut input: Box<dyn Source> = Box::new(input);
-        let header = read_header(&mut input, bytes).map_err(|bad| bad.in_object(object))?;
-        let (head, left) = header;
+    pub fn from_bytes(object: &str, content: impl Into<Bytes>) -> Result<Self, Error> {
+        Self::open(Download::of(object, content.into()))
+    }
+
+    /// Reads the header and validates the layout of every tensor.
+    pub(crate) fn open(mut input: Download) -> Result<Self, Error> {
+        let (head, left) = read_header(&mut input).map_err(|fault| fault.explain(&mut input))?;
         let lines = |table: bool| {
             let of = |left: &&Tensors| matches!(shape(&head, left), Shape::Table(_)) == table;
             left.iter().filter(of).map(|tensors| tensors.entry_count).sum()
         };
         let (rows, blocks) = (lines(true), lines(false));
-        let mut reader = ShardReader {
-            object: object.to_owned(),
+        Ok(ShardReader {
             input,
             header: head,
             remaining: left.into(),
-            entries_done: 0,
+            keys: Vec::new(),
+            unread_blocks: VecDeque::new(),
             floats_done: 0,
             rows,
             blocks,
             stage: Stage::Metadata,
-        };
-        reader.check_keys_and_blocks()?;
-        Ok(reader)
+            with_slots: true,
+        })
+    }
+
+    /// Makes the pieces contain only weights. The optimizer slots are still validated.
+    #[must_use]
+    pub fn without_slots(self) -> Self {
+        ShardReader { with_slots: false, ..self }
+    }
+
+    /// Returns the number of bytes read from the file so far.
+    #[must_use]
+    pub fn bytes_read(&self) -> u64 {
+        self.input.bytes_read()
+    }
+
+    /// Skips the remaining pieces and verifies the checksum. A caller that rejects a piece can use
+    /// this to find out whether the file is corrupt.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or corrupt.
+    pub fn verify_checksum(mut self) -> Result<(), Error> {
+        self.input.verify()
     }
 
     /// Returns the file's header.
@@ -111,7 +171,8 @@ impl ShardReader {
     /// Returns the next piece of the stored snapshot, or `None` after the last one.
     ///
     /// # Errors
-    /// Fails if a tensor is unreadable or invalid. The error names the file and the tensor.
+    /// Fails if the file is unreadable or corrupt, or a tensor is invalid. The error names the
+    /// file, and the tensor if the checksum matches.
     pub fn next_piece(&mut self) -> Result<Option<Chunk>, Error> {
         let sessions = &self.header.sessions;
         match self.stage {
@@ -127,10 +188,11 @@ impl ShardReader {
             }
             Stage::Sessions(_) | Stage::Parameters => {
                 self.stage = Stage::Parameters;
-                let piece = self.parameters().map_err(|bad| bad.in_object(self.object.as_str()))?;
+                let piece = self.parameters().map_err(|fault| fault.explain(&mut self.input))?;
                 if piece.is_some() {
                     return Ok(piece);
                 }
+                self.input.verify()?;
                 self.stage = Stage::End;
                 Ok(Some(Chunk::End(v1::SnapshotEnd { rows: self.rows, blocks: self.blocks })))
             }
@@ -147,109 +209,107 @@ impl ShardReader {
         Ok(())
     }
 
-    fn parameters(&mut self) -> Result<Option<Chunk>, Malformed> {
+    fn parameters(&mut self) -> Result<Option<Chunk>, Fault> {
         while let Some(tensors) = self.remaining.front() {
-            if self.entries_done == tensors.entry_count {
-                self.remaining.pop_front();
-                (self.entries_done, self.floats_done) = (0, 0);
-                continue;
-            }
-            return match shape(&self.header, tensors).clone() {
-                Shape::Table(table) => self.rows_piece(&table).map(Some),
-                Shape::Dense(dense) => self.block_piece(&dense).map(Some),
+            let piece = match shape(&self.header, tensors).clone() {
+                Shape::Table(table) => self.rows_piece(&table)?,
+                Shape::Dense(dense) => self.block_piece(&dense)?,
             };
+            if piece.is_some() {
+                return Ok(piece);
+            }
+            self.remaining.pop_front();
+            (self.keys, self.floats_done) = (Vec::new(), 0);
         }
         Ok(None)
     }
 
-    /// Checks that all keys and block ids are unique and belong to this shard.
-    fn check_keys_and_blocks(&mut self) -> Result<(), Error> {
-        for at in 0..self.remaining.len() {
-            let Tensors { index, entry_count: lines, values, ref starts } = self.remaining[at];
-            let (start, variable) = (starts[0], &self.header.variables()[index]);
-            let of = &self.header.owner;
-            let place = (variable.spec.routing_salt(), of.shards, of.shard);
-            let columns = columns(variable);
-            let checked = match &variable.spec.shape {
-                Shape::Table(_) => read_at(&mut self.input, start, lines * 8)
-                    .and_then(|bytes| check_keys(&bytes, place)),
-                Shape::Dense(dense) => read_at(&mut self.input, start, lines * 4)
-                    .and_then(|bytes| check_blocks(&bytes, values, dense, place)),
-            };
-            checked.map_err(|error| {
-                Malformed::new(&columns[0].name, error.to_string()).in_object(self.object.as_str())
-            })?;
-        }
-        Ok(())
-    }
-
-    fn rows_piece(&mut self, table: &TableSpec) -> Result<Chunk, Malformed> {
+    /// Reads the next rows of the current table. Returns `None` after the last ones.
+    fn rows_piece(&mut self, table: &TableSpec) -> Result<Option<Chunk>, Fault> {
         let tensors = &self.remaining[0];
         let variable = &self.header.variables()[tensors.index];
         let columns = columns(variable);
-        let dim = table.dim as usize;
-        let widths = float_widths(variable, dim);
+        let widths = float_widths(variable, table.dim as usize);
         let stride = widths.iter().sum::<usize>() * FLOAT_BYTES;
-        let count =
-            (PIECE_BYTES / stride).max(1).min((tensors.entry_count - self.entries_done) as usize);
-        let done = self.entries_done;
+        let done = self.keys.len() as u64;
+        let count = (PIECE_BYTES / stride).max(1).min((tensors.entry_count - done) as usize);
+        if count == 0 {
+            check_unique(&columns[0].name, "key", &mut self.keys)?;
+            return Ok(None);
+        }
         let mut column = |index: usize, width: usize| {
-            let start = tensors.starts[index] + done * width as u64;
-            read_at(&mut self.input, start, (count * width) as u64)
-                .map_err(|error| Malformed::new(&columns[index].name, error.to_string()))
+            self.input.read(tensors.starts[index] + done * width as u64, count * width)
         };
         let (keys, lsns) = (column(0, 8)?, column(1, 8)?);
-        check_lsns(&columns[1].name, &lsns, &self.header)?;
-        let mut floats = vec![0; count * stride];
-        let mut place = 0;
-        for (&width, index) in widths.iter().zip(2..) {
-            let bytes = width * FLOAT_BYTES;
-            let part = column(index, bytes)?;
-            check_finite(&columns[index].name, &part)?;
-            for (row, part) in floats.chunks_exact_mut(stride).zip(part.chunks_exact(bytes)) {
-                row[place..place + bytes].copy_from_slice(part);
-            }
-            place += bytes;
+        let is_foreign = is_foreign(&self.header, variable);
+        if let Some(key) = tensor_bytes::keys(&keys).find(|&key| is_foreign(key)) {
+            let problem = format!("key {key} belongs to another shard");
+            return Err(Malformed::new(&columns[0].name, problem).into());
         }
+        self.keys.extend(tensor_bytes::keys(&keys));
+        check_lsns(&columns[1].name, &lsns, &self.header)?;
+        let mut parts = Vec::with_capacity(widths.len());
+        for (&width, index) in widths.iter().zip(2..) {
+            let part = column(index, width * FLOAT_BYTES)?;
+            check_finite(&columns[index].name, &part)?;
+            parts.push(part);
+        }
+        let floats = if parts.len() == 1 || !self.with_slots {
+            parts.swap_remove(0)
+        } else {
+            let mut floats = Vec::with_capacity(count * stride);
+            for row in 0..count {
+                for (part, width) in parts.iter().zip(&widths) {
+                    let bytes = width * FLOAT_BYTES;
+                    floats.extend_from_slice(&part[row * bytes..][..bytes]);
+                }
+            }
+            floats
+        };
         let variable = variable.id.0;
-        self.entries_done += count as u64;
         let (keys, lsns, floats) = (keys.into(), lsns.into(), floats.into());
-        Ok(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats }))
+        Ok(Some(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats })))
     }
 
-    /// Reads the next block. Its offset is the total length of the blocks before it.
-    fn block_piece(&mut self, dense: &DenseSpec) -> Result<Chunk, Malformed> {
+    /// Reads the next block of the current dense variable. Its offset is the total length of the
+    /// blocks before it. Returns `None` after the last block.
+    fn block_piece(&mut self, dense: &DenseSpec) -> Result<Option<Chunk>, Fault> {
         let tensors = &self.remaining[0];
         let variable = &self.header.variables()[tensors.index];
         let columns = columns(variable);
-        let done = self.entries_done;
-        let mut part = |index: usize, start: u64, bytes: usize| {
-            read_at(&mut self.input, tensors.starts[index] + start, bytes as u64)
-                .map_err(|error| Malformed::new(&columns[index].name, error.to_string()))
-        };
-        let number = part(0, done * 4, 4)?;
-        let block = u32_of(&number);
-        let lsn = part(1, done * 8, 8)?;
-        check_lsns(&columns[1].name, &lsn, &self.header)?;
+        if self.floats_done == 0 {
+            let count = tensors.entry_count as usize;
+            let ids = self.input.read(tensors.starts[0], count * 4)?;
+            let ids: Vec<u32> = ids.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
+            let is_foreign = is_foreign(&self.header, variable);
+            check_blocks(&columns[0].name, &ids, (tensors.values, dense), is_foreign)?;
+            let lsns = self.input.read(tensors.starts[1], count * 8)?;
+            check_lsns(&columns[1].name, &lsns, &self.header)?;
+            self.unread_blocks = ids.into_iter().zip(tensor_bytes::keys(&lsns)).collect();
+        }
+        let Some((block, lsn)) = self.unread_blocks.pop_front() else { return Ok(None) };
         let bytes = dense.block_len(block) * FLOAT_BYTES;
         let start = self.floats_done * FLOAT_BYTES as u64;
-        let mut floats = Vec::with_capacity(bytes * (columns.len() - 2));
+        let mut floats = Vec::new();
         for (index, column) in columns.iter().enumerate().skip(2) {
-            let values = part(index, start, bytes)?;
+            let values = self.input.read(tensors.starts[index] + start, bytes)?;
             check_finite(&column.name, &values)?;
-            floats.extend_from_slice(&values);
+            if index == 2 {
+                floats = values;
+            } else if self.with_slots {
+                floats.extend_from_slice(&values);
+            }
         }
         let variable = variable.id.0;
-        self.entries_done += 1;
         self.floats_done += (bytes / FLOAT_BYTES) as u64;
-        let (blocks, lsns, floats) = (vec![block], vec![u64_of(&lsn)], floats.into());
-        Ok(Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, lsns, floats }))
+        let (blocks, lsns, floats) = (vec![block], vec![lsn], floats.into());
+        Ok(Some(Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, lsns, floats })))
     }
 }
 
 impl std::fmt::Debug for ShardReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ShardReader").field("object", &self.object).finish_non_exhaustive()
+        f.debug_struct("ShardReader").field("object", &self.input.name()).finish_non_exhaustive()
     }
 }
 
@@ -257,21 +317,15 @@ fn shape<'a>(head: &'a ShardHeader, tensors: &Tensors) -> &'a Shape {
     &head.variables()[tensors.index].spec.shape
 }
 
-fn read_header(
-    input: &mut dyn Source,
-    bytes: u64,
-) -> Result<(ShardHeader, Vec<Tensors>), Malformed> {
-    let broken = |error: io::Error| Malformed::new("header", error.to_string());
-    let mut length = [0; 8];
-    input.seek(SeekFrom::Start(0)).map_err(broken)?;
-    input.read_exact(&mut length).map_err(broken)?;
-    let length = u64::from_le_bytes(length);
-    if length > HEADER_BYTES_MAX || length > bytes.saturating_sub(8) {
+fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>), Fault> {
+    let bytes = input.size();
+    let length = tensor_bytes::keys(&input.read(0, bytes.min(8) as usize)?).next();
+    let length = length.ok_or_else(|| Malformed::new("header", "is missing"))?;
+    if length > HEADER_BYTES_MAX || length > bytes - 8 {
         let problem = format!("length of {length} bytes is invalid for a file of {bytes} bytes");
-        return Err(Malformed::new("header", problem));
+        return Err(Malformed::new("header", problem).into());
     }
-    let mut json = vec![0; length as usize];
-    input.read_exact(&mut json).map_err(broken)?;
+    let json = input.read(8, length as usize)?;
     let json_error = |error: serde_json::Error| Malformed::new("header", error.to_string());
     let mut entries: BTreeMap<String, &RawValue> =
         serde_json::from_slice(&json).map_err(json_error)?;
@@ -295,7 +349,7 @@ fn read_header(
         left.push(Tensors { index, entry_count: lines, values, starts });
     }
     if let Some((name, _)) = entries.first_key_value() {
-        return Err(Malformed::new(name, "does not belong to any variable in the file"));
+        return Err(Malformed::new(name, "does not belong to any variable in the file").into());
     }
     check_offsets(offsets, bytes - 8 - length)?;
     Ok((head, left))
@@ -351,50 +405,42 @@ fn check_offsets(mut offsets: Vec<[u64; 2]>, bytes: u64) -> Result<(), Malformed
     Err(Malformed::new("data_offsets", problem))
 }
 
-/// The routing salt, the shard count and the file's shard.
-type ShardRouting = (u64, u32, ShardId);
+/// Returns a test for the keys or block ids of `variable` that belong to another shard.
+fn is_foreign(head: &ShardHeader, variable: &Variable) -> impl Fn(u64) -> bool + use<> {
+    let (salt, shards, shard) = (variable.spec.routing_salt(), head.owner.shards, head.owner.shard);
+    move |key| shard_of(key, salt, shards) != shard
+}
 
-fn check_keys(bytes: &[u8], (salt, shards, shard): ShardRouting) -> io::Result<()> {
-    let mut keys: Vec<u64> = bytes.chunks_exact(8).map(u64_of).collect();
-    if let Some(key) = keys.iter().find(|&&key| shard_of(key, salt, shards) != shard) {
-        return Err(io::Error::other(format!("key {key} belongs to another shard")));
-    }
-    keys.sort_unstable();
-    match keys.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(io::Error::other(format!("key {} appears twice", pair[0]))),
+fn check_unique(name: &str, noun: &str, ids: &mut [u64]) -> Result<(), Malformed> {
+    ids.sort_unstable();
+    match ids.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(Malformed::new(name, format!("{noun} {} appears twice", pair[0]))),
         None => Ok(()),
     }
 }
 
+/// Checks that the blocks are unique, belong to this shard, and have `values` weights in total.
 fn check_blocks(
-    bytes: &[u8],
-    values: u64,
-    dense: &DenseSpec,
-    place: ShardRouting,
-) -> io::Result<()> {
-    let (salt, shards, shard) = place;
-    let mut blocks: Vec<u32> = bytes.chunks_exact(4).map(u32_of).collect();
-    let other =
-        |&&block: &&u32| block >= dense.blocks() || shard_of(block.into(), salt, shards) != shard;
+    name: &str,
+    blocks: &[u32],
+    (values, dense): (u64, &DenseSpec),
+    is_foreign: impl Fn(u64) -> bool,
+) -> Result<(), Malformed> {
+    let other = |&&block: &&u32| block >= dense.blocks() || is_foreign(block.into());
     if let Some(block) = blocks.iter().find(other) {
-        return Err(io::Error::other(format!("block {block} does not belong to this shard")));
+        return Err(Malformed::new(name, format!("block {block} does not belong to this shard")));
     }
     let floats: u64 = blocks.iter().map(|&block| dense.block_len(block) as u64).sum();
     if floats != values {
         let problem = format!("the blocks need {floats} floats, but the file has {values}");
-        return Err(io::Error::other(problem));
+        return Err(Malformed::new(name, problem));
     }
-    blocks.sort_unstable();
-    match blocks.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(io::Error::other(format!("block {} appears twice", pair[0]))),
-        None => Ok(()),
-    }
+    check_unique(name, "block", &mut Vec::from_iter(blocks.iter().copied().map(u64::from)))
 }
 
 fn check_lsns(name: &str, lsns: &[u8], head: &ShardHeader) -> Result<(), Malformed> {
     let (after, last) = (head.newer_than(), head.lsn());
-    let mut lsns = lsns.chunks_exact(8).map(|word| Lsn(u64_of(word)));
-    match lsns.find(|&lsn| lsn <= after || lsn > last) {
+    match tensor_bytes::keys(lsns).map(Lsn).find(|&lsn| lsn <= after || lsn > last) {
         Some(lsn) => {
             Err(Malformed::new(name, format!("LSN {lsn} is outside the range ({after}, {last}]")))
         }
@@ -408,20 +454,4 @@ fn check_finite(name: &str, floats: &[u8]) -> Result<(), Malformed> {
     } else {
         Err(Malformed::new(name, "contains a value that is not finite"))
     }
-}
-
-fn u32_of(word: &[u8]) -> u32 {
-    word.iter().rev().fold(0, |sum, &byte| sum << 8 | u32::from(byte))
-}
-
-fn u64_of(word: &[u8]) -> u64 {
-    word.iter().rev().fold(0, |sum, &byte| sum << 8 | u64::from(byte))
-}
-
-/// Reads `bytes` bytes at offset `start`. The caller must have checked the file's length.
-fn read_at(input: &mut dyn Source, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
-    let mut content = vec![0; bytes as usize];
-    input.seek(SeekFrom::Start(start))?;
-    input.read_exact(&mut content)?;
-    Ok(content)
 }

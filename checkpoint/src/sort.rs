@@ -1,35 +1,71 @@
-//! An external merge sort of table rows by key, in bounded memory.
+//! An external merge sort of table rows by key, in bounded memory. Several threads can produce the
+//! sorted runs of one table.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
 use std::fs::File;
-use std::io::{self, Seek, Write};
-use std::mem::take;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-const KEY_BYTES: usize = 8;
-/// The size of a row's index during sorting.
-const INDEX_BYTES: usize = size_of::<usize>();
+use bytes::Bytes;
+use downpour_proto::tensor::KEY_BYTES;
+use parking_lot::Mutex;
 
-/// Sorts rows by key. If a key is pushed more than once, the last row wins.
+/// The size of the writes to a run, and the maximum size of the reads from it.
+const IO_BYTES: usize = 512 << 10;
+
+/// A temporary file that holds the runs of one or more tables.
 #[derive(Debug)]
-pub(crate) struct Sorter {
-    row_bytes: usize,
-    memory_bytes_max: usize,
-    keys: Vec<u64>,
-    rows: Vec<u8>,
-    file: Arc<File>,
-    /// The file offset and row count of each sorted run.
-    runs: Vec<(u64, u64)>,
+pub(crate) struct SortFile {
+    file: File,
+    end: AtomicU64,
 }
 
-impl Sorter {
-    /// Creates a sorter that spills to `file`. Sorters may share a file if they do not write
-    /// concurrently.
-    pub(crate) fn new(row_bytes: usize, memory_bytes_max: usize, file: Arc<File>) -> Self {
-        let (keys, rows, runs) = (Vec::new(), Vec::new(), Vec::new());
-        Self { row_bytes, memory_bytes_max, keys, rows, file, runs }
+impl SortFile {
+    pub(crate) fn new(file: File) -> Arc<Self> {
+        Arc::new(SortFile { file, end: AtomicU64::new(0) })
+    }
+}
+
+/// Rows of one table that have not been sorted yet.
+#[derive(Debug, Default)]
+pub(crate) struct Unsorted {
+    pieces: Vec<Bytes>,
+    /// The key of each row, its piece, and its index in that piece.
+    rows: Vec<(u64, u32, u32)>,
+    bytes: usize,
+}
+
+impl Unsorted {
+    /// Adds some rows of `piece`, each given by its index and its key.
+    pub(crate) fn push(&mut self, piece: Bytes, rows: impl Iterator<Item = (u32, u64)>) {
+        let (number, before) = (self.pieces.len() as u32, self.rows.len());
+        self.rows.extend(rows.map(|(index, key)| (key, number, index)));
+        self.bytes += piece.len() + size_of_val(&self.rows[before..]);
+        self.pieces.push(piece);
+    }
+
+    /// Returns the memory that the rows occupy.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// The sorted runs of one table.
+#[derive(Debug)]
+pub(crate) struct Runs {
+    row_bytes: usize,
+    file: Arc<SortFile>,
+    /// The file offset and row count of each run.
+    runs: Mutex<Vec<(u64, u64)>>,
+}
+
+impl Runs {
+    pub(crate) fn new(row_bytes: usize, file: Arc<SortFile>) -> Self {
+        Runs { row_bytes, file, runs: Mutex::default() }
     }
 
     /// Returns the size of one row in bytes.
@@ -37,62 +73,65 @@ impl Sorter {
         self.row_bytes
     }
 
-    pub(crate) fn push(&mut self, key: u64, row: &[u8]) -> io::Result<()> {
-        debug_assert_eq!(row.len(), self.row_bytes);
-        self.keys.push(key);
-        self.rows.extend_from_slice(row);
-        let buffered = self.rows.len() + self.keys.len() * (KEY_BYTES + INDEX_BYTES);
-        if buffered > self.memory_bytes_max { self.spill() } else { Ok(()) }
+    /// Returns the number of rows in all runs.
+    pub(crate) fn rows(&self) -> u64 {
+        self.runs.lock().iter().map(|(_, rows)| rows).sum()
     }
 
-    /// Writes the buffered rows as a sorted run and frees their memory.
-    pub(crate) fn spill(&mut self) -> io::Result<()> {
-        let (keys, rows) = (take(&mut self.keys), take(&mut self.rows));
-        let mut file = &*self.file;
-        let start = file.stream_position()?;
-        let mut order: Vec<usize> = (0..keys.len()).collect();
-        order.sort_by_key(|&i| keys[i]);
-        let mut out = io::BufWriter::with_capacity(1 << 20, file);
-        let mut written = 0;
-        for (position, &i) in order.iter().enumerate() {
-            if order.get(position + 1).is_some_and(|&next| keys[next] == keys[i]) {
-                continue;
+    /// Sorts rows and writes them as a new run.
+    pub(crate) fn add(&self, Unsorted { pieces, mut rows, .. }: Unsorted) -> io::Result<()> {
+        rows.sort_unstable_by_key(|&(key, ..)| key);
+        let record = KEY_BYTES + self.row_bytes;
+        let mut at = self.file.end.fetch_add((rows.len() * record) as u64, Ordering::Relaxed);
+        self.runs.lock().push((at, rows.len() as u64));
+        let mut out = Vec::new();
+        for rows in rows.chunks(IO_BYTES.div_ceil(record)) {
+            out.clear();
+            for &(key, piece, index) in rows {
+                let start = index as usize * self.row_bytes;
+                out.extend_from_slice(&key.to_le_bytes());
+                out.extend_from_slice(&pieces[piece as usize][start..][..self.row_bytes]);
             }
-            out.write_all(&keys[i].to_le_bytes())?;
-            out.write_all(&rows[i * self.row_bytes..][..self.row_bytes])?;
-            written += 1;
+            self.file.file.write_all_at(&out, at)?;
+            at += out.len() as u64;
         }
-        out.flush()?;
-        self.runs.push((start, written));
         Ok(())
     }
 
-    /// Calls `each` once per key, in ascending order. The read buffers of the runs share
+    /// Calls `each` for every row, in ascending order of keys. The read buffers of the runs share
     /// `memory_bytes_max`.
+    ///
+    /// # Errors
+    /// Fails if a key occurs twice, the file cannot be read, or `each` fails.
     pub(crate) fn merge(
-        mut self,
+        self,
         memory_bytes_max: usize,
         mut each: impl FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.spill()?;
+        let (file, runs) = (&self.file.file, self.runs.into_inner());
         let record = KEY_BYTES + self.row_bytes;
-        let window_bytes = window_bytes(memory_bytes_max, self.runs.len(), record);
+        let window_bytes = window_bytes(memory_bytes_max, runs.len(), record);
         let run = |(at, rows): (u64, u64)| {
             let end = at + rows * record as u64;
             Run { at, end, record, window_bytes, window: Vec::new(), position: 0 }
         };
-        let mut runs: Vec<Run> = self.runs.into_iter().map(run).collect();
-        let mut next = BinaryHeap::new();
+        let mut runs: Vec<Run> = runs.into_iter().map(run).collect();
+        let (mut next, mut previous) = (BinaryHeap::new(), None);
         for (number, run) in runs.iter_mut().enumerate() {
-            next.extend(run.key(&self.file)?.map(|key| Reverse((key, number))));
+            next.extend(run.key(file)?.map(|key| Reverse((key, number))));
         }
-        while let Some(Reverse((key, number))) = next.pop() {
-            // For equal keys, the latest run is popped last and wins.
-            if next.peek().is_none_or(|Reverse((other, _))| *other != key) {
-                each(key, runs[number].row())?;
+        while let Some(mut first) = next.peek_mut() {
+            let Reverse((key, number)) = *first;
+            if previous.replace(key) == Some(key) {
+                return Err(io::Error::other(format!("key {key} is in two shards")));
             }
-            runs[number].position += record;
-            next.extend(runs[number].key(&self.file)?.map(|key| Reverse((key, number))));
+            let run = &mut runs[number];
+            each(key, run.row())?;
+            run.position += record;
+            match run.key(file)? {
+                Some(key) => *first = Reverse((key, number)),
+                None => _ = PeekMut::pop(first),
+            }
         }
         Ok(())
     }
@@ -100,7 +139,7 @@ impl Sorter {
 
 /// Returns the size of each run's read buffer: a whole number of records, at least one.
 fn window_bytes(memory_bytes_max: usize, runs: usize, record: usize) -> usize {
-    (memory_bytes_max / runs.max(1) / record).max(1) * record
+    ((memory_bytes_max / runs.max(1)).min(IO_BYTES) / record).max(1) * record
 }
 
 /// A cursor over a sorted run.
@@ -142,31 +181,39 @@ mod tests {
 
     #[test]
     fn merge_buffers_stay_within_the_memory_limit() {
-        for (runs, window) in [(1, 1_000_000), (1000, 1000), (20_000, 50), (1_000_000, 10)] {
+        for (runs, window) in [(1, 524_280), (1000, 1000), (20_000, 50), (1_000_000, 10)] {
             assert_eq!(window_bytes(1_000_000, runs, 10), window, "{runs} runs");
         }
     }
 
     proptest! {
         #[test]
-        fn merge_sorts_keys_and_keeps_the_last_row(
-            rows in prop::collection::vec((0u64..50, any::<u32>()), 0..400),
+        fn merge_sorts_the_rows_of_all_runs(
+            rows in prop::collection::hash_map(any::<u64>(), any::<u32>(), 0..200),
+            run_rows in 1usize..100,
             memory_bytes_max in 0usize..2000,
         ) {
-            let file = Arc::new(tempfile::tempfile().unwrap());
-            let mut sorter = Sorter::new(4, memory_bytes_max, Arc::clone(&file));
-            let mut other = Sorter::new(4, 0, file);
-            for (key, row) in &rows {
-                sorter.push(key << 40, &row.to_le_bytes()).unwrap();
-                other.push(*key, &[0; 4]).unwrap();
+            let file = SortFile::new(tempfile::tempfile().unwrap());
+            let [runs, repeated] = [(); 2].map(|()| Runs::new(4, Arc::clone(&file)));
+            let rows = Vec::from_iter(rows);
+            for rows in rows.chunks(run_rows) {
+                for runs in [&runs, &repeated, &repeated] {
+                    let mut unsorted = Unsorted::default();
+                    for rows in rows.chunks(7) {
+                        let piece = rows.iter().flat_map(|(_, row)| row.to_le_bytes()).collect();
+                        unsorted.push(piece, (0..).zip(rows.iter().map(|(key, _)| *key)));
+                    }
+                    runs.add(unsorted).unwrap();
+                }
             }
+            prop_assert_eq!(runs.rows(), rows.len() as u64);
             let mut merged = Vec::new();
-            sorter.merge(memory_bytes_max, |key, row| {
-                merged.push((key >> 40, u32::from_le_bytes(row.try_into().unwrap())));
+            runs.merge(memory_bytes_max, |key, row| {
+                merged.push((key, u32::from_le_bytes(row.try_into().unwrap())));
                 Ok(())
             }).unwrap();
-            let expected: BTreeMap<u64, u32> = rows.into_iter().collect();
-            prop_assert_eq!(merged, expected.into_iter().collect::<Vec<_>>());
+            prop_assert_eq!(repeated.merge(memory_bytes_max, |_, _| Ok(())).is_ok(), rows.is_empty());
+            prop_assert_eq!(merged, Vec::from_iter(BTreeMap::from_iter(rows)));
         }
     }
 }

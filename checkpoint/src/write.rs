@@ -1,264 +1,228 @@
 //! Writes the snapshot of one shard as a safetensors file.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
+use std::ops::Range;
 
-use downpour_core::id::Lsn;
+use bytes::Bytes;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::KEY_BYTES;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde::Serialize;
-use thiserror::Error;
-
-pub use crate::spool::SpoolReader;
 
 use crate::Malformed;
 use crate::head::{ShardHeader, ShardIdentity};
 use crate::layout::{Dtype, Tensor, columns, encode_header, float_widths};
-use crate::spool::Spool;
+use crate::manifest::ShardEntry;
+use crate::store::Extent;
 
-/// Builds a shard file from the pieces of a snapshot. A tensor's offset depends on the sizes of the
-/// tensors before it, so the pieces are spooled, in bounded memory, until the last one arrives.
+/// How much of a variable a snapshot contains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VariableSize {
+    /// The number of table rows or dense blocks.
+    pub entries: u64,
+    /// The number of weights in the dense blocks. Unused for a table.
+    pub values: u64,
+}
+
+/// Turns the pieces of a snapshot into the extents of a shard file. It holds no rows: the sizes of
+/// all tensors are known in advance, so every piece goes straight to its place in the file.
 #[derive(Debug)]
 pub struct ShardWriter {
-    scratch: Scratch,
-    stage: Stage,
+    owner: ShardIdentity,
+    sizes: Vec<VariableSize>,
+    head: Option<ShardHeader>,
+    /// Set once the header has been written.
+    body: Option<Body>,
 }
 
 #[derive(Debug)]
-enum Stage {
-    /// No piece has been written yet.
-    New(ShardIdentity),
-    Open(Box<Open>),
-}
-
-#[derive(Debug)]
-struct Open {
-    head: ShardHeader,
-    variables: Vec<Tensors>,
-    spool: Spool,
-    rows: u64,
-    blocks: u64,
-}
-
-/// The location of a variable's tensors in the spool.
-#[derive(Debug)]
-struct Tensors {
-    /// The index of the variable's first column.
-    column: usize,
-    lines: u64,
-}
-
-/// Temporary storage for files that are too large for memory.
-#[derive(Clone, Debug)]
-pub struct Scratch {
-    /// The directory for unnamed temporary files. Default: the system's temporary directory.
-    pub dir: PathBuf,
-    /// The number of bytes above which data spills to disk. Default: 32 MiB.
-    pub memory_bytes_max: usize,
-}
-
-impl Default for Scratch {
-    fn default() -> Self {
-        Scratch { dir: std::env::temp_dir(), memory_bytes_max: 32 << 20 }
-    }
-}
-
-impl Scratch {
-    /// Checks that a temporary file can be created, so that a bad directory is detected early.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be created.
-    pub fn check(&self) -> io::Result<()> {
-        tempfile::tempfile_in(&self.dir).map(drop)
-    }
-}
-
-/// A shard file that is ready to be stored.
-#[derive(Debug)]
-pub struct ShardFile {
-    /// The LSN of the snapshot.
-    pub lsn: Lsn,
-    /// The file holds only the changes after this LSN.
-    pub newer_than: Lsn,
-    /// The file's contents.
-    pub content: SpoolReader,
-    /// The total number of rows in all tables.
-    pub rows: u64,
-    /// The total number of blocks in all dense variables.
-    pub blocks: u64,
+struct Body {
+    entry: ShardEntry,
+    /// The unwritten range of each tensor, by variable and column.
+    tensors: Vec<Vec<Range<u64>>>,
 }
 
 impl ShardWriter {
-    /// Creates a writer for one shard.
+    /// Creates a writer for a snapshot whose variables have these sizes, in order of definition.
     #[must_use]
-    pub fn new(owner: ShardIdentity, scratch: Scratch) -> Self {
-        ShardWriter { scratch, stage: Stage::New(owner) }
+    pub fn new(owner: ShardIdentity, sizes: Vec<VariableSize>) -> Self {
+        ShardWriter { owner, sizes, head: None, body: None }
     }
 
-    /// Writes the next piece. Returns the finished file after the last piece.
+    /// Returns the file's manifest entry without its attempt and checksum. It is known as soon as
+    /// the first extent has been written.
+    #[must_use]
+    pub fn entry(&self) -> Option<&ShardEntry> {
+        self.body.as_ref().map(|body| &body.entry)
+    }
+
+    /// Appends the extents of the next piece to `out`. Returns true after the last piece.
     ///
     /// # Errors
-    /// Fails if the piece is inconsistent with the previous ones, or a temporary file cannot be
-    /// written.
-    pub fn write_piece(mut self, piece: Chunk) -> Result<Progress, WriteError> {
-        match (piece, &mut self.stage) {
-            (Chunk::Metadata(metadata), Stage::New(owner)) => {
-                let head = ShardHeader::new(owner.clone(), metadata, Vec::new())?;
-                self.stage = Stage::Open(Box::new(Open::new(head, self.scratch.clone())));
+    /// Fails if the piece is inconsistent with the sizes or with the previous pieces.
+    pub fn write_piece(&mut self, piece: Chunk, out: &mut Vec<Extent>) -> Result<bool, Malformed> {
+        match (piece, &mut self.head) {
+            (Chunk::Metadata(metadata), None) => {
+                self.head = Some(ShardHeader::new(self.owner.clone(), metadata, Vec::new())?);
             }
-            (Chunk::Sessions(sessions), Stage::Open(open)) => {
-                open.head.add_sessions(sessions.sessions);
+            (Chunk::Sessions(sessions), Some(head)) if self.body.is_none() => {
+                head.add_sessions(sessions.sessions);
             }
             // Contributions are not stored. Their round is over by the time the file is loaded:
             // either all sessions have ended, or the shard has missed the end of the round.
-            (Chunk::Contribution(_), Stage::Open(_)) => {}
-            (Chunk::Rows(rows), Stage::Open(open)) => open.rows(&rows)?,
-            (Chunk::Blocks(blocks), Stage::Open(open)) => open.blocks(&blocks)?,
-            (Chunk::End(end), Stage::Open(open)) => {
-                if (end.rows, end.blocks) != (open.rows, open.blocks) {
-                    return Err(Malformed::new(
-                        "end",
-                        "row and block counts do not match the pieces received",
-                    )
-                    .into());
+            (Chunk::Contribution(_), Some(_)) => {}
+            (piece, Some(head)) => {
+                let body = self.body.get_or_insert_with(|| Body::new(head, &self.sizes, out));
+                match piece {
+                    Chunk::Rows(rows) => body.rows(head, rows, out)?,
+                    Chunk::Blocks(blocks) => body.blocks(head, &blocks, out)?,
+                    Chunk::End(end) => return body.end(end).map(|()| true),
+                    _ => return Err(out_of_order()),
                 }
-                let Stage::Open(open) = self.stage else { return Err(out_of_order().into()) };
-                return Ok(Progress::Complete(open.finish()));
             }
-            _ => return Err(out_of_order().into()),
+            _ => return Err(out_of_order()),
         }
-        Ok(Progress::More(self))
+        Ok(false)
     }
-}
-
-/// The result of writing one piece.
-#[derive(Debug)]
-pub enum Progress {
-    /// More pieces are expected.
-    More(ShardWriter),
-    /// The last piece was written, and the file is complete.
-    Complete(ShardFile),
-}
-
-/// An error while building a shard file.
-#[derive(Debug, Error)]
-pub enum WriteError {
-    /// The pieces are inconsistent.
-    #[error(transparent)]
-    Malformed(#[from] Malformed),
-    /// A temporary file could not be written.
-    #[error("cannot write a temporary file: {0}")]
-    Io(#[from] io::Error),
 }
 
 fn out_of_order() -> Malformed {
     Malformed::new("piece", "arrived out of order")
 }
 
-impl Open {
-    fn new(head: ShardHeader, scratch: Scratch) -> Self {
-        let mut next = 0;
-        let tensors = |variable: &Variable| {
-            let column = next;
-            next += columns(variable).len();
-            Tensors { column, lines: 0 }
-        };
-        let variables = head.variables().iter().map(tensors).collect();
-        let spool = Spool::new(next, scratch.memory_bytes_max, scratch.dir);
-        Open { head, variables, spool, rows: 0, blocks: 0 }
+impl Body {
+    /// Lays out the tensors and writes the header.
+    fn new(head: &ShardHeader, sizes: &[VariableSize], out: &mut Vec<Extent>) -> Self {
+        let (mut rows, mut blocks, mut all) = (0, 0, Vec::new());
+        let mut tensors = Vec::new();
+        for (at, variable) in head.variables().iter().enumerate() {
+            let VariableSize { entries, values } = sizes.get(at).copied().unwrap_or_default();
+            match variable.spec.shape {
+                Shape::Table(_) => rows += entries,
+                Shape::Dense(_) => blocks += entries,
+            }
+            let columns = columns(variable);
+            tensors.push(vec![0..0; columns.len()]);
+            for (index, column) in columns.into_iter().enumerate() {
+                let shape = match (column.dtype, column.width) {
+                    (_, Some(width)) => vec![entries, width as u64],
+                    (Dtype::F32, None) => vec![values],
+                    (_, None) => vec![entries],
+                };
+                all.push((column, shape, at, index));
+            }
+        }
+        // The 8-byte tensors come first, so that every tensor is aligned to its element size.
+        all.sort_by_key(|(column, ..)| column.dtype != Dtype::U64);
+        let (mut named, mut end) = (BTreeMap::new(), 0);
+        for (column, shape, at, index) in all {
+            let start = end;
+            end += shape.iter().product::<u64>() * column.dtype.bytes();
+            tensors[at][index] = start..end;
+            let tensor = Tensor { dtype: column.dtype, shape, data_offsets: [start, end] };
+            named.insert(column.name, tensor);
+        }
+        let header = header(head, &named);
+        let start = header.len() as u64;
+        for range in tensors.iter_mut().flatten() {
+            *range = start + range.start..start + range.end;
+        }
+        out.push((0, header.into()));
+        let (lsn, newer_than, bytes) = (head.lsn(), head.newer_than(), start + end);
+        let entry = ShardEntry { lsn, newer_than, attempt: 0, bytes, crc32: 0, rows, blocks };
+        Body { entry, tensors }
     }
 
-    fn rows(&mut self, rows: &v1::SnapshotRows) -> Result<(), WriteError> {
+    fn rows(
+        &mut self,
+        head: &ShardHeader,
+        rows: v1::SnapshotRows,
+        out: &mut Vec<Extent>,
+    ) -> Result<(), Malformed> {
         let at = variable_index(rows.variable);
         let Some(variable @ Variable { spec: VariableSpec { shape: Shape::Table(table), .. }, .. }) =
-            self.head.variables().get(at)
+            head.variables().get(at)
         else {
-            return Err(Malformed::new("rows.variable", "is not a table in this snapshot").into());
+            return Err(Malformed::new("rows.variable", "is not a table in this snapshot"));
         };
         let widths = float_widths(variable, table.dim as usize);
         let row_bytes = widths.iter().sum::<usize>() * FLOAT_BYTES;
         let count = rows.keys.len() / KEY_BYTES;
         let expected = (count * KEY_BYTES, count * KEY_BYTES, count * row_bytes);
         if (rows.keys.len(), rows.lsns.len(), rows.floats.len()) != expected {
-            return Err(
-                Malformed::new("rows.floats", "length does not match the number of keys").into()
-            );
+            return Err(Malformed::new("rows.floats", "length does not match the number of keys"));
         }
-        let Tensors { column, lines } = &mut self.variables[at];
-        self.spool.append(*column, &rows.keys)?;
-        self.spool.append(*column + 1, &rows.lsns)?;
-        for row in rows.floats.chunks_exact(row_bytes) {
-            split(&mut self.spool, *column + 2, &widths, row)?;
+        let mut columns = vec![rows.keys, rows.lsns];
+        if widths.len() == 1 {
+            columns.push(rows.floats);
+        } else {
+            let column = |width: &usize| Vec::with_capacity(count * width * FLOAT_BYTES);
+            let mut floats: Vec<_> = widths.iter().map(column).collect();
+            rows.floats.chunks_exact(row_bytes).for_each(|row| split(row, &widths, &mut floats));
+            columns.extend(floats.into_iter().map(Bytes::from));
         }
-        *lines += count as u64;
-        self.rows += count as u64;
-        Ok(())
+        self.append(at, columns, out)
     }
 
     /// Appends dense blocks. They may arrive in any order: their ids are stored, and a reader finds
     /// each block by summing the lengths of those before it.
-    fn blocks(&mut self, blocks: &v1::SnapshotBlocks) -> Result<(), WriteError> {
+    fn blocks(
+        &mut self,
+        head: &ShardHeader,
+        blocks: &v1::SnapshotBlocks,
+        out: &mut Vec<Extent>,
+    ) -> Result<(), Malformed> {
         let at = variable_index(blocks.variable);
         let Some(variable @ Variable { spec: VariableSpec { shape: Shape::Dense(dense), .. }, .. }) =
-            self.head.variables().get(at)
+            head.variables().get(at)
         else {
-            return Err(Malformed::new("blocks.variable", "is not dense").into());
+            return Err(Malformed::new("blocks.variable", "is not dense"));
         };
         let mut rest = &blocks.floats[..];
-        let Tensors { column, lines } = &mut self.variables[at];
+        let mut columns = vec![Vec::new(); self.tensors[at].len()];
         for (&number, &lsn) in blocks.blocks.iter().zip(&blocks.lsns) {
             let widths = float_widths(variable, dense.block_len(number));
             let bytes = widths.iter().sum::<usize>() * FLOAT_BYTES;
             let Some((block, tail)) = rest.split_at_checked(bytes) else {
-                return Err(Malformed::new("blocks.floats", "is too short for the blocks").into());
+                return Err(Malformed::new("blocks.floats", "is too short for the blocks"));
             };
-            self.spool.append(*column, &number.to_le_bytes())?;
-            self.spool.append(*column + 1, &lsn.to_le_bytes())?;
-            split(&mut self.spool, *column + 2, &widths, block)?;
+            columns[0].extend(number.to_le_bytes());
+            columns[1].extend(lsn.to_le_bytes());
+            split(block, &widths, &mut columns[2..]);
             rest = tail;
-            *lines += 1;
-            self.blocks += 1;
         }
         if !rest.is_empty() || blocks.blocks.len() != blocks.lsns.len() {
-            return Err(Malformed::new("blocks.floats", "is too long for the blocks").into());
+            return Err(Malformed::new("blocks.floats", "is too long for the blocks"));
+        }
+        self.append(at, columns.into_iter().map(Bytes::from).collect(), out)
+    }
+
+    /// Appends to each tensor of the variable with index `at`.
+    fn append(
+        &mut self,
+        at: usize,
+        columns: Vec<Bytes>,
+        out: &mut Vec<Extent>,
+    ) -> Result<(), Malformed> {
+        for (unwritten, bytes) in self.tensors[at].iter_mut().zip(columns) {
+            let start = unwritten.start;
+            unwritten.start += bytes.len() as u64;
+            if unwritten.start > unwritten.end {
+                return Err(Malformed::new("piece", "has more rows or blocks than were counted"));
+            }
+            out.extend((!bytes.is_empty()).then_some((start, bytes)));
         }
         Ok(())
     }
 
-    fn finish(self) -> ShardFile {
-        let Open { head, variables, spool, rows, blocks } = self;
-        // Write the 8-byte tensors first, so that every tensor is aligned to its element size.
-        let mut tensors = BTreeMap::new();
-        let mut order = Vec::new();
-        let mut at = 0;
-        for wide in [true, false] {
-            for (Tensors { column: first, lines }, variable) in
-                variables.iter().zip(head.variables())
-            {
-                for (column, index) in columns(variable).into_iter().zip(*first..) {
-                    if (column.dtype == Dtype::U64) != wide {
-                        continue;
-                    }
-                    let bytes = spool.bytes(index);
-                    let shape = match column.width {
-                        Some(width) => vec![*lines, width as u64],
-                        None => vec![bytes / column.dtype.bytes()],
-                    };
-                    let data_offsets = [at, at + bytes];
-                    tensors
-                        .insert(column.name, Tensor { dtype: column.dtype, shape, data_offsets });
-                    order.push(index);
-                    at += bytes;
-                }
-            }
+    fn end(&self, end: v1::SnapshotEnd) -> Result<(), Malformed> {
+        let is_full = self.tensors.iter().flatten().all(Range::is_empty);
+        if is_full && (end.rows, end.blocks) == (self.entry.rows, self.entry.blocks) {
+            return Ok(());
         }
-        let header = header(&head, &tensors);
-        let (lsn, newer_than) = (head.lsn(), head.newer_than());
-        ShardFile { lsn, newer_than, content: spool.into_reader(header, &order), rows, blocks }
+        Err(Malformed::new("end", "row and block counts do not match the pieces received"))
     }
 }
 
@@ -267,15 +231,13 @@ fn variable_index(variable: u32) -> usize {
     (variable as usize).wrapping_sub(1)
 }
 
-/// Appends the weights and optimizer slots of a row or block to consecutive columns, starting at
-/// `column`.
-fn split(spool: &mut Spool, column: usize, widths: &[usize], mut floats: &[u8]) -> io::Result<()> {
-    for (column, width) in (column..).zip(widths) {
+/// Appends the weights and each optimizer slot of a row or block to their columns.
+fn split(mut floats: &[u8], widths: &[usize], columns: &mut [Vec<u8>]) {
+    for (column, width) in columns.iter_mut().zip(widths) {
         let (part, rest) = floats.split_at(width * FLOAT_BYTES);
-        spool.append(column, part)?;
+        column.extend_from_slice(part);
         floats = rest;
     }
-    Ok(())
 }
 
 /// Builds the safetensors header of a shard file.
@@ -289,4 +251,51 @@ fn header(head: &ShardHeader, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
     let metadata =
         BTreeMap::from([("format", "downpour".to_owned()), ("downpour", head.to_json())]);
     encode_header(&Header { __metadata__: metadata, tensors })
+}
+
+/// A whole shard file in memory, for tests and tools. Servers stream with a [`ShardWriter`].
+#[derive(Debug)]
+pub struct ShardFile {
+    /// The manifest entry, without the attempt and the checksum.
+    pub entry: ShardEntry,
+    /// The file's contents.
+    pub content: Vec<u8>,
+}
+
+impl ShardFile {
+    /// Builds the file from all pieces of a snapshot.
+    ///
+    /// # Errors
+    /// Fails if the pieces are inconsistent or incomplete.
+    pub fn new(owner: ShardIdentity, pieces: &[Chunk]) -> Result<Self, Malformed> {
+        let Some(Chunk::Metadata(metadata)) = pieces.first() else { return Err(out_of_order()) };
+        let head = ShardHeader::new(owner.clone(), metadata.clone(), Vec::new())?;
+        let size = |variable: &Variable| {
+            let mut size = VariableSize::default();
+            for piece in pieces {
+                match (piece, &variable.spec.shape) {
+                    (Chunk::Rows(rows), _) if rows.variable == variable.id.0 => {
+                        size.entries += (rows.keys.len() / KEY_BYTES) as u64;
+                    }
+                    (Chunk::Blocks(some), Shape::Dense(dense)) if some.variable == variable.id.0 => {
+                        size.entries += some.blocks.len() as u64;
+                        let lengths = some.blocks.iter().map(|&block| dense.block_len(block) as u64);
+                        size.values += lengths.sum::<u64>();
+                    }
+                    _ => {}
+                }
+            }
+            size
+        };
+        let mut writer = ShardWriter::new(owner, head.variables().iter().map(size).collect());
+        let (mut extents, mut is_complete) = (Vec::new(), false);
+        for piece in pieces {
+            is_complete = writer.write_piece(piece.clone(), &mut extents)?;
+        }
+        let entry = writer.entry().filter(|_| is_complete).cloned();
+        let entry = entry.ok_or_else(|| Malformed::new("end", "is missing"))?;
+        extents.sort_by_key(|(offset, _)| *offset);
+        let parts: Vec<&[u8]> = extents.iter().map(|(_, bytes)| &bytes[..]).collect();
+        Ok(ShardFile { entry, content: parts.concat() })
+    }
 }

@@ -9,32 +9,53 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Store, Stored};
-use downpour_checkpoint::write::Scratch;
+use downpour_checkpoint::write::{ShardWriter, VariableSize};
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
+use downpour_proto::v1::{self, snapshot_chunk::Chunk};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
-use support::{JOB, bytes_of, checkpoint, normalize, pieces, store_in, write};
+use support::{JOB, checkpoint, normalize, owner, pieces, store_in, write};
 
 #[test]
-fn shard_file_round_trips_with_and_without_spilling() {
-    for memory_bytes_max in [0, 1 << 20] {
-        let written = pieces(ShardId(1), Lsn(0), 5_000);
-        let scratch = Scratch { memory_bytes_max, ..Scratch::default() };
-        let file = bytes_of(write(ShardId(1), &written, scratch));
-        let mut reader = ShardReader::open("f", file.len() as u64, Cursor::new(file)).unwrap();
-        let mut read = Vec::new();
-        while let Some(piece) = reader.next_piece().unwrap() {
-            read.push(piece);
-        }
-        assert_eq!(normalize(&read), normalize(&written));
+fn shard_file_round_trips() {
+    let written = pieces(ShardId(1), Lsn(0), 10_000);
+    let mut reader = ShardReader::from_bytes("f", write(ShardId(1), &written).content).unwrap();
+    let mut read = Vec::new();
+    while let Some(piece) = reader.next_piece().unwrap() {
+        read.push(piece);
     }
+    assert_eq!(normalize(&read), normalize(&written));
+}
+
+#[test]
+fn writer_rejects_rows_that_differ_from_their_count() {
+    let mut written = pieces(ShardId(1), Lsn(0), 50);
+    written.retain(|piece| !matches!(piece, Chunk::Blocks(_)));
+    *written.last_mut().unwrap() = Chunk::End(v1::SnapshotEnd { rows: 100, blocks: 0 });
+    for (counts, is_valid) in [([50, 0, 50], true), ([49, 0, 51], false), ([50, 0, 51], false)] {
+        let sizes = counts.map(|entries| VariableSize { entries, values: 0 });
+        let mut writer = ShardWriter::new(owner(ShardId(1)), sizes.into());
+        let write = |piece: &Chunk| writer.write_piece(piece.clone(), &mut Vec::new()).map(drop);
+        assert_eq!(written.iter().try_for_each(write).is_ok(), is_valid, "{counts:?}");
+    }
+}
+
+#[test]
+fn key_that_appears_in_two_pieces_is_rejected() {
+    let mut written = pieces(ShardId(1), Lsn(0), 50);
+    written.insert(2, written[2].clone());
+    let Some(Chunk::End(end)) = written.last_mut() else { panic!("the end comes last") };
+    end.rows += 50;
+    let reader = ShardReader::from_bytes("f", write(ShardId(1), &written).content).unwrap();
+    assert!(reader.check().unwrap_err().to_string().contains("appears twice"));
 }
 
 #[test]
 fn malformed_file_is_rejected_with_the_field_name() {
     let written = pieces(ShardId(1), Lsn(0), 50);
-    let file = bytes_of(write(ShardId(1), &written, Scratch::default()));
+    let file = write(ShardId(1), &written).content;
     let length = u64::from_le_bytes(file[..8].try_into().unwrap()) as usize;
     let text = String::from_utf8(file[8..8 + length].to_vec()).unwrap();
     let rejected = |from: &str, to: &str| {
@@ -42,7 +63,7 @@ fn malformed_file_is_rejected_with_the_field_name() {
         assert!(text.contains(from), "{from} in {text}");
         let header = text.replacen(from, to, 1);
         let broken = [&file[..8], header.as_bytes(), &file[8 + length..]].concat();
-        let opened = ShardReader::open("f", broken.len() as u64, Cursor::new(broken));
+        let opened = ShardReader::from_bytes("f", broken);
         match opened.and_then(ShardReader::check) {
             Err(Error::Structure { object, field, .. }) if object == "f" => field,
             other => panic!("{from} to {to}: {other:?}"),
@@ -60,24 +81,24 @@ fn malformed_file_is_rejected_with_the_field_name() {
     assert_eq!(rejected(r#"\"newer_than\":0"#, r#"\"newer_than\":x"#), "__metadata__.downpour");
     for length_kept in [0, 4, 8, 100, length, file.len() - 1] {
         let opened =
-            ShardReader::open("f", length_kept as u64, Cursor::new(file[..length_kept].to_vec()));
+            ShardReader::from_bytes("f", file[..length_kept].to_vec());
         assert!(matches!(opened, Err(Error::Structure { .. })), "{length_kept}");
     }
     let endless = [&u64::MAX.to_le_bytes()[..], &file[8..]].concat();
-    let opened = ShardReader::open("f", endless.len() as u64, Cursor::new(endless));
+    let opened = ShardReader::from_bytes("f", endless);
     assert!(matches!(opened, Err(Error::Structure { field, .. }) if field == "header"));
     // The last tensor is at the end of the file.
     let mut infinite = file.clone();
     let end = infinite.len();
     infinite[end - 4..].copy_from_slice(&f32::INFINITY.to_le_bytes());
-    let opened = ShardReader::open("f", end as u64, Cursor::new(infinite));
+    let opened = ShardReader::from_bytes("f", infinite);
     assert!(matches!(opened.and_then(ShardReader::check), Err(Error::Structure { .. })));
 }
 
 #[test]
 fn tensor_offset_near_the_maximum_is_rejected() {
     let written = pieces(ShardId(1), Lsn(0), 50);
-    let file = bytes_of(write(ShardId(1), &written, Scratch::default()));
+    let file = write(ShardId(1), &written).content;
     let length = u64::from_le_bytes(file[..8].try_into().unwrap()) as usize;
     let mut header: serde_json::Value = serde_json::from_slice(&file[8..8 + length]).unwrap();
     let offsets = &mut header["data.0/keys"]["data_offsets"];
@@ -85,7 +106,7 @@ fn tensor_offset_near_the_maximum_is_rejected() {
     *offsets = serde_json::json!([u64::MAX - size, u64::MAX]);
     let header = header.to_string().into_bytes();
     let broken = [&(header.len() as u64).to_le_bytes()[..], &header, &file[8 + length..]].concat();
-    let opened = ShardReader::open("f", broken.len() as u64, Cursor::new(broken));
+    let opened = ShardReader::from_bytes("f", broken);
     assert!(matches!(opened, Err(Error::Structure { field, .. }) if field == "data_offsets"));
 }
 
@@ -103,7 +124,7 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
     let catalog = Catalog::new(store_in(dir.path()));
     let first = checkpoint(&catalog, 1, &[], 400).await;
     let second = checkpoint(&catalog, 2, &[], 500).await;
-    let verify = |manifest| catalog.verify(manifest, &SCRATCH, |_| {});
+    let verify = |manifest| catalog.verify(manifest, |_, _| {});
     verify(first.clone()).await.unwrap();
     verify(second.clone()).await.unwrap();
 
@@ -121,11 +142,16 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
     torn[half..].fill(0);
     fs::write(&path, &torn).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "checksum");
-    for at in [0, 9, complete.len() / 2, complete.len() - 1] {
+    let header = 8 + u64::from_le_bytes(complete[..8].try_into().unwrap()) as usize;
+    let in_tensors = (header..complete.len()).step_by(3001);
+    for at in [0, 9, complete.len() / 2, complete.len() - 1].into_iter().chain(in_tensors) {
         let mut flipped = complete.clone();
         flipped[at] ^= 4;
         fs::write(&path, &flipped).unwrap();
         about(verify(second.clone()).await.unwrap_err(), "checksum");
+        let (chain, into) = ([second.clone()], tempfile::tempdir().unwrap());
+        let exported = export(&catalog, &chain, into.path(), 1 << 20, |_, _, _| ()).await;
+        about(exported.unwrap_err(), "checksum");
     }
     fs::remove_file(&path).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "not found");
@@ -159,14 +185,18 @@ async fn create_never_overwrites_or_leaves_partial_objects() {
         let stored = store.create(&name, bytes as u64, content(1)).await.unwrap();
         let again = store.create(&name, bytes as u64, content(2)).await;
         assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
-        store.fetch(&name, stored, &SCRATCH).await.unwrap();
+        store.fetch(&name, stored).await.unwrap();
         let broken = std::io::Read::chain(content(3), Broken);
         let failed = store.create("job/broken", bytes as u64, broken).await;
         assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
     }
+    for announced in [9, 11] {
+        let failed = store.create("job/broken", announced, Cursor::new([0; 10])).await;
+        assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
+    }
     let left: Vec<_> = fs::read_dir(dir.path().join("job")).unwrap().collect();
     assert_eq!(left.len(), 2, "{left:?}");
-    let absent = store.fetch("job/broken", Stored { bytes: 1, crc32: 0 }, &SCRATCH).await;
+    let absent = store.fetch("job/broken", Stored { bytes: 1, crc32: 0 }).await;
     assert!(matches!(absent, Err(Error::Missing(_))));
 }
 
@@ -188,7 +218,7 @@ async fn base_is_retained_while_an_incremental_needs_it() {
         .collect();
     assert_eq!(order, [full.files[0].lsn, one.files[0].lsn, two.files[0].lsn]);
     assert!(chain_files(&[full.clone(), two.clone()], ShardId(0)).is_err(), "a gap");
-    catalog.verify(two.clone(), &SCRATCH, |_| {}).await.unwrap();
+    catalog.verify(two.clone(), |_, _| {}).await.unwrap();
 
     let needed = catalog.delete(JOB, &full.checkpoint).await;
     assert!(matches!(&needed, Err(Error::Needed { by, .. }) if *by == one.checkpoint.to_string()));
@@ -221,8 +251,8 @@ async fn stale_leader_cannot_revive_a_deleted_checkpoint() {
     assert!(matches!(late, Err(Error::Missing(_))), "{late:?}");
     // The stale leader writes the manifest and pauses again before checking for the marker.
     let object = format!("{JOB}/{}/manifest.json", deleted.checkpoint);
-    let content = std::io::Cursor::new(deleted.to_json());
-    catalog.store().create(&object, 0, content).await.unwrap();
+    let json = deleted.to_json();
+    catalog.store().create(&object, json.len() as u64, Cursor::new(json)).await.unwrap();
     let listed = catalog.list(JOB).await.unwrap();
     assert_eq!(listed.iter().map(|(name, _)| name).collect::<Vec<_>>(), [&kept.checkpoint]);
     let found = catalog.manifest(JOB, &deleted.checkpoint).await;
@@ -236,14 +266,14 @@ async fn checkpoint_without_manifest_is_unlisted_and_swept() {
     assert!(matches!(catalog.latest(JOB).await, Err(Error::Missing(_))));
     let complete = checkpoint(&catalog, 1, &[], 40).await;
     let name = CheckpointName::at(2, 0);
-    let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40), Scratch::default());
+    let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40));
     catalog.create_file(JOB, &name, ShardId(0), 1, file).await.unwrap();
     assert_eq!(catalog.list(JOB).await.unwrap().len(), 1);
     assert_eq!(catalog.names(JOB).await.unwrap().len(), 2);
     let needed = catalog.delete_all(JOB, std::slice::from_ref(&name)).await.unwrap();
     assert_eq!(needed, []);
     // A slow server writes its file after the deletion.
-    let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40), Scratch::default());
+    let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40));
     catalog.create_file(JOB, &name, ShardId(0), 2, file).await.unwrap();
     assert_eq!(catalog.list(JOB).await.unwrap().len(), 1);
     catalog.sweep(JOB, &CheckpointName::at(3, 0), &[]).await.unwrap();
@@ -303,7 +333,7 @@ async fn base_deletion_and_incremental_write_detect_each_other() {
     let base = std::slice::from_ref(&full.checkpoint);
     let needed = catalog.delete_all(JOB, base).await.unwrap();
     assert_eq!(needed, [(full.checkpoint.clone(), one.checkpoint.clone())]);
-    catalog.verify(one.clone(), &SCRATCH, |_| {}).await.expect("the base is retained");
+    catalog.verify(one.clone(), |_, _| {}).await.expect("the base is retained");
 
     // The writer first checked before the marker existed, and checks again after writing its
     // manifest. Another deletion may have listed before either incremental checkpoint existed,
@@ -336,7 +366,7 @@ async fn marked_base_stays_readable_for_existing_dependents() {
     let marker = format!("{JOB}/{}/deleted", full.checkpoint);
     catalog.store().create(&marker, 0, std::io::empty()).await.unwrap();
     catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
-    catalog.verify(one.clone(), &SCRATCH, |_| {}).await.expect("no file was deleted");
+    catalog.verify(one.clone(), |_, _| {}).await.expect("no file was deleted");
     let base = catalog.base(JOB, &one.checkpoint).await;
     assert!(
         matches!(base, Err(Error::Missing(_))),
@@ -373,8 +403,6 @@ fn invalid_store_uri_is_rejected() {
     }
 }
 
-static SCRATCH: std::sync::LazyLock<Scratch> = std::sync::LazyLock::new(Scratch::default);
-
 struct Broken;
 
 impl std::io::Read for Broken {
@@ -392,7 +420,7 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
         let into = dir.path().join(into);
         std::fs::create_dir(&into).unwrap();
         let chain = [manifest.clone()];
-        let tables = export(&catalog, &chain, &into, &SCRATCH, |_| ()).await;
+        let tables = export(&catalog, &chain, &into, 1 << 20, |_, _, _| ()).await;
         (tables, into.join(DENSE_FILE))
     };
     let (tables, dense) = exported(&manifest, "right").await;
@@ -409,4 +437,50 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
     }
     let (rejected, _) = exported(&manifest, "wrong").await;
     assert!(rejected.unwrap_err().to_string().contains("huge-4"));
+}
+
+#[tokio::test]
+async fn export_has_the_newest_version_of_each_row_in_key_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let catalog = Catalog::new(store_in(dir.path()));
+    let mut chain = vec![checkpoint(&catalog, 1, &[], 300).await];
+    let mut expected = BTreeMap::new();
+    for (version, rows) in [(1, 300), (2, 400), (3, 20)] {
+        let mut manifest = Manifest { checkpoint: CheckpointName::at(version, 1), ..chain[0].clone() };
+        for (shard, entry) in (0..).map(ShardId).zip(&mut manifest.files) {
+            let mut pieces = pieces(shard, chain.last().unwrap().files[0].lsn, rows);
+            for piece in &mut pieces {
+                let Chunk::Rows(rows) = piece else { continue };
+                let value = (version as f32).to_le_bytes();
+                rows.floats = value.repeat(rows.floats.len() / 4).into();
+                for key in rows.keys.as_chunks().0.iter().filter(|_| rows.variable == 1) {
+                    expected.insert(u64::from_le_bytes(*key), value.repeat(support::DIM));
+                }
+            }
+            let file = write(shard, &pieces);
+            *entry = catalog.create_file(JOB, &manifest.checkpoint, shard, 1, file).await.unwrap();
+        }
+        chain.push(manifest);
+    }
+    let keys = expected.keys().flat_map(|key| key.to_le_bytes());
+    let tensors = Vec::from_iter(keys.chain(expected.values().flatten().copied()));
+    for memory_bytes_max in [0, 1 << 20] {
+        let into = tempfile::tempdir().unwrap();
+        let tables = export(&catalog, &chain, into.path(), memory_bytes_max, |_, _, _| ()).await;
+        let table = tables.unwrap().swap_remove(0);
+        assert_eq!(table.rows, 800);
+        assert!(fs::read(into.path().join(table.file)).unwrap().ends_with(&tensors));
+    }
+}
+
+#[tokio::test]
+async fn checkpoint_that_may_be_aborted_does_not_count_as_retained() {
+    let dir = tempfile::tempdir().unwrap();
+    let catalog = Catalog::new(store_in(dir.path()));
+    let mut names = Vec::new();
+    for number in 1..=4 {
+        names.push(checkpoint(&catalog, number, &[], 4).await.checkpoint);
+    }
+    let plan = catalog.plan_retention(JOB, 2, &[], Some(&names[2])).await.unwrap();
+    assert_eq!(plan.kept, names[1..]);
 }

@@ -4,9 +4,8 @@ mod support;
 
 use std::process::Command;
 
-use downpour_checkpoint::write::Scratch;
 use downpour_core::id::{Lsn, ShardId};
-use support::{DIM, bytes_of, pieces, python, write};
+use support::{DIM, pieces, python, write};
 
 const READ: &str = r#"
 import json, struct, sys
@@ -44,7 +43,7 @@ fn python_reads_keys_rows_and_optimizer_slots() {
     let file = dir.path().join("shard.safetensors");
     let shard = ShardId(1);
     let pieces = pieces(shard, Lsn(0), 600);
-    std::fs::write(&file, bytes_of(write(shard, &pieces, Scratch::default()))).unwrap();
+    std::fs::write(&file, write(shard, &pieces).content).unwrap();
     let mut python = Command::new("python3");
     python.args(["-c", READ]).arg(&file).arg(DIM.to_string()).env("PYTHONPATH", path);
     let output = python.output().unwrap();

@@ -7,7 +7,6 @@ use std::io::Cursor;
 use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::Scratch;
 use support::bucket::with_bucket;
 use support::{JOB, checkpoint};
 
@@ -20,7 +19,6 @@ fn store_and_catalog_work_in_a_bucket() {
 
 async fn in_a_bucket() {
     let store = Store::open("s3://models/some/prefix/", Access::Write).unwrap();
-    let scratch = Scratch::default();
     // Cover a single request, and a multipart upload that takes several requests to read back.
     for bytes in [10usize, 40 << 20] {
         let content = || Cursor::new(vec![7; bytes]);
@@ -28,9 +26,9 @@ async fn in_a_bucket() {
         let stored = store.create(&name, bytes as u64, content()).await.unwrap();
         let again = store.create(&name, bytes as u64, content()).await;
         assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
-        store.fetch(&name, stored, &scratch).await.unwrap();
+        store.fetch(&name, stored).await.unwrap();
         let wrong =
-            store.fetch(&name, downpour_checkpoint::store::Stored { crc32: 1, ..stored }, &scratch);
+            store.fetch(&name, downpour_checkpoint::store::Stored { crc32: 1, ..stored });
         assert!(matches!(wrong.await, Err(Error::Checksum { .. })));
     }
     let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));
@@ -39,7 +37,7 @@ async fn in_a_bucket() {
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
     let other = checkpoint(&catalog, 3, &[], 400).await;
-    catalog.verify(one.clone(), &scratch, |_| {}).await.unwrap();
+    catalog.verify(one.clone(), |_, _| {}).await.unwrap();
     assert_eq!(catalog.latest(JOB).await.unwrap().manifest, other);
     let kept = catalog.prune(JOB, 1, &[]).await.unwrap();
     assert_eq!(kept.deleted, [one.checkpoint, full.checkpoint]);

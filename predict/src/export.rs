@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::export::{DENSE_FILE, Stage};
 use downpour_checkpoint::manifest::{DATA_LABEL, GRAPH_LABEL, Manifest};
-use downpour_checkpoint::write::Scratch;
+use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
@@ -18,7 +18,7 @@ use safetensors::SafeTensors;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::features::{FEATURES_FILE, Features, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns};
+use crate::features::{FEATURES_FILE, Features, FileInfo, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns};
 pub use crate::location::Destination;
 use crate::location::{Files, seal};
 use crate::onnx::proto::{FLOAT, TensorProto};
@@ -28,8 +28,11 @@ use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin}
 /// Memory limit for sorting a table's rows. Larger tables spill to disk.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// Receives the current stage of an export, the work done and the total.
-pub type Progress = Arc<dyn Fn(&'static str, u64, u64) + Send + Sync>;
+/// Receives the state of an export, in the order of a phrase such as "converted 3 of 8 tables": a
+/// verb for the stage, the work done, the total, and a plural noun or [`BYTES`].
+pub type Progress = Arc<dyn Fn(&'static str, u64, u64, &'static str) + Send + Sync>;
+/// The unit of stages that are measured in bytes.
+pub const BYTES: &str = "bytes";
 
 /// The settings of an export.
 #[derive(Clone, Default)]
@@ -77,8 +80,8 @@ pub struct Summary {
 }
 
 impl Options {
-    fn advance(&self, stage: &'static str, done: u64, total: u64) {
-        self.progress.iter().for_each(|progress| progress(stage, done, total));
+    fn advance(&self, stage: &'static str, done: u64, total: u64, unit: &'static str) {
+        self.progress.iter().for_each(|progress| progress(stage, done, total, unit));
     }
 }
 
@@ -99,13 +102,13 @@ pub async fn write(
         options.graph = graph(&manifest, &description)?;
     }
     let chain = catalog.chain(manifest.clone()).await?;
-    let scratch = Scratch { dir: directory.into(), memory_bytes_max: MEMORY_BYTES_MAX };
-    let shards = manifest.job.shards.into();
-    let progress = |shard: downpour_core::id::ShardId| {
-        options.advance("reading shards", u64::from(shard.0) + 1, shards);
+    let report = options.progress.clone();
+    let progress = move |stage, done, total| {
+        let verb = if stage == Stage::Reading { "read" } else { "wrote" };
+        report.iter().for_each(|report| report(verb, done, total, BYTES));
     };
     let written =
-        downpour_checkpoint::export::export(catalog, &chain, directory, &scratch, progress).await?;
+        downpour_checkpoint::export::export(catalog, &chain, directory, MEMORY_BYTES_MAX, progress).await?;
     let tables = manifest.variables.iter().filter_map(|variable| {
         let Shape::Table(table) = &variable.spec.shape else { return None };
         let written = written.iter().find(|it| it.name == variable.spec.name)?;
@@ -213,7 +216,7 @@ impl Staged {
             (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
             self.write_json(PROFILE_FILE, &profile)?;
         }
-        self.seal()?;
+        self.seal(is_lossy)?;
         Ok(self.summary)
     }
 
@@ -273,7 +276,7 @@ impl Staged {
     fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
         let (files, total) = (self.files(), self.summary.tables.len() as u64);
         for (done, written) in (0..).zip(&mut self.summary.tables) {
-            self.options.advance("converting tables", done, total);
+            self.options.advance("converted", done, total, "tables");
             let table = Table::open(&written.name, &files.file(&written.file)?, &files.features)?;
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;
@@ -293,18 +296,22 @@ impl Staged {
         text.and_then(|text| fs::write(&path, text + "\n")).map_err(Error::io(&path))
     }
 
-    /// Records the size and checksum of each file in `features.json`.
-    fn seal(&mut self) -> Result<()> {
+    /// Records the size and checksum of each file in `features.json`. Tables are read again only if
+    /// they were converted.
+    fn seal(&mut self, is_converted: bool) -> Result<()> {
         let failed = Error::io(&self.directory);
         for entry in fs::read_dir(&self.directory).map_err(&failed)? {
             let entry = entry.map_err(&failed)?;
-            let info = seal(&entry.path()).map_err(&failed)?;
+            let table = self.summary.tables.iter().find(|table| entry.file_name() == *table.file);
+            let known = table.filter(|_| !is_converted).map(|table| table.stored);
+            let known = known.map(|Stored { bytes, crc32 }| FileInfo { bytes, crc32 });
+            let info = seal(&entry.path(), known).map_err(&failed)?;
             self.summary.bytes += info.bytes;
             self.features.files.insert(entry.file_name().to_string_lossy().into(), info);
         }
         self.summary.rows = self.summary.tables.iter().map(|table| table.rows).sum();
         self.write_json(FEATURES_FILE, &self.features)?;
-        seal(&self.directory.join(FEATURES_FILE)).map(drop).map_err(failed)
+        seal(&self.directory.join(FEATURES_FILE), None).map(drop).map_err(failed)
     }
 }
 

@@ -10,7 +10,6 @@ use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::Scratch;
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_proto::v1::snapshot_chunk::Chunk;
@@ -175,7 +174,6 @@ impl Follower {
         current: &Arc<Predictor>,
         steps: &[Manifest],
     ) -> Result<Predictor> {
-        let scratch = Scratch { dir: self.scratch.clone(), ..Scratch::default() };
         let mut delta = Delta::new(current.clone())?;
         for manifest in steps {
             delta.variables.clone_from(&manifest.variables);
@@ -183,7 +181,7 @@ impl Follower {
                 (manifest.checkpoint.to_string(), manifest.created_ms);
             for (shard, file) in (0..).map(ShardId).zip(&manifest.files) {
                 if file.rows + file.blocks > 0 {
-                    let reader = catalog.open_file(manifest, shard, &scratch).await?;
+                    let reader = catalog.open_file(manifest, shard).await?;
                     delta = blocking(move || delta.read(reader)).await?;
                 }
             }

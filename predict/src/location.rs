@@ -6,9 +6,9 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use downpour_checkpoint::store::{Access, Store, Stored};
-use downpour_checkpoint::write::Scratch;
 use tempfile::TempDir;
 
 use crate::features::{FEATURES_FILE, Features, FileInfo};
@@ -65,6 +65,18 @@ pub struct Interruptible<F>(pub File, pub F);
 impl<F: Fn() -> bool> io::Read for Interruptible<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.1() { Err(io::Error::other("interrupted")) } else { self.0.read(buffer) }
+    }
+}
+
+/// A reader that adds the bytes it reads to a count, and passes the count to a function.
+struct Counted<R, F>(R, u64, F);
+
+impl<R: io::Read, F: Fn(u64)> io::Read for Counted<R, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1 += count as u64;
+        self.2(self.1);
+        Ok(count)
     }
 }
 
@@ -140,11 +152,9 @@ impl Files {
                 }
             }
             (Place::Bucket(store), Some(&FileInfo { bytes, crc32 })) => {
-                let scratch = Scratch { memory_bytes_max: 0, ..Scratch::default() };
                 // Connections belong to the runtime that opened them.
                 let store = Store::open(store.uri(), Access::Read)?;
-                let file = block_on(store.fetch(name, Stored { bytes, crc32 }, &scratch))??;
-                file.into_file().map_err(Error::io(&scratch.dir))
+                Ok(block_on(store.fetch(name, Stored { bytes, crc32 }))??)
             }
             (Place::Bucket(_), None) => Err(self.damaged(name, "the file has no checksum".into())),
         }
@@ -177,11 +187,11 @@ impl Files {
     }
 }
 
-/// Flushes a file to disk, and returns its size and checksum.
-pub(crate) fn seal(path: &Path) -> io::Result<FileInfo> {
+/// Flushes a file to disk, and returns its size and checksum, which it computes unless `known`.
+pub(crate) fn seal(path: &Path, known: Option<FileInfo>) -> io::Result<FileInfo> {
     let file = File::open(path)?;
     file.sync_all()?;
-    checksum(&file)
+    known.map_or_else(|| checksum(&file), Ok)
 }
 
 fn checksum(mut file: &File) -> io::Result<FileInfo> {
@@ -198,6 +208,8 @@ fn checksum(mut file: &File) -> io::Result<FileInfo> {
 pub struct Destination {
     place: Place,
     staging: TempDir,
+    /// Called with the bytes uploaded to a bucket so far, and their total.
+    progress: Arc<dyn Fn(u64, u64) + Send + Sync>,
 }
 
 impl Destination {
@@ -231,9 +243,15 @@ impl Destination {
             let problem = format!("{}; choose a writable directory", error.kind());
             Error::io(&parent)(io::Error::new(error.kind(), problem))
         })?;
-        let destination = Self { place, staging };
+        let destination = Self { place, staging, progress: Arc::new(|_, _| ()) };
         fs::create_dir(destination.staging()).map_err(Error::io(&parent))?;
         Ok(destination)
+    }
+
+    /// Makes an upload to a bucket call `progress` with the bytes done and their total.
+    #[must_use]
+    pub fn with_progress(self, progress: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        Self { progress: Arc::new(progress), ..self }
     }
 
     /// Returns the empty local directory to write the export to.
@@ -257,7 +275,10 @@ impl Destination {
         let names = features.files.keys().map(String::as_str).chain([FEATURES_FILE]);
         match &self.place {
             Place::Bucket(store) => {
-                upload(store, &staged, names.collect(), interrupted).await?;
+                let total = features.files.values().map(|file| file.bytes).sum();
+                let progress = Arc::clone(&self.progress);
+                let progress = move |done: u64| progress(done.min(total), total);
+                upload(store, &staged, names.collect(), interrupted, progress).await?;
                 Ok(staged)
             }
             Place::Directory(directory) => {
@@ -304,12 +325,15 @@ async fn upload(
     directory: &Path,
     names: Vec<&str>,
     interrupted: impl Fn() -> bool + Clone + Send + 'static,
+    progress: impl Fn(u64) + Clone + Send + 'static,
 ) -> Result<()> {
+    let mut sent = 0;
     for (done, name) in names.iter().enumerate() {
         let path = directory.join(name);
         let file = File::open(&path).map_err(Error::io(&path))?;
         let bytes = file.metadata().map_err(Error::io(&path))?.len();
-        let content = Interruptible(file, interrupted.clone());
+        let content = Counted(Interruptible(file, interrupted.clone()), sent, progress.clone());
+        sent += bytes;
         if let Err(error) = store.create(name, bytes, content).await {
             // A failed request may have taken effect, but an existing file is someone else's.
             let is_own = !matches!(error, downpour_checkpoint::Error::Exists(_));

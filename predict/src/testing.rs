@@ -14,7 +14,7 @@ use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::{Progress, Scratch, ShardWriter};
+use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Sgd;
@@ -85,12 +85,8 @@ impl TinyJob {
         let (lsn, shard) = (Lsn::new(PrimaryEpoch(1), self.saved), ShardId(0));
         let newer_than = base.as_ref().map_or(Lsn::ZERO, |base| base.files[0].lsn);
         let owner = ShardIdentity { job: JOB.into(), shard, shards: 1, seed: 7 };
-        let mut progress = Progress::More(ShardWriter::new(owner, Scratch::default()));
-        for piece in snapshot(rows, weight, lsn, newer_than) {
-            let Progress::More(writer) = progress else { unreachable!("the end comes last") };
-            progress = writer.write_piece(piece).expect("a valid snapshot");
-        }
-        let Progress::Complete(file) = progress else { unreachable!("the snapshot has an end") };
+        let file = ShardFile::new(owner, &snapshot(rows, weight, lsn, newer_than));
+        let file = file.expect("a valid snapshot");
         let checkpoint = CheckpointName::at(self.saved, 0);
         let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
         let schema = Schema::parse(SCHEMA).expect("a valid schema");

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwapOption;
 use downpour_checkpoint::store::Access;
-use downpour_checkpoint::write::Scratch;
 use downpour_node::process::Node;
 use downpour_node::trace;
 use downpour_proto::transport::grpc::server_builder;
@@ -71,14 +70,6 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     if !config.save_to.is_empty() {
         checkpoint::catalog(&config.save_to, Access::Write).await.context("invalid --save-to")?;
     }
-    let scratch = Scratch::default();
-    scratch.check().with_context(|| {
-        let directory = scratch.dir.display();
-        format!(
-            "cannot create a temporary file in {directory} for checkpoint data (set TMPDIR to use \
-             another directory)"
-        )
-    })?;
     let bound = listener.local_addr().context("cannot read the listen address")?;
     let registration = Registration { address, origin: origin::of(bound) };
     let coordinators = Coordinators::new(config.coordinators.clone())?;

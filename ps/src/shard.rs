@@ -28,6 +28,7 @@ mod wait_set;
 
 use std::sync::Arc;
 
+use downpour_checkpoint::write::VariableSize;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::protocol::dedup::{DedupVerdict, Rejection};
@@ -551,6 +552,11 @@ impl Shard {
         let known = self.state.lineage().contains(newer_than);
         let newer_than = if known { newer_than } else { Lsn::ZERO };
         matches!(self.role, Role::Primary(_)).then(|| self.state.open_snapshot(newer_than))
+    }
+
+    /// See [`ShardState::count_snapshot`].
+    pub fn count_snapshot(&mut self, id: SnapshotId, sizes: &mut Vec<VariableSize>) -> bool {
+        self.state.count_snapshot(id, sizes)
     }
 
     /// Returns the next chunk of a snapshot, of about `bytes_max` bytes. Once the snapshot is

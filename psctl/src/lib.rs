@@ -39,6 +39,7 @@ mod commands;
 pub mod local;
 pub mod output;
 pub mod plan;
+mod progress;
 mod signals;
 mod view;
 

@@ -10,9 +10,8 @@ use downpour_proto::transport::threads;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::{Access, Store, Stored};
+use super::{Access, Backend, Store};
 use crate::Error;
-use crate::write::Scratch;
 
 /// The start of the names of test objects.
 pub(super) const PREFIX: &str = ".downpour-probe-";
@@ -90,7 +89,7 @@ impl Store {
     /// Lists an empty prefix. Only a listing tells a missing bucket from a missing object, and some
     /// stores would create a mistyped bucket on the first write.
     async fn check_bucket(&self) -> Result<(), Error> {
-        if self.files.is_some() {
+        if matches!(self.backend, Backend::Directory(_)) {
             return Ok(());
         }
         match self.in_time(self.list_dirs(PREFIX)).await {
@@ -106,10 +105,14 @@ impl Store {
     }
 
     async fn read_back(&self, name: String) -> Result<(), Error> {
-        let stored = Stored { bytes: CONTENT.len() as u64, crc32: crc32fast::hash(CONTENT) };
-        let read = self.in_time(self.fetch(&name, stored, &Scratch::default())).await;
+        let read = self.in_time(async {
+            if self.read_range(&name, 0..CONTENT.len() as u64).await? == CONTENT {
+                return Ok(());
+            }
+            Err(Error::Io { object: name.clone(), source: io::Error::other("its content differs") })
+        });
         let fix = "use a store that supports range requests";
-        read.map(drop).map_err(|error| self.failed("cannot read a test file back", error, fix))
+        read.await.map_err(|error| self.failed("cannot read a test file back", error, fix))
     }
 
     async fn in_time<T>(
@@ -118,9 +121,9 @@ impl Store {
     ) -> Result<T, Error> {
         tokio::time::timeout(TIMEOUT, request).await.unwrap_or_else(|_| {
             let cause = format!("no answer within {TIMEOUT:?}");
-            let message = match self.files {
-                Some(_) => format!("{cause}; check the mount"),
-                None => downpour_bucket::unreachable(&cause),
+            let message = match self.backend {
+                Backend::Directory(_) => format!("{cause}; check the mount"),
+                Backend::Bucket(_) => downpour_bucket::unreachable(&cause),
             };
             let problem = Problem { kind: Kind::Unreachable, message };
             Err(Error::Store { object: self.uri.clone(), problem })

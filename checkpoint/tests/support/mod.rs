@@ -5,7 +5,6 @@
 pub mod bucket;
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
@@ -13,7 +12,7 @@ use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
+use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Adam;
@@ -144,22 +143,8 @@ pub fn owner(shard: ShardId) -> ShardIdentity {
     ShardIdentity { job: JOB.into(), shard, shards: SHARDS, seed: 7 }
 }
 
-pub fn write(shard: ShardId, pieces: &[Chunk], scratch: Scratch) -> ShardFile {
-    let mut writer = ShardWriter::new(owner(shard), scratch);
-    for piece in pieces {
-        match writer.write_piece(piece.clone()).unwrap() {
-            Progress::More(more) => writer = more,
-            Progress::Complete(file) => return file,
-        }
-    }
-    panic!("the snapshot has no end piece");
-}
-
-pub fn bytes_of(mut file: ShardFile) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    file.content.read_to_end(&mut bytes).unwrap();
-    assert_eq!(bytes.len() as u64, file.content.size());
-    bytes
+pub fn write(shard: ShardId, pieces: &[Chunk]) -> ShardFile {
+    ShardFile::new(owner(shard), pieces).unwrap()
 }
 
 /// Maps (variable, key or block) to (LSN, floats).
@@ -217,7 +202,7 @@ pub async fn checkpoint(
     let mut files = Vec::new();
     for shard in (0..SHARDS).map(ShardId) {
         let base = chain.last().map_or(Lsn::ZERO, |base| base.files[shard.0 as usize].lsn);
-        let file = write(shard, &pieces(shard, base, rows), Scratch::default());
+        let file = write(shard, &pieces(shard, base, rows));
         files.push(catalog.create_file(JOB, &name, shard, 1, file).await.unwrap());
     }
     let job = JobSpec { name: JOB.into(), shards: SHARDS, replicas: 2, min_in_sync: 1, seed: 7 };

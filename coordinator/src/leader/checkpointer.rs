@@ -74,9 +74,14 @@ pub enum Failure {
     Server(String),
 }
 
+/// The latest complete checkpoint of each job and location that awaits retention.
+type Completed = Mutex<BTreeMap<(JobId, String), CheckpointName>>;
+
 /// Starts and completes checkpoints whenever this member is the leader, until `stop` is canceled.
 pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: CancellationToken) {
     let (mut jobs, mut seen) = (KeyedTasks::new(), Observations::default());
+    // Retention has its own tasks, because a slow store can keep it busy for minutes.
+    let (mut retention, completed) = (KeyedTasks::new(), Arc::new(Completed::default()));
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -88,6 +93,18 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
             seen = Observations::default();
             continue;
         }
+        completed.lock().retain(|key, latest| {
+            let is_busy = retention.is_busy(key);
+            if !is_busy {
+                let (handle, (id, uri), latest) = (handle.clone(), key.clone(), latest.clone());
+                retention.spawn(key.clone(), async move {
+                    if let Err(error) = apply_retention(&handle, id, &uri, &latest).await {
+                        warn!(job = %id, %error, "retention failed; will retry after the next checkpoint");
+                    }
+                });
+            }
+            is_busy
+        });
         let cluster = handle.cluster();
         seen.observe(&cluster, Instant::now());
         for (&id, job) in &cluster.jobs {
@@ -104,8 +121,10 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
             let due = due(job, task_queue, (unix_ms(), known), (clock, shard_bytes));
             let Some(due) = due.or_else(|| refused.map(|_| Action::Abort)) else { continue };
             let (handle, liveness) = (handle.clone(), Arc::clone(&liveness));
+            let completed = Arc::clone(&completed);
             jobs.spawn(id, async move {
-                if let Err(error) = execute(&handle, &liveness, id, (due, known), clock).await {
+                let done = execute(&handle, (&liveness, &completed), id, (due, known), clock);
+                if let Err(error) = done.await {
                     warn!(job = %id, %error, "checkpoint step failed; will retry");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -210,8 +229,8 @@ fn due(
         let at_barrier = job.view.requests.barrier().is_some();
         let late = match at_barrier {
             true => known.open > Duration::from_millis(open.barrier_timeout_ms),
-            // Limit the time without progress, not the total time: servers save their shards one at
-            // a time.
+            // Limit the time without progress, not the total time: servers save only a few shards
+            // at a time.
             false => {
                 let storing = Duration::from_secs(shard_bytes / STORED_BYTES_PER_S_MIN);
                 known.stalled > CHECKPOINT_TIMEOUT + storing
@@ -232,7 +251,7 @@ fn due(
 
 async fn execute(
     handle: &Handle,
-    liveness: &Mutex<Liveness>,
+    (liveness, completed): (&Mutex<Liveness>, &Completed),
     id: JobId,
     (due, known): (Action, CheckpointAges),
     clock: u64,
@@ -241,7 +260,7 @@ async fn execute(
     let Some(job) = cluster.job(id) else { return Ok(()) };
     match due {
         Action::Finish { late } => {
-            let error = match finish_or_time_out(late, finish(handle, id)).await {
+            let error = match finish_or_time_out(late, finish(handle, id, completed)).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(error)) => error,
                 Err(Failure::Store(error)) if error.is_refusal() => error.to_string(),
@@ -461,9 +480,9 @@ async fn base(catalog: &Catalog, job: &Job, uri: &str) -> Result<Option<Manifest
     }
 }
 
-/// Writes the manifest, completes the checkpoint and applies retention. Confirms leadership first.
+/// Writes the manifest, completes the checkpoint and requests retention. Confirms leadership first.
 /// A manifest written by an earlier leader is identical and therefore accepted.
-async fn finish(handle: &Handle, id: JobId) -> Result<(), Failure> {
+async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let Some(job) = cluster.job(id) else { return Ok(()) };
     let (Some(manifest), Some(checkpoint_spec)) = (job.manifest(), &job.view.requests.checkpoint)
@@ -490,12 +509,27 @@ async fn finish(handle: &Handle, id: JobId) -> Result<(), Failure> {
     }
     let (bytes, rows) = (manifest.bytes(), manifest.rows());
     info!(job = %id, checkpoint = %manifest.checkpoint, bytes, rows, "checkpoint complete");
+    completed.lock().insert((id, uri.clone()), manifest.checkpoint);
+    Ok(())
+}
+
+/// Marks the checkpoints for deletion that `latest` has made surplus, and removes old leftovers.
+/// The job's next checkpoint may be in progress.
+async fn apply_retention(
+    handle: &Handle,
+    id: JobId,
+    uri: &str,
+    latest: &CheckpointName,
+) -> Result<(), Failure> {
+    let cluster = handle.read().await?;
+    let Some(job) = cluster.job(id) else { return Ok(()) };
+    let catalog = Catalog::new(open(uri, Access::Read).await?);
     let name = &job.view.spec.name;
     let mut kept = Vec::new();
-    let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == *uri);
+    let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == uri);
     if let Some(schedule) = schedule.filter(|one| one.keep > 0) {
         let sorted = catalog
-            .plan_retention(name, schedule.keep as usize, &used(&cluster, uri, name))
+            .plan_retention(name, schedule.keep as usize, &used(&cluster, uri, name), Some(latest))
             .await?;
         mark_for_deletion(handle, uri, name, sorted.surplus).await?;
         kept = sorted.kept;

@@ -189,13 +189,7 @@ spec:
               readOnly: true
             - name: checkpoints
               mountPath: /checkpoints
-            # Staging area for shard files larger than 64 MiB or 1% of the memory limit.
-            - name: scratch
-              mountPath: /tmp
       volumes:
-        - name: scratch
-          emptyDir:
-            sizeLimit: 2Gi
         - name: config
           configMap:
             name: downpour-ps-config

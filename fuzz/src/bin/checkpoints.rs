@@ -6,14 +6,13 @@
 
 #![no_main]
 
-use std::io::{Cursor, Read};
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use downpour_checkpoint::head::{ShardHeader, ShardIdentity};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::read::ShardReader;
-use downpour_checkpoint::write::{Progress, Scratch, ShardWriter};
+use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, SessionId, ShardId};
 use downpour_fuzz::{job, mutate, write_seeds};
 use downpour_proto::tensor::Keys;
@@ -58,7 +57,7 @@ fn shard_file(header: &[u8], index: &[u8], tensors: &[u8]) -> Vec<u8> {
 }
 
 fn load(file: Vec<u8>) -> Option<(ShardHeader, ShardState)> {
-    let mut reader = ShardReader::open("file", file.len() as u64, Cursor::new(file)).ok()?;
+    let mut reader = ShardReader::from_bytes("file", file).ok()?;
     let ShardIdentity { shard, shards, seed, .. } = reader.header().owner;
     let mut loader = Loader::new(state::ShardIdentity { shard, shards, seed });
     while let Some(chunk) = reader.next_piece().ok()? {
@@ -90,17 +89,7 @@ fn train(header: &ShardHeader, state: ShardState) {
 }
 
 fn write(owner: &ShardIdentity, chunks: Vec<Chunk>) -> Vec<u8> {
-    let (mut writer, mut file) = (ShardWriter::new(owner.clone(), Scratch::default()), Vec::new());
-    for chunk in chunks {
-        match writer.write_piece(chunk).expect("the snapshot is valid") {
-            Progress::More(next) => writer = next,
-            Progress::Complete(mut done) => {
-                done.content.read_to_end(&mut file).expect("the file is readable");
-                break;
-            }
-        }
-    }
-    file
+    ShardFile::new(owner.clone(), &chunks).expect("the snapshot is valid").content
 }
 
 /// Splits a shard file into the last three parts of an input.

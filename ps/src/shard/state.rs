@@ -14,6 +14,7 @@ mod tests;
 use std::ops::Range;
 
 use bytes::BytesMut;
+use downpour_checkpoint::write::VariableSize;
 use downpour_core::hash::salt;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
@@ -309,6 +310,18 @@ impl ShardState {
             }
         }
         range.id
+    }
+
+    /// Takes one short step in measuring a snapshot that has not been read yet, and appends the
+    /// size of the next variable to `sizes` once it is known. Returns true when all are known.
+    pub fn count_snapshot(&mut self, id: SnapshotId, sizes: &mut Vec<VariableSize>) -> bool {
+        let Some(variable) = self.variables.get_mut(sizes.len()) else { return true };
+        let size = match &mut variable.parameters {
+            Parameters::Table(table) => table.count_snapshot(id).map(|rows| (rows, 0)),
+            Parameters::Dense(dense) => Some(dense.count_snapshot(id)),
+        };
+        sizes.extend(size.map(|(entries, values)| VariableSize { entries, values }));
+        false
     }
 
     /// Returns the next chunk of a snapshot, of about `bytes_max` bytes. Once the snapshot is

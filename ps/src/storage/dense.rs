@@ -333,6 +333,16 @@ impl Dense {
         snapshot.map_or(0, |snapshot| snapshot.saved.values().map(bytes).sum())
     }
 
+    /// Returns the number of blocks and weights in a snapshot that has not been read yet.
+    pub(crate) fn count_snapshot(&self, id: SnapshotId) -> (u64, u64) {
+        let Some(snapshot) = self.snapshots.iter().find(|snapshot| snapshot.range.id == id) else {
+            return (0, 0);
+        };
+        let unchanged = self.blocks.values().filter(|block| snapshot.range.contains(block.lsn));
+        let lengths = unchanged.chain(snapshot.saved.values()).map(|block| block.weights.0.len());
+        lengths.fold((0, 0), |(blocks, weights), length| (blocks + 1, weights + length as u64))
+    }
+
     /// Returns the next blocks of a snapshot, starting with saved ones, and whether they are the
     /// last.
     pub(crate) fn read_snapshot(&mut self, id: SnapshotId, bytes_max: usize) -> (BlocksOut, bool) {

@@ -31,12 +31,6 @@ const PEAK_DECAY_DIVISOR: u64 = 128;
 /// One push may use `1 / HEADROOM_DIVISOR` of the remaining headroom, because other pushes are
 /// admitted concurrently.
 const HEADROOM_DIVISOR: u64 = 8;
-/// Maximum memory for buffering a checkpoint file while it is written. A shard of 8 million floats
-/// fits, which avoids writing and rereading a temporary file.
-const SCRATCH_BYTES_MAX: u64 = 64 << 20;
-/// The buffer is also limited to `1 / SCRATCH_DIVISOR` of the memory limit, because rows may have
-/// used everything below the limit.
-const SCRATCH_DIVISOR: u64 = 100;
 /// Once the limit is reached, retained records may use `1 / RECORDS_DIVISOR` of it.
 const RECORDS_DIVISOR: u64 = 128;
 /// Maximum number of example keys in a report of rejected keys.
@@ -119,12 +113,6 @@ impl Memory {
     /// are temporary and which loading a shard itself causes.
     pub(crate) fn is_persistently_full(&self) -> bool {
         self.limit.is_some_and(|limit| pool::mapped_bytes() + self.program >= limit)
-    }
-
-    /// Returns the bytes that a checkpoint file may buffer in memory until its layout is known.
-    pub(crate) fn scratch(&self) -> usize {
-        let share = self.limit.map_or(u64::MAX, |limit| limit / SCRATCH_DIVISOR);
-        share.min(SCRATCH_BYTES_MAX) as usize
     }
 
     /// Returns the resident bytes of the process as reported by the OS, or 0 if unavailable.

@@ -79,6 +79,9 @@ struct RowSnapshot {
     end: u32,
     /// The saved rows with their headers, stored consecutively.
     saved: Vec<u32>,
+    /// The row at which counting resumes, and the number of rows counted so far.
+    uncounted: u32,
+    rows: u64,
 }
 
 impl RowSnapshots {
@@ -86,8 +89,29 @@ impl RowSnapshots {
         self.0.is_empty()
     }
 
-    pub(crate) fn open(&mut self, range: SnapshotRange, end: u32) {
-        self.0.push(RowSnapshot { range, next: 0, end, saved: Vec::new() });
+    pub(crate) fn open(&mut self, range: SnapshotRange, end: u32, rows: u64) {
+        // A full snapshot has all of the table's rows.
+        let (uncounted, rows) = if range.newer_than == Lsn::ZERO { (end, rows) } else { (0, 0) };
+        self.0.push(RowSnapshot { range, next: 0, end, saved: Vec::new(), uncounted, rows });
+    }
+
+    /// Continues to count the rows of a snapshot that has not been read yet. Returns their number
+    /// once it is known.
+    pub(crate) fn count(&mut self, id: SnapshotId, arena: &Arena) -> Option<u64> {
+        let Some(snapshot) = self.0.iter_mut().find(|snapshot| snapshot.range.id == id) else {
+            return Some(0);
+        };
+        let end = snapshot.end;
+        let rows = arena.numbers_from(snapshot.uncounted).take_while(|&row| row < end);
+        for (scanned, row) in rows.enumerate() {
+            if scanned == ROWS_SCAN_MAX {
+                snapshot.uncounted = row;
+                return None;
+            }
+            snapshot.rows += u64::from(snapshot.range.contains(row_lsn(arena.header(row))));
+        }
+        snapshot.uncounted = end;
+        Some(snapshot.rows)
     }
 
     pub(crate) fn close(&mut self, id: SnapshotId) {
@@ -105,6 +129,7 @@ impl RowSnapshots {
         let header = arena.header(row);
         for snapshot in &mut self.0 {
             if row >= snapshot.next && snapshot.range.contains(row_lsn(header)) {
+                snapshot.rows += u64::from(row >= snapshot.uncounted);
                 snapshot.saved.extend_from_slice(header);
                 snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(row)));
                 if planted(Bug::TornSnapshotSlots)

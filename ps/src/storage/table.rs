@@ -412,7 +412,12 @@ impl Table {
     }
 
     pub(crate) fn open_snapshot(&mut self, range: SnapshotRange) {
-        self.snapshots.open(range, self.arena.end());
+        self.snapshots.open(range, self.arena.end(), self.rows());
+    }
+
+    /// See [`RowSnapshots::count`].
+    pub(crate) fn count_snapshot(&mut self, id: SnapshotId) -> Option<u64> {
+        self.snapshots.count(id, &self.arena)
     }
 
     pub(crate) fn close_snapshot(&mut self, id: SnapshotId) {

@@ -7,11 +7,11 @@ use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
-use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::cli::Exit;
 use crate::output::{Format, Row, bytes, count};
+use crate::progress::Progress;
 
 mod create;
 mod delete;
@@ -115,9 +115,9 @@ fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {
 }
 
 /// Prints an error that a server is retrying, unless it is in `reported`.
-fn report_retry(bar: &ProgressBar, reported: &mut BTreeSet<String>, problem: &str) {
+fn report_retry(progress: &Progress, reported: &mut BTreeSet<String>, problem: &str) {
     if reported.insert(problem.into()) {
-        bar.suspend(|| print_status!("{problem}; the server is retrying"));
+        progress.print(&format!("{problem}; the server is retrying"));
     }
 }
 

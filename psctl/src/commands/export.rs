@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::catalog::Latest;
 use downpour_core::id::JobId;
-use downpour_predict::export::{self, Destination, Options, Summary};
+use downpour_predict::export::{self, BYTES, Destination, Options, Summary};
 use downpour_predict::{Graph, RowType, Unseen};
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::HumanBytes;
 use serde::Serialize;
 
 use super::checkpoint::find;
@@ -20,6 +20,7 @@ use super::job;
 use crate::cli::{Connection, Exit};
 use crate::local::Interrupt;
 use crate::output::{self, Format, count};
+use crate::progress::Progress;
 use crate::signals::Signals;
 use register::{Registered, Registry};
 
@@ -94,7 +95,7 @@ struct ExportResult {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let (mut signals, interrupt, publishing) =
         (Signals::new()?, Interrupt::default(), Cell::new(false));
-    let mut writing = Box::pin(write(&args, &publishing, interrupt.clone()));
+    let mut writing = Box::pin(write(&args, format, &publishing, interrupt.clone()));
     let exported = loop {
         tokio::select! {
             exported = &mut writing => break exported?,
@@ -114,6 +115,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
 
 async fn write(
     args: &Args,
+    format: Format,
     publishing: &Cell<bool>,
     interrupt: Interrupt,
 ) -> anyhow::Result<ExportResult> {
@@ -133,12 +135,16 @@ async fn write(
         downpour_predict::Error::Model { .. } => Exit::Usage(format!("--to {error}")).into(),
         _ => anyhow::anyhow!("--to {error}"),
     })?;
+    let bar = Arc::new(Progress::new(format));
+    let [uploading, exporting] = [(); 2].map(|()| Arc::clone(&bar));
+    let destination =
+        destination.with_progress(move |done, total| uploading.set("uploaded", done, total, BYTES));
     let read_graph = |path: &PathBuf| -> anyhow::Result<Graph> {
         Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     };
     let graph = args.graph.as_ref().map(read_graph).transpose().context("--graph")?;
     let (uri, checkpoint) = match args.take {
-        true => take(args).await?,
+        true => take(args, &bar).await?,
         false => (args.from.clone().unwrap_or_default(), args.checkpoint.clone()),
     };
     let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
@@ -147,13 +153,7 @@ async fn write(
         Some(registry) => Some(registry.origin(&manifest).await.context("--register")?),
         None => None,
     };
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len}")?;
-    let bar = ProgressBar::no_length().with_style(style);
-    let progress = Arc::new(move |stage, done, total| {
-        bar.set_message(stage);
-        bar.set_length(total);
-        bar.set_position(done);
-    });
+    let progress = Arc::new(move |verb, done, total, unit| exporting.set(verb, done, total, unit));
     let options = Options {
         rows: args.rows,
         unseen: args.unseen,
@@ -166,6 +166,7 @@ async fn write(
     publishing.set(true);
     let files = destination.publish(move || interrupt.is_set()).await?;
     publishing.set(false);
+    bar.clear();
     let registered = match registry.zip(origin) {
         Some((registry, origin)) => {
             Some(registry.add(origin, &files).await.with_context(|| {
@@ -213,9 +214,11 @@ fn properties(exported: &ExportResult) -> Vec<(&str, String)> {
 }
 
 /// Creates a checkpoint of the job and returns its location and name.
-async fn take(args: &Args) -> anyhow::Result<(String, Option<String>)> {
+async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(String, Option<String>)> {
     let coordinators = args.connection.coordinators()?;
-    let job = JobId(job::find(&args.connection.cluster().await?, &args.job)?.job);
+    let cluster = args.connection.cluster().await?;
+    let job = job::find(&cluster, &args.job)?;
+    let (job, shards) = (JobId(job.job), job.shards);
     let uri = match &args.from {
         Some(uri) => uri.clone(),
         None => match coordinators.checkpoints(job).await?.0.schedule {
@@ -223,7 +226,18 @@ async fn take(args: &Args) -> anyhow::Result<(String, Option<String>)> {
             _ => bail!("job {:?} has no scheduled checkpoint location; pass --from", args.job),
         },
     };
-    let ended = coordinators.take_checkpoint(job, &uri, true, args.within).await?;
+    let showing = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            if let Ok((_, saving)) = coordinators.checkpoints(job).await {
+                bar.set("saved", saving.shards.into(), shards.into(), "shards");
+            }
+        }
+    };
+    let ended = tokio::select! {
+        ended = coordinators.take_checkpoint(job, &uri, true, args.within) => ended?,
+        never = showing => never,
+    };
     match ended.error.as_str() {
         "" => Ok((uri, Some(ended.checkpoint))),
         error => bail!("checkpoint {} failed: {error}", ended.checkpoint),

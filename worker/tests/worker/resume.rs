@@ -9,7 +9,6 @@ use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::Scratch;
 use downpour_core::id::{JobId, ShardId};
 use downpour_proto::v1;
 use downpour_psctl::local::Process;
@@ -124,7 +123,7 @@ impl Workspace {
         let shards = (0..manifest.job.shards).map(ShardId);
         let steps = shards.map(|shard| {
             let (newest, _) = chain_files(&chain, shard).unwrap().pop().unwrap();
-            let file = wait(catalog.open_file(newest, shard, &Scratch::default())).unwrap();
+            let file = wait(catalog.open_file(newest, shard)).unwrap();
             let variables = &file.header().metadata.variables;
             let dense = variables.iter().zip(&manifest.variables);
             let dense = dense.filter(|(_, variable)| variable.spec.name.starts_with("net/"));

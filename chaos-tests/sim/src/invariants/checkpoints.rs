@@ -5,7 +5,6 @@ use anyhow::{Context, Result, ensure};
 use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_checkpoint::write::Scratch;
 use downpour_core::id::ShardId;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
@@ -25,7 +24,7 @@ async fn check_all() -> Result<()> {
     let catalog = Catalog::new(Store::open(CHECKPOINTS, Access::Read)?);
     for (name, manifest) in catalog.list("probe").await? {
         let manifest = manifest.with_context(|| name.to_string())?;
-        let verified = catalog.verify(manifest.clone(), &Scratch::default(), |_| ()).await;
+        let verified = catalog.verify(manifest.clone(), |_, _| ()).await;
         verified.with_context(|| name.to_string())?;
         check_rows(&catalog, manifest).await.with_context(|| name.to_string())?;
     }
@@ -39,7 +38,7 @@ async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
     let shards = newest.job.shards;
     for shard in (0..shards).map(ShardId) {
         for (manifest, _) in chain_files(&chain, shard)? {
-            let mut reader = catalog.open_file(manifest, shard, &Scratch::default()).await?;
+            let mut reader = catalog.open_file(manifest, shard).await?;
             while let Some(piece) = reader.next_piece()? {
                 if let Chunk::Rows(rows) = piece
                     && trained.is_some_and(|variable| variable.id.0 == rows.variable)

@@ -32,7 +32,3 @@ spec:
               memory: 16Gi
             limits:
               memory: 16Gi
-      volumes:
-        - name: scratch
-          emptyDir:
-            sizeLimit: 16Gi

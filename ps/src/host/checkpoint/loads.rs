@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use crate::host::hosted::ShardKey;
 
 /// Maximum number of shards loaded concurrently, both overall and per location.
-pub(super) const LOADS_MAX: usize = 2;
+pub(super) const LOADS_MAX: usize = 4;
 
 /// The loads in progress and their permits.
 ///

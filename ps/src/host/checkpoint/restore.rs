@@ -12,7 +12,6 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::Access;
-use downpour_checkpoint::write::Scratch;
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId};
@@ -142,7 +141,7 @@ async fn load(
     let mut loader = Loader::new(identity);
     for (manifest, file) in chain_files(&chain, shard)? {
         let loading = async {
-            let reader = catalog.open_file(manifest, shard, &Scratch::default()).await?;
+            let reader = catalog.open_file(manifest, shard).await?;
             let server = Arc::clone(server);
             let filling = move || fill(loader, reader, &server.process.memory);
             let loaded = threads::blocking(filling).await;
@@ -170,11 +169,17 @@ async fn release_if_stalled<T>(
     work.await
 }
 
-/// Feeds a file's chunks to the loader. Fails if the memory limit is reached.
+/// Feeds a file's chunks to the loader. Fails if the file is corrupt or the memory limit is
+/// reached.
 fn fill(mut loader: Loader, mut reader: ShardReader, memory: &Memory) -> anyhow::Result<Loader> {
     while let Some(chunk) = reader.next_piece()? {
-        if !loader.load(chunk)? && memory.is_persistently_full() {
-            return Err(OutOfMemory.into());
+        match loader.load(chunk) {
+            Ok(false) if memory.is_persistently_full() => return Err(OutOfMemory.into()),
+            Ok(_) => {}
+            Err(invalid) => {
+                reader.verify_checksum()?;
+                return Err(invalid.into());
+            }
         }
     }
     Ok(loader)
@@ -182,11 +187,10 @@ fn fill(mut loader: Loader, mut reader: ShardReader, memory: &Memory) -> anyhow:
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Cursor, Read as _};
-
     use downpour_checkpoint::head::ShardIdentity;
-    use downpour_checkpoint::write::{Progress, ShardWriter};
+    use downpour_checkpoint::write::ShardFile;
     use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
+    use downpour_proto::v1::snapshot_chunk::Chunk;
 
     use super::*;
     use crate::host::checkpoint::loads::{LOADS_MAX, Loads};
@@ -213,19 +217,13 @@ mod tests {
         ticket(push(&mut shard, counting(1, &[5])));
         let snapshot = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
         let owner = ShardIdentity { job: "job".into(), shard: ShardId(0), shards: 1, seed: 11 };
-        let mut writer = ShardWriter::new(owner, Scratch::default());
-        let mut file = loop {
-            let chunk = shard.read_snapshot(snapshot, 1 << 20).expect("the snapshot is open");
-            match writer.write_piece(chunk).expect("the chunk is valid") {
-                Progress::More(more) => writer = more,
-                Progress::Complete(file) => break file,
-            }
-        };
-        let mut bytes = Vec::new();
-        file.content.read_to_end(&mut bytes).expect("the file is in memory");
+        let mut chunks = Vec::new();
+        while !matches!(chunks.last(), Some(Chunk::End(_))) {
+            chunks.push(shard.read_snapshot(snapshot, 1 << 20).expect("the snapshot is open"));
+        }
+        let file = ShardFile::new(owner, &chunks).expect("the chunks are valid");
         let loaded = |memory: &Memory| {
-            let file = Cursor::new(bytes.clone());
-            let reader = ShardReader::open("f", bytes.len() as u64, file).expect("a file");
+            let reader = ShardReader::from_bytes("f", file.content.clone()).expect("a file");
             fill(Loader::new(shard.state().identity()), reader, memory)
         };
         let limited = |limit| Memory::new(limit, 1).expect("the OS reports resident memory");

@@ -1,5 +1,6 @@
-//! Saves the shards for which this server is the primary, while pushes continue. Each job saves one
-//! shard at a time, or several if they are small or workers are waiting at a barrier.
+//! Saves the shards for which this server is the primary, several at a time, while pushes continue.
+//! A shard's rows are counted first, which fixes the layout of its file. They then stream from the
+//! snapshot to the store.
 //!
 //! The snapshot is taken at the shard's last record and read in chunks. The [pacer](crate::pacing)
 //! decides how long the reader waits after each chunk.
@@ -18,8 +19,8 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::ShardEntry;
 use downpour_checkpoint::name::CheckpointName;
-use downpour_checkpoint::store::Access;
-use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
+use downpour_checkpoint::store::{Access, Extent};
+use downpour_checkpoint::write::ShardWriter;
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::priority::Priority;
 use downpour_core::cluster::view::JobView;
@@ -46,14 +47,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Number of shards saved concurrently while workers wait at a barrier.
-const BARRIER_CONCURRENCY: usize = 4;
+/// Number of chunks that are handed to the store at once.
+const BATCH_CHUNKS: usize = 8;
+/// Number of shards of a job that are saved concurrently, so that some are read while others wait
+/// for the store.
+const CONCURRENCY: usize = 4;
 /// Total size below which shards are saved `SMALL_CONCURRENCY` at a time. This shortens the time
 /// between the first and last snapshot, whose steps are trained again after a restore.
 const SMALL_BYTES: u64 = 64 << 20;
 const SMALL_CONCURRENCY: usize = 32;
-/// Time without progress after which reading a snapshot is aborted.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time without progress in the store after which a snapshot that delays pushes is abandoned.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout per coordinator for reporting saved shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -118,22 +122,32 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             done.extend(due.iter().filter(|hosted| is_stored(hosted)).map(|hosted| part(hosted)));
             due.retain(|hosted| !is_stored(hosted));
         }
+        let Some(first) = due.first() else {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        };
         // Probe the store before any snapshot is taken. A store that has never worked for this
         // server is probably misconfigured, whatever the error is.
-        if let Some(hosted) = due.first()
-            && let Err(error) = super::catalog(&uri, Access::Write).await
-        {
-            failed(&server, part(hosted), &error.into(), Severity::Permanent);
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        }
+        let catalog = match super::catalog(&uri, Access::Write).await {
+            Ok(catalog) => catalog,
+            Err(error) => {
+                failed(&server, part(first), &error.into(), Severity::Permanent);
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+        };
         let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
-        let concurrency = concurrency(spec, bytes);
+        let concurrency = match bytes {
+            ..SMALL_BYTES => SMALL_CONCURRENCY,
+            // Each upload needs buffers.
+            _ if server.process.memory.is_full() => 1,
+            _ => CONCURRENCY,
+        };
         let saves = due.into_iter().map(|hosted| async {
             let hosted = hosted;
             let part = part(&hosted);
             let span = server.span(WorkKind::Checkpoint, hosted.key, "save shard");
-            let saved = save(&server, &hosted, &view, (spec, concurrency), part.1, &span).await;
+            let saved = save(&server, &hosted, &view, (spec, &catalog), part.1, &span).await;
             (span.check(saved), part)
         });
         let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
@@ -162,15 +176,6 @@ fn failed(server: &ServerState, part: Part, error: &anyhow::Error, severity: Sev
         "failed to save shard; retrying");
 }
 
-/// Returns how many shards to save concurrently, given their total size in bytes.
-fn concurrency(spec: &CheckpointSpec, bytes: u64) -> usize {
-    match spec.barrier {
-        _ if bytes < SMALL_BYTES => SMALL_CONCURRENCY,
-        BarrierState::None => 1,
-        _ => BARRIER_CONCURRENCY,
-    }
-}
-
 /// Returns the job's non-empty shards that this server serves as primary, in shard order.
 fn primaries(server: &ServerState, view: &JobView) -> Vec<Arc<Hosted>> {
     let mut primaries = server.all();
@@ -187,47 +192,14 @@ async fn save(
     server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     view: &JobView,
-    (spec, concurrency): (&CheckpointSpec, usize),
+    (spec, catalog): (&CheckpointSpec, &Catalog),
     epoch: PrimaryEpoch,
     span: &Span,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let shard = hosted.key.shard;
-    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
-    let owner = ShardIdentity {
-        job: view.spec.name.clone(),
-        shard,
-        shards: view.spec.shards,
-        seed: view.spec.seed,
-    };
-    let read_span = span.child("read snapshot");
-    let snapshot = SnapshotGuard::new(hosted, epoch, newer_than)?;
-    let (progress, chunk) = watch::channel(());
-    // All concurrent saves share the scratch memory.
-    let jobs = server.views().iter().filter(|view| active_checkpoint(view).is_some()).count();
-    let memory_bytes_max = server.process.memory.scratch() / (concurrency * jobs.max(1));
-    let writer = ShardWriter::new(owner, Scratch { memory_bytes_max, ..Scratch::default() });
-    let reading = (Arc::clone(hosted), snapshot.1, Arc::clone(server), spec.checkpoint.clone());
-    let barrier = spec.barrier;
-    let reading = threads::blocking(move || {
-        let (hosted, snapshot, server, checkpoint) = reading;
-        let stopped =
-            || server.token.is_cancelled() || has_ended(&server, hosted.key.job, &checkpoint);
-        let pace = |took, bytes| pace(&server, &hosted, barrier, took, bytes);
-        read(&hosted, snapshot, writer, &progress, pace, stopped)
-    });
-    let file = tokio::select! {
-        file = reading => file.context("cannot read the shard")??,
-        () = stalled(chunk) => bail!("writing the temporary file made no progress for {STALL_TIMEOUT:?}"),
-    };
-    drop((snapshot, read_span));
-    let store_span = span.child("store file");
-    let lsn = file.lsn;
-    let catalog = super::catalog(&spec.uri, Access::Write).await?;
-    let name = CheckpointName::new(spec.checkpoint.as_str())?;
-    let entry = store(&catalog, &view.spec.name, &name, hosted, epoch, file).await?;
-    drop(store_span);
-    committed(hosted, epoch, lsn).await?;
+    let entry = store(server, hosted, view, (spec, catalog), epoch, span).await?;
+    committed(hosted, epoch, entry.lsn).await?;
     let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
     span.int("downpour.rows", rows).int("downpour.bytes", bytes);
     let saved = v1::ShardSaved {
@@ -263,14 +235,74 @@ async fn report(
     Ok(report.await?.into_inner().stored)
 }
 
-/// Completes when the reader makes no progress for `STALL_TIMEOUT`. The caller then closes the
-/// snapshot, so that a stalled reader does not slow down pushes.
-async fn stalled(mut chunk: watch::Receiver<()>) {
-    while let Ok(changed) = tokio::time::timeout(STALL_TIMEOUT, chunk.changed()).await {
-        if changed.is_err() {
-            // The reader finished, so let its result win the select.
-            std::future::pending::<()>().await;
+/// Streams a new snapshot of the shard into a file with a unique name.
+async fn store(
+    server: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    view: &JobView,
+    (spec, catalog): (&CheckpointSpec, &Catalog),
+    epoch: PrimaryEpoch,
+    span: &Span,
+) -> anyhow::Result<ShardEntry> {
+    let (shard, job) = (hosted.key.shard, &view.spec);
+    let name = CheckpointName::new(spec.checkpoint.as_str())?;
+    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
+    let owner = ShardIdentity { job: job.name.clone(), shard, shards: job.shards, seed: job.seed };
+    let read_span = span.child("read snapshot");
+    let guard = SnapshotGuard::new(hosted, epoch, newer_than)?;
+    let (snapshot, barrier, counted) = (guard.1, spec.barrier, Arc::clone(hosted));
+    let read_batch = |writer: ShardWriter| {
+        let (hosted, server, name) = (Arc::clone(hosted), Arc::clone(server), name.clone());
+        let reading = threads::blocking(move || {
+            let stopped =
+                || server.token.is_cancelled() || has_ended(&server, hosted.key.job, name.as_str());
+            let pace = |took, bytes| pace(&server, &hosted, barrier, took, bytes);
+            read(&hosted, snapshot, writer, pace, stopped)
+        });
+        async { reading.await.context("cannot read the shard")? }
+    };
+    let writer = threads::blocking(move || writer(&counted, snapshot, owner)).await;
+    let mut batch = read_batch(writer.context("cannot count the shard's rows")?).await?;
+    let mut entry = batch.writer.entry().context("the snapshot has no header")?.clone();
+    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
+    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
+    entry.attempt = attempt(epoch, entry.lsn, count);
+    let object = catalog.object(&job.name, &name, &entry.object(shard))?;
+    let _store_span = span.child("store file");
+    let mut upload = unless_stalled(hosted, STALL_TIMEOUT, catalog.store().upload(&object, entry.bytes)).await?;
+    let writing = async {
+        let reading = (guard, read_span);
+        while !batch.is_last {
+            unless_stalled(hosted, STALL_TIMEOUT, upload.write(batch.extents)).await?;
+            batch = read_batch(batch.writer).await?;
         }
+        drop(reading);
+        anyhow::Ok(upload.write(batch.extents).await?)
+    };
+    if let Err(error) = writing.await {
+        upload.abort().await;
+        return Err(error);
+    }
+    Ok(ShardEntry { crc32: upload.finish().await?.crc32, ..entry })
+}
+
+/// Awaits a step of the store. Fails if the step exceeds `timeout` and the open snapshot is about
+/// to block pushes, so that a hung store cannot stop training.
+async fn unless_stalled<T>(
+    hosted: &Hosted,
+    timeout: Duration,
+    step: impl Future<Output = Result<T, Error>>,
+) -> anyhow::Result<T> {
+    let stalled = async {
+        tokio::time::sleep(timeout).await;
+        while !hosted.shard.lock().snapshot_backlog_high() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        done = step => Ok(done?),
+        () = stalled => bail!("the store accepted no data for {timeout:?}; check its connection"),
     }
 }
 
@@ -308,30 +340,50 @@ fn pace(
     });
 }
 
-/// Reads an entire snapshot into a file, calling `pace` with the duration and the size of each
-/// chunk. Must run on a blocking thread.
+/// Counts the contents of a snapshot, and returns a writer for it. Must run on a blocking thread.
+fn writer(hosted: &Hosted, snapshot: SnapshotId, owner: ShardIdentity) -> ShardWriter {
+    let mut sizes = Vec::new();
+    loop {
+        let mut shard = hosted.shard.lock();
+        if shard.count_snapshot(snapshot, &mut sizes) {
+            return ShardWriter::new(owner, sizes);
+        }
+        // A push that waits for the lock goes first.
+        parking_lot::MutexGuard::unlock_fair(shard);
+    }
+}
+
+/// Some extents of a shard file, and the writer of the rest.
+struct Batch {
+    writer: ShardWriter,
+    extents: Vec<Extent>,
+    is_last: bool,
+}
+
+/// Reads the next chunks of a snapshot, calling `pace` with the duration and the size of each. Must
+/// run on a blocking thread.
 fn read(
     hosted: &Hosted,
     snapshot: SnapshotId,
     mut writer: ShardWriter,
-    progress: &watch::Sender<()>,
     pace: impl Fn(Duration, usize),
     stopped: impl Fn() -> bool,
-) -> anyhow::Result<ShardFile> {
-    loop {
+) -> anyhow::Result<Batch> {
+    let (mut extents, mut chunks) = (Vec::new(), 0);
+    while chunks < BATCH_CHUNKS || extents.is_empty() {
         if stopped() {
             bail!("the server is stopping or the checkpoint has ended");
         }
         let started = Instant::now();
         let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
         let bytes = chunk.encoded_len();
-        match writer.write_piece(chunk)? {
-            Progress::Complete(file) => return Ok(file),
-            Progress::More(more) => writer = more,
+        if writer.write_piece(chunk, &mut extents)? {
+            return Ok(Batch { writer, extents, is_last: true });
         }
-        progress.send_replace(());
+        chunks += 1;
         pace(started.elapsed(), bytes);
     }
+    Ok(Batch { writer, extents, is_last: false })
 }
 
 /// Returns the attempt number used in a file's name.
@@ -342,27 +394,6 @@ fn read(
 fn attempt(epoch: PrimaryEpoch, lsn: Lsn, count: u32) -> u32 {
     let empty_epochs = epoch.0.saturating_sub(lsn.epoch().0) as u32;
     empty_epochs << u16::BITS | u32::from(count as u16)
-}
-
-/// Stores a shard file under a unique name.
-async fn store(
-    catalog: &Catalog,
-    job: &str,
-    name: &CheckpointName,
-    hosted: &Hosted,
-    epoch: PrimaryEpoch,
-    file: ShardFile,
-) -> anyhow::Result<ShardEntry> {
-    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
-    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
-    let attempt = attempt(epoch, file.lsn, count);
-    match catalog.create_file(job, name, hosted.key.shard, attempt, file).await {
-        Ok(entry) => Ok(entry),
-        Err(error @ Error::Exists(_)) => {
-            Err(error).context("the next attempt will use another file name")
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Waits until every in-sync replica has all records up to `lsn`.
@@ -397,19 +428,12 @@ mod tests {
         let (server, _) = serving();
         let hosted = server.all().pop().expect("one shard");
         hosted.saves.store(5000, std::sync::atomic::Ordering::Relaxed);
-        let snapshot =
-            SnapshotGuard::new(&hosted, PrimaryEpoch(1), Lsn::ZERO).expect("the shard is serving");
-        let owner =
-            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
-        let writer = ShardWriter::new(owner, Scratch::default());
-        let (progress, _) = watch::channel(());
-        let file = read(&hosted, snapshot.1, writer, &progress, |_, _| (), || false)
-            .expect("read the snapshot");
-        let dir = tempfile::tempdir().expect("create a directory");
-        let uri = format!("file://{}", dir.path().display());
-        let catalog = super::super::catalog(&uri, Access::Write).await.expect("open the store");
-        let name = CheckpointName::at(1, 0);
-        let stored = store(&catalog, "job", &name, &hosted, PrimaryEpoch(1), file).await;
+        let directory = tempfile::tempdir().expect("create a directory");
+        let view = checkpoint_view(directory.path(), 1, &[1]);
+        server.on_view(view.clone());
+        let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
+        let (catalog, span) = (catalog(spec).await, Span::default());
+        let stored = store(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span).await;
         assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
 
@@ -426,6 +450,17 @@ mod tests {
             });
             let paced = tokio::time::timeout(Duration::from_secs(60), pacing).await;
             paced.expect("the reader does not wait").expect("the reader does not panic");
+        }
+    }
+
+    #[tokio::test]
+    async fn hung_store_is_abandoned_only_if_it_would_block_pushes() {
+        for (log_bytes_max, is_abandoned) in [(1, true), (1 << 20, false)] {
+            let (server, _) = serving_with(|config| config.shard_log_bytes_max = log_bytes_max);
+            let hosted = server.all().pop().expect("one shard");
+            let hung = unless_stalled::<()>(&hosted, Duration::ZERO, std::future::pending());
+            let wait = if is_abandoned { Duration::from_secs(60) } else { POLL_INTERVAL };
+            assert_eq!(tokio::time::timeout(wait, hung).await.is_ok(), is_abandoned);
         }
     }
 
@@ -448,6 +483,10 @@ mod tests {
             barrier: BarrierState::None,
         });
         view
+    }
+
+    async fn catalog(spec: &CheckpointSpec) -> Catalog {
+        super::super::catalog(&spec.uri, Access::Write).await.expect("open the store")
     }
 
     /// Waits until the checkpoint requested by [`checkpoint_view`] has a file.
@@ -497,9 +536,9 @@ mod tests {
             stored(directory.path(), 1).await;
             server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
-        let span = Span::default();
+        let (catalog, span) = (catalog(spec).await, Span::default());
         let (saved, ()) = tokio::join!(
-            save(&server, &hosted, &view, (spec, 1), PrimaryEpoch(1), &span),
+            save(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span),
             replaced
         );
         let error = saved.expect_err("the push may have been lost in the failover");
@@ -513,8 +552,8 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let before = checkpoint_view(directory.path(), 1, &[1]);
         let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
-        let saved =
-            save(&server, &hosted, &before, (spec, 1), PrimaryEpoch(1), &Span::default()).await;
+        let (catalog, span) = (catalog(spec).await, Span::default());
+        let saved = save(&server, &hosted, &before, (spec, &catalog), PrimaryEpoch(1), &span).await;
         assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
         assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     }

@@ -1,7 +1,9 @@
 use std::collections::BTreeSet;
 
+use downpour_checkpoint::head::ShardIdentity;
+use downpour_checkpoint::write::ShardWriter;
 use downpour_core::hash::mix64;
-use downpour_core::id::{Lsn, PrimaryEpoch, SessionId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
@@ -371,4 +373,51 @@ fn incremental_snapshot_of_barely_changed_tensor_is_complete() {
         let last = Change::Gradients(blocks(&[BLOCKS - 1], 1, 1.0));
         ticket(push(&mut shard, push_of(SESSION, sequence, vec![update(DENSE, last)])));
     }
+}
+
+/// Counts a snapshot and then writes it as a file, calling `between` after every step. The writer
+/// fails unless the counts are exact.
+fn count_and_write(load: &mut BusyShard, newer_than: Lsn, between: fn(&mut BusyShard)) -> u64 {
+    let id = load.shard.open_snapshot(newer_than).expect("the shard is serving");
+    let mut sizes = Vec::new();
+    between(load);
+    while !load.shard.count_snapshot(id, &mut sizes) {
+        between(load);
+    }
+    let owner = ShardIdentity { job: "job".into(), shard: ShardId(0), shards: 1, seed: 11 };
+    let mut writer = ShardWriter::new(owner, sizes);
+    loop {
+        let chunk = load.shard.read_snapshot(id, 64 << 10).expect("the snapshot is open");
+        if writer.write_piece(chunk, &mut Vec::new()).expect("the counts are exact") {
+            load.shard.close_snapshot(id);
+            return writer.entry().expect("the file is complete").rows;
+        }
+        between(load);
+    }
+}
+
+#[test]
+fn snapshot_is_counted_exactly_while_pushes_continue() {
+    for seed in 0..10 {
+        let mut load = BusyShard::new(seed);
+        for incremental in [false, true] {
+            let base = if incremental { load.shard.last() } else { Lsn::ZERO };
+            (0..20).for_each(|_| load.push());
+            count_and_write(&mut load, base, |load| (0..5).for_each(|_| load.push()));
+        }
+    }
+    // This table is counted in several steps, with writes on both sides of the cursor.
+    fn write(load: &mut BusyShard, keys: &[u64]) {
+        let updates = vec![rows(COUNTS, 1, keys, 1.0)];
+        ticket(push(&mut load.shard, push_of(SessionId(1), load.sequences[0], updates)));
+        load.sequences[0] += 1;
+    }
+    let mut load = BusyShard::new(0);
+    let base = load.shard.last();
+    write(&mut load, &Vec::from_iter(0..40_000));
+    let rows = count_and_write(&mut load, base, |load| {
+        let first = load.sequences[0];
+        write(load, &[0, 10_000, 20_000, 39_000, 50_000].map(|key| key + first));
+    });
+    assert_eq!(rows, 40_000);
 }

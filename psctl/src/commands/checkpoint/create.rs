@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use downpour_client::CheckpointProgress;
 use downpour_core::id::JobId;
-use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::cli::{self, Connection, Exit};
 use crate::commands::job;
 use crate::output::{self, Format, bytes, plural};
+use crate::progress::Progress;
 
 /// Default timeout for a checkpoint to complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -97,10 +97,12 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         seconds: None,
     };
     if !args.no_wait {
-        let bar = ProgressBar::new(job.shards.into()).with_message("shards");
-        let mut reported = BTreeSet::new();
+        let bar = Progress::new(format);
+        let (mut reported, mut saved) = (BTreeSet::new(), 0);
         let progress = |saving: &CheckpointProgress| {
-            bar.set_position(saving.shards.into());
+            // The count returns to 0 when the checkpoint ends.
+            saved = saving.shards.max(saved);
+            bar.set("saved", saved.into(), job.shards.into(), "shards");
             if let Some(problem) = &saving.problem {
                 super::report_retry(&bar, &mut reported, problem);
             }
@@ -110,7 +112,6 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         // cause.
         let wait_timeout = if args.barrier { within + CHECKPOINT_TIMEOUT } else { within };
         let ended = coordinators.wait_for_checkpoint(id, &name, wait_timeout, progress).await;
-        bar.finish_and_clear();
         let ended = ended?;
         ensure!(ended.error.is_empty(), "checkpoint {name} failed: {}", ended.error);
         created.checkpoint = ended.checkpoint;

@@ -9,13 +9,13 @@ use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::JobId;
 use downpour_proto::v1;
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use super::CheckpointSelector;
 use crate::cli::Connection;
 use crate::commands::job::delete;
 use crate::output::{self, Format, count};
+use crate::progress::Progress;
 use crate::signals::Signals;
 
 #[derive(Debug, clap::Args)]
@@ -52,8 +52,8 @@ pub(crate) struct Args {
     connection: Connection,
 }
 
-/// Interval between progress lines when there is no terminal for a progress bar.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between polls of the loaded shards.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to retry version conflicts with a job that keeps changing.
 const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -89,10 +89,9 @@ async fn wait_until_loaded(
     coordinators: &Coordinators,
     id: u64,
     within: Duration,
+    format: Format,
 ) -> anyhow::Result<v1::JobStatus> {
-    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} shards loaded")?;
-    let bar = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
-    let (mut reported, mut printed) = (BTreeSet::new(), Instant::now());
+    let (bar, mut reported) = (Progress::new(format), BTreeSet::new());
     let (mut most_loaded, mut progressed) = (0, Instant::now());
     loop {
         let job = status_of(coordinators, id).await?;
@@ -100,12 +99,7 @@ async fn wait_until_loaded(
         if loaded == shards {
             return Ok(job);
         }
-        bar.set_length(shards as u64);
-        bar.set_position(loaded as u64);
-        if bar.is_hidden() && printed.elapsed() > PROGRESS_INTERVAL {
-            print_status!("loaded {loaded} of {shards} shards");
-            printed = Instant::now();
-        }
+        bar.set("loaded", loaded as u64, shards as u64, "shards");
         if let Some(v1::FileFailure { problem, damaged, .. }) = fatal_load_failure(&job) {
             let fix = ". Restore an older checkpoint with --checkpoint NAME";
             bail!(Unloadable(format!("{problem}{}", if *damaged { fix } else { "" })));
@@ -123,7 +117,7 @@ async fn wait_until_loaded(
              the servers' logs or raise --within",
             humantime::format_duration(within)
         );
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -164,7 +158,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             );
             delete::confirm(job_name)?;
         }
-        super::verify::verify_chain(&catalog, manifest)
+        super::verify::verify_chain(&catalog, manifest, format)
             .await
             .context("checkpoint verification failed, so the job was not replaced")?;
     } else {
@@ -208,7 +202,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         }
     };
     let loading = tokio::select! {
-        loading = wait_until_loaded(&coordinators, response.job, args.within) => loading,
+        loading = wait_until_loaded(&coordinators, response.job, args.within, format) => loading,
         what = signals.recv() => Err(anyhow!("the restore was {what}")),
     };
     let job = match loading {

@@ -3,11 +3,11 @@
 use anyhow::bail;
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
-use downpour_checkpoint::write::Scratch;
-use indicatif::{ProgressBar, ProgressStyle};
+use downpour_predict::export::BYTES;
 
 use super::{CheckpointSelector, Summary};
 use crate::output::{self, Format, Row, table};
+use crate::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -26,7 +26,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let (catalog, Latest { manifest, damaged }) = args.selector.find().await?;
     let summary = Summary::of(&manifest);
-    verify_chain(&catalog, manifest).await?;
+    verify_chain(&catalog, manifest, format).await?;
     if let Some((newest, _)) = damaged.first() {
         bail!(
             "the latest checkpoint, {newest}, is damaged; a restore would use {}, which is intact",
@@ -43,14 +43,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
 }
 
 /// Verifies every byte of a checkpoint and of those it depends on, with a progress bar.
-pub(super) async fn verify_chain(catalog: &Catalog, manifest: Manifest) -> anyhow::Result<()> {
-    let bytes: u64 = catalog.chain(manifest.clone()).await?.iter().map(Manifest::bytes).sum();
-    let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left");
-    let bar = ProgressBar::new(bytes);
-    if let Ok(style) = style {
-        bar.set_style(style);
-    }
-    let verified = catalog.verify(manifest, &Scratch::default(), |bytes| bar.inc(bytes)).await;
-    bar.finish_and_clear();
-    Ok(verified?)
+pub(super) async fn verify_chain(catalog: &Catalog, manifest: Manifest, format: Format) -> anyhow::Result<()> {
+    let bar = Progress::new(format);
+    Ok(catalog.verify(manifest, move |done, total| bar.set("verified", done, total, BYTES)).await?)
 }

@@ -1,0 +1,216 @@
+//! Reads each byte of an object once, in any order, and verifies the checksum at the end.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+
+use bytes::Bytes;
+use object_store::ObjectStoreExt as _;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+use super::{Backend, SINGLE_BYTES_MAX, Store, Stored};
+use crate::checksum::Checksum;
+use crate::{Error, blocking};
+
+/// The size of the ranges in which a large object is requested from a bucket.
+const BLOCK_BYTES: u64 = 4 << 20;
+
+/// An object that is being read. Its bytes are unverified until [`Download::verify`] succeeds.
+///
+/// Reads block the thread, so they must not run on an async runtime's own threads.
+#[derive(Debug)]
+pub(crate) struct Download {
+    name: String,
+    expected: Stored,
+    checksum: Checksum,
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    Memory(Bytes),
+    File(File),
+    Blocks(Box<Blocks>),
+}
+
+impl Store {
+    /// Checks an object's size and opens it.
+    pub(crate) async fn download(&self, object: &str, expected: Stored) -> Result<Download, Error> {
+        self.check_size(object, expected.bytes).await?;
+        let source = match &self.backend {
+            Backend::Directory(files) => {
+                let path = files.path_to_filesystem(&self.path(object));
+                let path = path.map_err(|source| self.map_error(object, source))?;
+                Source::File(self.on_disk(object, || File::open(path)).await?)
+            }
+            Backend::Bucket(_) if expected.bytes <= SINGLE_BYTES_MAX => {
+                Source::Memory(self.read_range(object, 0..expected.bytes).await?)
+            }
+            Backend::Bucket(_) => Source::Blocks(Box::new(Blocks {
+                store: self.clone(),
+                object: object.to_owned(),
+                bytes: expected.bytes,
+                runtime: Handle::current(),
+                requested: vec![false; expected.bytes.div_ceil(BLOCK_BYTES) as usize],
+                pending: BTreeMap::new(),
+                received: BTreeMap::new(),
+            })),
+        };
+        let name = self.full_name(object);
+        Ok(Download { name, expected, checksum: Checksum::default(), source })
+    }
+
+    /// Copies an object to an unnamed file in `TMPDIR`, and verifies its size and checksum.
+    ///
+    /// # Errors
+    /// Fails if the object is missing, truncated or corrupt, or the file cannot be written.
+    pub async fn fetch(&self, object: &str, expected: Stored) -> Result<File, Error> {
+        let mut download = self.download(object, expected).await?;
+        blocking(self.full_name(object), move || {
+            let dir = std::env::temp_dir();
+            let failed = |source| Error::Io { object: dir.display().to_string(), source };
+            let mut file = tempfile::tempfile_in(&dir).map_err(failed)?;
+            while let Some(bytes) = download.read_next_gap()? {
+                file.write_all(&bytes).map_err(failed)?;
+            }
+            download.verify()?;
+            file.rewind().map_err(failed)?;
+            Ok(file)
+        })
+        .await
+    }
+
+    pub(super) async fn read_range(&self, object: &str, range: Range<u64>) -> Result<Bytes, Error> {
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let read = self.objects.get_range(&self.path(object), range.clone()).await;
+        let bytes = read.map_err(|source| self.map_error(object, source))?;
+        if bytes.len() as u64 != range.end - range.start {
+            let problem = format!("the store returned {} bytes for the range {range:?}", bytes.len());
+            return Err(Error::Io { object: self.full_name(object), source: io::Error::other(problem) });
+        }
+        Ok(bytes)
+    }
+}
+
+impl Download {
+    /// Wraps content that is already in memory.
+    pub(crate) fn of(name: &str, content: Bytes) -> Self {
+        let expected = Stored { bytes: content.len() as u64, crc32: crc32fast::hash(&content) };
+        let (checksum, source) = (Checksum::default(), Source::Memory(content));
+        Download { name: name.to_owned(), expected, checksum, source }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.expected.bytes
+    }
+
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.checksum.bytes()
+    }
+
+    /// Reads `length` bytes at `offset`. None of them may have been read before.
+    pub(crate) fn read(&mut self, offset: u64, length: usize) -> Result<Vec<u8>, Error> {
+        let failed = |source| Error::Io { object: self.name.clone(), source };
+        if offset.saturating_add(length as u64) > self.expected.bytes {
+            return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+        }
+        let bytes = match &mut self.source {
+            Source::Memory(content) => content[offset as usize..][..length].to_vec(),
+            Source::File(file) => {
+                let mut bytes = vec![0; length];
+                file.read_exact_at(&mut bytes, offset).map_err(failed)?;
+                bytes
+            }
+            Source::Blocks(blocks) => blocks.read(offset, length)?,
+        };
+        self.checksum.update(offset, &bytes);
+        Ok(bytes)
+    }
+
+    fn read_next_gap(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        let Some(gap) = self.checksum.first_gap(self.expected.bytes) else { return Ok(None) };
+        self.read(gap.start, (gap.end - gap.start).min(BLOCK_BYTES) as usize).map(Some)
+    }
+
+    /// Reads the bytes that have not been read yet, and compares the checksum.
+    pub(crate) fn verify(&mut self) -> Result<(), Error> {
+        while self.read_next_gap()?.is_some() {}
+        let (object, expected) = (self.name.clone(), self.expected.crc32);
+        match self.checksum.finish(self.expected.bytes) {
+            Some(crc32) if crc32 == expected => Ok(()),
+            Some(crc32) => Err(Error::Checksum { object, crc32, expected }),
+            None => Err(Error::Io { object, source: io::Error::other("a range was read twice") }),
+        }
+    }
+
+    /// Returns the number of blocks that occupy memory.
+    #[cfg(test)]
+    pub(super) fn blocks(&self) -> usize {
+        match &self.source {
+            Source::Blocks(blocks) => blocks.pending.len() + blocks.received.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The blocks of a large object in a bucket. Each is requested when the block before it is first
+/// read, and freed when all of its bytes have been read.
+#[derive(Debug)]
+struct Blocks {
+    store: Store,
+    object: String,
+    bytes: u64,
+    runtime: Handle,
+    requested: Vec<bool>,
+    pending: BTreeMap<u64, JoinHandle<Result<Bytes, Error>>>,
+    /// The content of each block, and the number of its bytes that have not been read.
+    received: BTreeMap<u64, (Bytes, usize)>,
+}
+
+impl Blocks {
+    fn read(&mut self, offset: u64, length: usize) -> Result<Vec<u8>, Error> {
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let at = offset + bytes.len() as u64;
+            let (index, start) = (at / BLOCK_BYTES, (at % BLOCK_BYTES) as usize);
+            let (block, unread) = match self.received.remove(&index) {
+                Some(received) => received,
+                None => self.receive(index).map(|block| (block.clone(), block.len()))?,
+            };
+            let count = (block.len() - start).min(length - bytes.len());
+            bytes.extend_from_slice(&block[start..][..count]);
+            if unread > count {
+                self.received.insert(index, (block, unread - count));
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn receive(&mut self, index: u64) -> Result<Bytes, Error> {
+        let response = self.pending.remove(&index).unwrap_or_else(|| self.request(index));
+        if self.requested.get(index as usize + 1) == Some(&false) {
+            let next = self.request(index + 1);
+            self.pending.insert(index + 1, next);
+        }
+        self.runtime.block_on(response).map_err(|error| Error::Io {
+            object: self.store.full_name(&self.object),
+            source: io::Error::other(error),
+        })?
+    }
+
+    fn request(&mut self, index: u64) -> JoinHandle<Result<Bytes, Error>> {
+        self.requested[index as usize] = true;
+        let range = index * BLOCK_BYTES..self.bytes.min((index + 1) * BLOCK_BYTES);
+        let (store, object) = (self.store.clone(), self.object.clone());
+        self.runtime.spawn(async move { store.read_range(&object, range).await })
+    }
+}
