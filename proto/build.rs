@@ -1,11 +1,12 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 44] = [
+const IN_CHECKPOINTS: [&str; 48] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
     "TableSpec",
+    "Storage",
     "DenseSpec",
     "Init",
     "UniformInit",
@@ -27,6 +28,9 @@ const IN_CHECKPOINTS: [&str; 44] = [
     "ClosedSessions",
     "SnapshotMetadata",
     "SnapshotVariable",
+    "TableState",
+    "AgeMark",
+    "CounterGeneration",
     "SnapshotEpoch",
     "SnapshotSession",
     "SnapshotRejection",
@@ -66,12 +70,16 @@ const STORED_NAMES: [(&str, &str); 13] = [
 ];
 
 /// Fields that were added after the checkpoint format was fixed. They are stored only if set.
-const OMITTED_IF_UNSET: [&str; 5] = [
+const OMITTED_IF_UNSET: [&str; 9] = [
     "TaskQueueRecord.validation",
     "Variable.history",
     "Optimizer.frozen",
     "Schedule.warm_up_epochs",
     "Schedule.decay_epochs",
+    "TableSpec.storage",
+    "OptimizerHistory.declared_storage",
+    "OptimizerHistory.finished_runs",
+    "SnapshotVariable.table",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

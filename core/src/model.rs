@@ -1,4 +1,4 @@
-//! Model definitions: variables, initial values, optimizers and row formats.
+//! Model definitions: variables, initial values, optimizers and storage.
 
 pub mod difference;
 pub mod history;
@@ -8,4 +8,5 @@ pub mod parameter;
 pub mod pattern;
 pub mod row_format;
 pub mod spec;
+pub mod storage;
 pub mod tensor_bytes;

@@ -41,11 +41,19 @@ pub enum Bug {
     RollBackTooEarly,
     /// A primary does not log a change of hyper-parameters that keeps the optimizer state.
     SkipRateChange,
+    /// An incremental snapshot omits the keys of the rows that were evicted.
+    ForgetRemovals,
+    /// An open snapshot misses a row that an eviction moves behind its cursor.
+    MissMovedRow,
+    /// A replica that is built from a snapshot starts with empty admission counters.
+    ForgetAdmissionCounts,
+    /// Stochastic rounding depends on state that is not replicated.
+    LocalRounding,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 17] = [
+    pub const ALL: [(&'static str, Bug); 21] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -63,6 +71,10 @@ impl Bug {
         ("retry-only-last-shard", Bug::RetryOnlyLastShard),
         ("roll-back-too-early", Bug::RollBackTooEarly),
         ("skip-rate-change", Bug::SkipRateChange),
+        ("forget-removals", Bug::ForgetRemovals),
+        ("miss-moved-row", Bug::MissMovedRow),
+        ("forget-admission-counts", Bug::ForgetAdmissionCounts),
+        ("local-rounding", Bug::LocalRounding),
     ];
 }
 

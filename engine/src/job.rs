@@ -412,8 +412,8 @@ impl DenseVariable {
 impl Job {
     /// Defines an embedding table, or returns the existing table of this name.
     ///
-    /// If the table was last defined with another optimizer, the settings that differ take effect
-    /// when a training loop starts. The same holds for dense variables.
+    /// If the table was last defined with another optimizer or storage, the settings that differ
+    /// take effect when a training loop starts. The same holds for dense variables.
     ///
     /// # Errors
     /// Fails if the definition is invalid or the existing table has another shape or
@@ -431,11 +431,13 @@ impl Job {
         if tables.is_empty() {
             return Ok(Vec::new());
         }
+        let storage = Vec::from_iter(tables.iter().map(|(_, table)| table.storage));
         let specs: Vec<_> = tables.into_iter().map(|(name, table)| table.spec(name)).collect();
         let defined = self.cluster().block_on_interruptible(self.session().define(&specs))?;
-        let handles = specs.iter().zip(defined).map(|(spec, defined)| {
+        let handles = specs.iter().zip(defined).zip(storage).map(|((spec, defined), storage)| {
             let id = defined.variable.id;
             self.optimizers().declare(id, spec.optimizer);
+            self.optimizers().declare_storage(id, storage);
             self.handle(spec, id)
         });
         handles.collect()

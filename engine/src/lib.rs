@@ -70,6 +70,7 @@ pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
 pub use downpour_core::model::optimizer::{Average, Length, LrDecay, OptimizerSpec, Schedule};
 pub use downpour_core::model::row_format::RowFormat;
+pub use downpour_core::model::storage::{Age, Eviction, Storage};
 pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};

@@ -313,6 +313,9 @@ impl TrainBuilder {
             let view = JobView::clone(&self.job.session().state().view);
             optimizers.check_start(view, run, clock.into())?;
         }
+        for table in &layout.tables {
+            optimizers.declare_storage(table.id(), layout.schema.storage(table.name()));
+        }
         self.job.start_optimizers(run)?;
         // After a stop signal, the loop has no steps and nothing to wait for.
         if !self.job.stopping() {

@@ -136,7 +136,7 @@ fn variables() -> Vec<Variable> {
 }
 
 fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> {
-    let described = |it: &Variable| v1::SnapshotVariable { variable: Some(it.into()), steps: 1 };
+    let described = |it: &Variable| v1::SnapshotVariable { variable: Some(it.into()), steps: 1, table: None };
     let mut pieces = vec![Chunk::Metadata(v1::SnapshotMetadata {
         lsn: lsn.0,
         newer_than: newer_than.0,

@@ -5,6 +5,7 @@ pub mod delta;
 mod task_queue;
 pub mod validate;
 mod validation;
+mod storage;
 mod variable;
 
 use std::collections::BTreeSet;
@@ -246,6 +247,7 @@ impl From<&VariableSpec> for v1::VariableSpec {
                 init: Some((&table.init).into()),
                 group: table.group.clone(),
                 row_format: v1::RowFormat::from(table.row_format).into(),
+                storage: (!is_default(&table.storage)).then(|| table.storage.into()),
             }),
             Shape::Dense(dense) => Wire::Dense(v1::DenseSpec {
                 shape: dense.shape.clone(),
@@ -269,14 +271,8 @@ impl TryFrom<v1::VariableSpec> for VariableSpec {
             Wire::Table(table) => Shape::Table(TableSpec {
                 dim: table.dim,
                 init: required("table.init", table.init)?.try_into()?,
-                row_format: match table.row_format() {
-                    v1::RowFormat::F32 if table.row_format == 0 => RowFormat::F32,
-                    v1::RowFormat::Bf16 => RowFormat::Bf16,
-                    v1::RowFormat::F32 => {
-                        let problem = format!("has unknown value {}", table.row_format);
-                        return Err(Invalid::new("table.row_format", problem));
-                    }
-                },
+                row_format: storage::row_format("table.row_format", table.row_format)?,
+                storage: table.storage.unwrap_or_default().try_into()?,
                 group: if table.group.is_empty() { spec.name.clone() } else { table.group },
             }),
             Wire::Dense(dense) => {
@@ -649,6 +645,11 @@ mod tests {
                 init: Init::Normal { mean: 0.0, std: 0.01 },
                 group: "people".into(),
                 row_format: RowFormat::Bf16,
+                storage: downpour_core::model::storage::Storage {
+                    admit_after: 2,
+                    max_rows: Some(7),
+                    ..Default::default()
+                },
             }),
         };
         let dense = VariableSpec {

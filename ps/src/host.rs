@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod coordinators;
+pub(crate) mod eviction;
 pub(crate) mod for_job;
 pub(crate) mod hosted;
 #[cfg(downpour_sim)]

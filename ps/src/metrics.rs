@@ -18,6 +18,8 @@ pub(crate) struct ServerMetrics {
     pub(crate) parts: IntCounterVec,
     pub(crate) not_stored_elements: IntCounter,
     pub(crate) rejected_keys: IntCounter,
+    pub(crate) unadmitted_keys: IntCounter,
+    pub(crate) evicted_rows: IntCounterVec,
     pub(crate) stale_clocks: HistogramVec,
     pub(crate) stale_records: HistogramVec,
     pub(crate) contributed_bytes: IntGauge,
@@ -72,6 +74,15 @@ impl ServerMetrics {
             rejected_keys: counter(
                 "downpour_ps_rejected_keys_total",
                 "New keys rejected because of the memory limit",
+            ),
+            unadmitted_keys: counter(
+                "downpour_ps_unadmitted_keys_total",
+                "Row gradients dropped because their key had not reached `admit_after` yet",
+            ),
+            evicted_rows: metrics.counter_by(
+                "downpour_ps_evicted_rows_total",
+                "Rows that this server evicted as primary: expired, budget or memory_limit",
+                &["reason"],
             ),
             stale_clocks: metrics.histogram_by(
                 "downpour_ps_stale_clocks",
@@ -151,7 +162,7 @@ impl ServerMetrics {
             rows: gauge("downpour_ps_rows", "Embedding table rows, including backups"),
             parameter_bytes: gauge(
                 "downpour_ps_parameter_bytes",
-                "Bytes of rows and dense blocks, including backups",
+                "Bytes of rows, admission counters and dense blocks, including backups",
             ),
         }
     }
@@ -176,6 +187,7 @@ mod tests {
             "downpour_ps_backups",
             "downpour_ps_contributed_bytes",
             "downpour_ps_diverged_replicas_total",
+            "downpour_ps_evicted_rows_total",
             "downpour_ps_in_sync_replicas_min",
             "downpour_ps_isr_expands_total",
             "downpour_ps_isr_shrinks_total",
@@ -198,6 +210,7 @@ mod tests {
             "downpour_ps_transferred_bytes_total",
             "downpour_ps_unacknowledged_bytes",
             "downpour_ps_unacknowledged_records",
+            "downpour_ps_unadmitted_keys_total",
         ];
         assert_eq!(names, expected);
     }

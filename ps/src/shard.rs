@@ -11,6 +11,7 @@
 //! from any source ends the primary epoch immediately.
 
 mod clocks;
+mod eviction;
 mod learner;
 pub(crate) mod log;
 mod promotion;
@@ -38,6 +39,7 @@ use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
 pub use clocks::{AdvanceOutcome, ClockReport, ClockStatus};
+pub use eviction::EvictionReason;
 pub use learner::{Learner, Proposal, SnapshotTransfer};
 pub use promotion::{Diverged, FenceResult, Promotion};
 pub use replication::{Ack, Batch, BatchCapacity, DigestCheck, FetchRejected, IncomingBatch};
@@ -135,6 +137,10 @@ pub struct Effects {
     pub skipped_elements: u64,
     /// New keys that were rejected for lack of memory.
     pub rejected_keys: Option<RejectedNewKeys>,
+    /// Number of row gradients that were dropped because their keys are not admitted yet.
+    pub unadmitted_keys: u64,
+    /// Number of rows that were evicted, for each [`EvictionReason`].
+    pub evicted_rows: [u64; 3],
     /// A snapshot should be sent to the learner.
     pub send_snapshot: bool,
     /// Adding the learner to the in-sync set should be proposed.
@@ -503,7 +509,8 @@ impl Shard {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
         let staleness = context.read.map(|read| self.state.staleness(read));
-        let (push, rejected_keys) = self.state.resolve(push, headroom);
+        let freed = self.make_room(&push, headroom);
+        let (push, rejected_keys) = self.state.resolve_with(push, headroom, &freed);
         self.effects.rejected_keys = rejected_keys;
         let rejection = push.rejection;
         if let Some(Staleness { clocks, records }) = staleness {
@@ -548,8 +555,10 @@ impl Shard {
     /// Opens a snapshot at the last record, covering everything newer than `newer_than` (the entire
     /// shard for [`Lsn::ZERO`]). Returns `None` unless this replica is serving.
     pub fn open_snapshot(&mut self, newer_than: Lsn) -> Option<SnapshotId> {
-        // An incremental snapshot needs a base in this history. Otherwise, take a full one.
-        let known = self.state.lineage().contains(newer_than);
+        // An incremental snapshot needs a base in this history, and the keys that were removed
+        // since. Otherwise, take a full one.
+        let known = self.state.lineage().contains(newer_than)
+            && self.state.tables().all(|(_, table)| table.knows_removals_after(newer_than));
         let newer_than = if known { newer_than } else { Lsn::ZERO };
         matches!(self.role, Role::Primary(_)).then(|| self.state.open_snapshot(newer_than))
     }
@@ -643,6 +652,7 @@ impl Shard {
         let min_clock = self.state.clock_table().min_clock();
         let applied = self.state.apply_own(&record).expect("a primary can apply its own records");
         self.effects.skipped_elements += applied.skipped_elements;
+        self.effects.unadmitted_keys += applied.unadmitted_keys;
         let lsn = record.lsn;
         if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {
             self.check = Some(DigestCheck { lsn, digest: self.state.sample_digest() });
@@ -650,7 +660,7 @@ impl Shard {
         self.write_stats.rows += record.rows();
         self.write_stats.bytes += record.bytes() as u64;
         self.effects.clocks |= match record.body {
-            Body::Push(_) | Body::Define(_) => false,
+            Body::Push(_) | Body::Define(_) | Body::Evict(_) | Body::TimeMark(_) => false,
             // A clock update unblocks other workers only if it raises the minimum clock.
             Body::ClockUpdate(..) => self.state.clock_table().min_clock() > min_clock,
             _ => true,
@@ -665,6 +675,9 @@ impl Shard {
         self.log_for_learner(&record);
         self.effects.send = true;
         self.progress();
+        if applied.over_budget {
+            self.enforce_budgets(record.bytes());
+        }
         lsn
     }
 
@@ -712,7 +725,7 @@ impl Shard {
         for variable in &view.variables {
             if matches!(self.role, Role::Primary(_)) && self.state.lacks(variable) {
                 self.append(Body::Define(Box::new(variable.clone())));
-                // Resetting an optimizer closes the snapshot of a transfer that is in progress.
+                // Rewriting the rows closes the snapshot of a transfer that is in progress.
                 let transfer = self.learner().filter(|one| one.position().acked.is_none());
                 if let Some(id) =
                     transfer.map(Learner::snapshot).filter(|id| !self.state.is_open(*id))

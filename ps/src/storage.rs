@@ -1,5 +1,6 @@
 //! In-memory storage: embedding tables, dense blocks, log records and snapshots.
 
+pub(crate) mod admission;
 pub(crate) mod allocator;
 pub(crate) mod arena;
 pub(crate) mod dense;

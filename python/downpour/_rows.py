@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from downpour import _check, _native
 from downpour._keys import Keys
+from downpour._storage import Storage
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
 
@@ -25,16 +26,22 @@ class TableDefinition(NamedTuple):
     name: str
     dim: int
     init: tuple[str, float, float]
+    storage: tuple[tuple[str, str], ...] | None = None
 
     @staticmethod
-    def checked(name: Any, dim: Any, init: Initializer | None) -> "TableDefinition":
+    def checked(
+        name: Any, dim: Any, init: Initializer | None, storage: Storage | None
+    ) -> "TableDefinition":
         if isinstance(name, int):
             raise TypeError("name must be a string: a table has a name in place of num_embeddings")
         init = Normal() if init is None else init
         _check.instance("init", init, Initializer, "an initializer of downpour.init")
         name = _check.instance("name", name, str)
         dim = _check.integer("embedding_dim", dim, 1, 65536)
-        table = TableDefinition(name, dim, init._definition())
+        settings = None
+        if storage is not None:
+            settings = _check.instance("storage", storage, Storage, "a Storage")._definition()
+        table = TableDefinition(name, dim, init._definition(), settings)
         _native.check_table(table)
         return table
 

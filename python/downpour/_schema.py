@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from downpour import _check, _native
+from downpour._storage import Storage
 
 
 class Feature(NamedTuple):
@@ -54,6 +55,7 @@ class Schema:
         self._native: _native.Schema = source
         described = json.loads(source.describe())
         self._spec: dict[str, Any] = described["spec"]
+        self._storage = {table: Storage(**it) for table, it in described["storage"].items()}
         self.features = tuple(Feature(**feature) for feature in described["features"])
         self.numbers: tuple[str, ...] = tuple(described["numbers"])
         self.labels: tuple[str, ...] = tuple(described["labels"])

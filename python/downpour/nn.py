@@ -28,6 +28,7 @@ from downpour._keys import Ids, to_keys
 from downpour._pool import pool
 from downpour._rows import EmbeddingModule, Found, Request, TableDefinition
 from downpour._schema import Schema, SchemaSource
+from downpour._storage import Storage
 from downpour.init import Initializer, Uniform
 
 __all__ = [
@@ -94,9 +95,11 @@ class Embedding(_SingleTable):
         max_norm: Must be `None`. `norm_type` is therefore unused.
         scale_grad_by_freq: Whether to divide a row's gradient by its frequency in the call.
         sparse: Has no effect: updates are always sparse.
-        dtype: The type of the results. The servers store `float32`.
+        dtype: The type of the results. The servers compute in `float32`.
         init: The initial values. Default: `downpour.init.Normal(std=0.01)`, whereas PyTorch uses a
             standard deviation of 1.
+        storage: The precision, admission and eviction of the rows. Default: those that the table
+            has, which for a new one means that every ID keeps a row of `float32`.
 
     Shape:
         - Input: `[*]`, integers or strings.
@@ -118,8 +121,9 @@ class Embedding(_SingleTable):
         dtype: torch.dtype | None = None,
         *,
         init: Initializer | None = None,
+        storage: Storage | None = None,
     ) -> None:
-        table = TableDefinition.checked(name, embedding_dim, init)
+        table = TableDefinition.checked(name, embedding_dim, init, storage)
         super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
         self.scale_grad_by_freq = scale_grad_by_freq
         self.requires_grad_(not _freeze)
@@ -168,8 +172,9 @@ class EmbeddingBag(_SingleTable):
         dtype: torch.dtype | None = None,
         *,
         init: Initializer | None = None,
+        storage: Storage | None = None,
     ) -> None:
-        table = TableDefinition.checked(name, embedding_dim, init)
+        table = TableDefinition.checked(name, embedding_dim, init, storage)
         if scale_grad_by_freq:
             raise ValueError("scale_grad_by_freq is not supported by EmbeddingBag")
         super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
@@ -220,6 +225,7 @@ class EmbeddingBagConfig:
         pooling: "sum" (the default, as in TorchRec), "mean" or "sqrtn". With weights, "mean"
             divides by their sum and "sqrtn" by the root of the sum of their squares.
         init: The initial values. Default: `downpour.init.Normal(std=0.01)`.
+        storage: The precision, admission and eviction of the rows, as for `Embedding`.
     """
 
     name: str
@@ -227,6 +233,7 @@ class EmbeddingBagConfig:
     feature_names: Sequence[str] = ()
     pooling: str = "sum"
     init: Initializer | None = None
+    storage: Storage | None = None
 
 
 def _from_torchrec(config: Any, is_weighted: bool) -> EmbeddingBagConfig:
@@ -279,12 +286,12 @@ class EmbeddingBagCollection(EmbeddingModule):
             it if isinstance(it, EmbeddingBagConfig) else _from_torchrec(it, is_weighted)
             for it in _check.instance("tables", tables, Iterable, "a list")  # type: ignore[type-abstract]
         ]
-        checked = [TableDefinition.checked(it.name, it.embedding_dim, it.init) for it in configs]
+        checked = [TableDefinition.checked(it.name, it.embedding_dim, it.init, it.storage) for it in configs]
         distinct = {table.name: table for table in checked}
         if not checked:
             raise ValueError("tables must not be empty")
         for table in (it for it in checked if it != distinct[it.name]):
-            raise ValueError(f"tables defines {table.name!r} twice, with another dimension or init")
+            raise ValueError(f"tables defines {table.name!r} twice, with different settings")
         super().__init__(list(distinct.values()), device, dtype)
         self._is_weighted = is_weighted
         #: Whether weights are used whenever the input has them.
@@ -314,10 +321,11 @@ class EmbeddingBagCollection(EmbeddingModule):
         The module uses the weights of a batch whenever it has any, including those of maps and
         vectors, which the schema does not mention.
         """
-        features = Schema(schema).features
+        schema = Schema(schema)
+        features, storage = schema.features, schema._storage
         pooled = [feature for feature in features if feature.pooling != "padded"]
         configs = [
-            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init) for it in pooled
+            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init, storage.get(it.table)) for it in pooled
         ]
         module = cls(configs, is_weighted=any(feature.weighted for feature in features))
         module._follows_input = not module._is_weighted

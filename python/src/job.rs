@@ -219,7 +219,7 @@ impl Job {
             for (table, optimizer) in &tables {
                 match optimizer {
                     Some(rule) => {
-                        new.push((table.0.as_str(), table.table().optimizer(rule.spec()?)));
+                        new.push((table.0.as_str(), table.table()?.optimizer(rule.spec()?)));
                     }
                     None => drop(job.existing_table(&table.0)?),
                 }

@@ -6,7 +6,7 @@ use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_engine::{
     Adagrad, Adam, AdamW, Average, Ftrl, Init, Momentum, OptimizerSpec, Result, RmsProp,
-    RowwiseAdagrad, Sgd, Table,
+    RowwiseAdagrad, Sgd, Storage, Table,
 };
 use pyo3::prelude::*;
 
@@ -16,9 +16,14 @@ use crate::error::{raise, usage};
 #[derive(FromPyObject)]
 pub(crate) struct Optimizer(String, HashMap<String, f64>);
 
-/// A table's name, dimension, and initializer with its two parameters.
+/// A table's name, dimension, initializer with its two parameters, and storage settings.
 #[derive(FromPyObject)]
-pub(crate) struct TableDefinition(pub(crate) String, u32, (String, f32, f32));
+pub(crate) struct TableDefinition(
+    pub(crate) String,
+    u32,
+    (String, f32, f32),
+    Option<Vec<(String, String)>>,
+);
 
 impl Optimizer {
     pub(crate) fn spec(&self) -> Result<OptimizerSpec> {
@@ -56,14 +61,16 @@ impl Optimizer {
 }
 
 impl TableDefinition {
-    pub(crate) fn table(&self) -> Table {
+    pub(crate) fn table(&self) -> Result<Table> {
+        let storage = self.3.clone().map(|settings| Storage::default().with(settings));
+        let table = Table::dim(self.1).storage(storage.transpose().map_err(usage)?);
         let (kind, first, second) = (self.2.0.as_str(), self.2.1, self.2.2);
-        Table::dim(self.1).init(match kind {
+        Ok(table.init(match kind {
             "normal" => Init::Normal { mean: first, std: second },
             "uniform" => Init::Uniform { low: first, high: second },
             _ if first == 0.0 => Init::Zeros,
             _ => Init::Constant(first),
-        })
+        }))
     }
 }
 
@@ -76,7 +83,7 @@ pub(crate) fn check_optimizer(py: Python<'_>, optimizer: Optimizer) -> PyResult<
 /// Raises `UsageError` if the servers would reject the table.
 #[pyfunction]
 pub(crate) fn check_table(py: Python<'_>, table: TableDefinition) -> PyResult<()> {
-    raise(py, table.table().validate(&table.0))
+    raise(py, table.table().and_then(|it| it.validate(&table.0)))
 }
 
 pub(crate) fn consistency(mode: &str) -> Result<Consistency> {

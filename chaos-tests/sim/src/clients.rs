@@ -2,7 +2,7 @@
 //! slots.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use downpour_core::id::VariableId;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Sgd};
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::model::storage::Storage;
 use downpour_core::routing::shard_of;
 use downpour_probe::Probe;
 use tokio::time::sleep;
@@ -31,6 +32,8 @@ const BURST_MAX: u64 = 16;
 /// reading.
 const TRAINED_ROWS: u64 = 64;
 pub(crate) const TRAINED: &str = "sim/trained";
+pub(crate) const EVICTED: &str = "sim/evicted";
+const EVICTED_DIM: usize = 3;
 const COUNTED: &str = "sim/counted";
 pub(crate) const ADAGRAD: Adagrad =
     Adagrad { learning_rate: 0.5, epsilon: 0.0, initial_accumulator: 1.0 };
@@ -86,6 +89,25 @@ fn trained_table() -> VariableSpec {
     }
 }
 
+/// Draws storage settings for the table whose rows come and go.
+pub(crate) fn random_storage(rng: &mut Rng) -> Storage {
+    let settings = [
+        ("precision", rng.choose(&["bf16", "bf16", "bf16", "f32"])),
+        ("admit_after", rng.choose(&["1", "2", "2", "3"])),
+        ("admission_bytes", rng.choose(&["1KiB", "8KiB"])),
+        ("expire_after", rng.choose(&["none", "2s", "8s"])),
+        ("max_rows", rng.choose(&["80", "240"])),
+        ("eviction", rng.choose(&["lru", "lfu"])),
+    ];
+    Storage::default().with(settings).expect("the settings are valid")
+}
+
+fn evicted_table(seed: u64) -> VariableSpec {
+    let table = TableSpec::new(EVICTED_DIM as u32, Init::Uniform { low: -1.0, high: 1.0 }, EVICTED);
+    let shape = Shape::Table(TableSpec { storage: random_storage(&mut Rng::new(seed, 201)), ..table });
+    VariableSpec { name: EVICTED.into(), optimizer: OptimizerSpec::Adagrad(ADAGRAD), shape }
+}
+
 /// Returns the spec of the dense counter tensor. Its blocks span several shards, and the last block
 /// is smaller than the others.
 fn counted_tensor() -> VariableSpec {
@@ -102,8 +124,8 @@ async fn join(shared: &Shared) -> Result<(Session, Vec<Defined>), Error> {
     let job = Job::Create(cluster::job(shared));
     let options = SessionOptions::worker("trainer");
     let session = Session::open(&cluster::coordinators(), &job, options).await?;
-    let variables = [trained_table(), counted_tensor(), convergence::table()];
-    let defined = session.define_with_values(&variables, &[&[], &[0.0; 7], &[]]).await?;
+    let variables = [trained_table(), counted_tensor(), convergence::table(), evicted_table(shared.seed)];
+    let defined = session.define_with_values(&variables, &[&[], &[0.0; 7], &[], &[]]).await?;
     Ok((session, defined))
 }
 
@@ -130,7 +152,8 @@ async fn read_back(
 }
 
 /// Runs the trainer. It pushes gradients of 1, so a row's Adagrad slot gives the number of updates
-/// and therefore the expected weight. It also trains the convergence problem.
+/// and therefore the expected weight. It also trains the convergence problem, and a table with
+/// admission and eviction.
 pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
     let (session, defined) = loop {
         match join(&shared).await {
@@ -142,7 +165,7 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
         }
     };
     let (table, tensor) = (defined[0].variable.id, defined[1].variable.id);
-    let fitted = defined[2].variable.id;
+    let (fitted, evicted) = (defined[2].variable.id, defined[3].variable.id);
     let mut cache = session.dense_cache(&[tensor])?;
     let (mut acknowledged, mut unknown, mut fitted_steps) = (0, 0, 0);
     increment(&shared.joined);
@@ -157,6 +180,11 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
         let gradients = vec![1.0; keys.len()];
         let mut rows =
             vec![RowGradients { variable: table, keys: &keys, gradients: (&gradients).into() }];
+        // A window of keys moves on, so that new keys arrive and old ones are left behind.
+        let moving = BTreeSet::from_iter((0..12).map(|_| clock / 2 + rng.below(120)));
+        let (moving, noise) = (Vec::from_iter(moving), rng.below(100) as f32 / 77.0);
+        let noise = vec![noise; moving.len() * EVICTED_DIM];
+        rows.push(RowGradients { variable: evicted, keys: &moving, gradients: (&noise).into() });
         let distances = convergence::distances(&session, fitted, Some(&mut cache)).await;
         if let Ok(distances) = &distances {
             let counted = cache.values(tensor).unwrap_or_default();

@@ -13,7 +13,7 @@ use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Rule, Sgd};
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use tokio::time::sleep;
 
-use crate::clients::RETRY_DELAY;
+use crate::clients::{EVICTED, RETRY_DELAY, random_storage};
 use crate::cluster;
 use crate::rng::Rng;
 use crate::shared::{Phase, Shared, increment};
@@ -80,10 +80,14 @@ impl Tuner {
             Adagrad { learning_rate, epsilon: 0.0, initial_accumulator: 1.0 }.into()
         };
         optimizer.frozen = rng.below(5) == 0;
+        // The trainer's table changes its storage now and then.
+        let storage = (rng.below(8) == 0).then(|| random_storage(rng));
         loop {
             let change = self.session.change_optimizers(|variable, now| {
                 if variable.id == self.variable {
                     variable.set_optimizer(optimizer, now);
+                } else if let Some(storage) = storage.filter(|_| variable.spec.name == EVICTED) {
+                    variable.set_storage(storage);
                 }
                 Ok::<_, Error>(())
             });

@@ -68,7 +68,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         clock: 12,
         variables: variables()
             .iter()
-            .map(|variable| v1::SnapshotVariable { variable: Some(variable.into()), steps: rows })
+            .map(|variable| v1::SnapshotVariable { variable: Some(variable.into()), steps: rows, table: None })
             .collect(),
         epochs: vec![v1::SnapshotEpoch { epoch: 2, previous_lsn: 0 }],
         closed: Some(v1::ClosedSessions { high_water: 4, open: vec![3] }),

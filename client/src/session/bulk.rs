@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use downpour_core::id::{ServerRef, ShardId, VariableId};
+use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
 use downpour_proto::access::Role;
@@ -59,8 +60,48 @@ impl Session {
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
-        Scan { session: self.clone(), variable, shard: 0, cursor: 0, servers: HashMap::new() }
+        let (session, servers) = (self.clone(), HashMap::new());
+        Scan { session, variable, shard: 0, cursor: 0, count: None, servers }
     }
+
+    /// Counts the rows of a table, and those that would be removed now if it had the definition
+    /// `table`. The shards are read one after the other, so this is not a snapshot.
+    ///
+    /// # Errors
+    /// Fails if the session has ended, or a shard does not respond within the session's deadline.
+    pub async fn count_rows(&self, table: &Variable) -> Result<RowCount, Error> {
+        let (storage, shards) = (table.spec.storage(), self.state().view.spec.shards);
+        let budget = table.spec.row_layout().and_then(|it| storage.shard_rows_max(it, shards));
+        let mut scan = Scan { count: Some(storage.into()), ..self.scan(table.id) };
+        let (mut total, mut expired) = (RowCount::default(), 0);
+        while scan.shard < shards {
+            let v1::ScanResponse { count, next, .. } = scan.advance().await?;
+            let outdated = || Error::invalid("table", "a server cannot count rows; upgrade it");
+            let count = count.ok_or_else(outdated)?;
+            expired += count.expired;
+            if next.is_none() {
+                let kept = count.rows.saturating_sub(expired);
+                total.rows += count.rows;
+                total.bytes += count.bytes;
+                total.expired += std::mem::take(&mut expired);
+                total.over_budget += budget.map_or(0, |budget| kept.saturating_sub(budget));
+            }
+        }
+        Ok(total)
+    }
+}
+
+/// The size of a table. Returned by [`Session::count_rows`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowCount {
+    /// The number of rows.
+    pub rows: u64,
+    /// The memory of one replica, in bytes.
+    pub bytes: u64,
+    /// The number of rows that have reached the age at which they expire.
+    pub expired: u64,
+    /// The number of other rows that exceed the budget.
+    pub over_budget: u64,
 }
 
 async fn assigned(ticket: PushTicket) -> Result<(), Error> {
@@ -98,6 +139,8 @@ pub struct Scan {
     variable: VariableId,
     shard: u32,
     cursor: u32,
+    /// If set, the rows are only counted.
+    count: Option<v1::Storage>,
     servers: HashMap<ServerRef, ShardClient<Channel>>,
 }
 
@@ -113,8 +156,7 @@ impl Scan {
             return Err(Error::unknown_variable(&state.view.spec.name, self.variable));
         }
         while self.shard < state.view.spec.shards {
-            let v1::ScanResponse { page, next } = self.request_with_retries().await?;
-            (self.shard, self.cursor) = next.map_or((self.shard + 1, 0), |next| (self.shard, next));
+            let page = self.advance().await?.page;
             let v1::Assignment { keys, values, steps, .. } = page.unwrap_or_default();
             let keys: Vec<u64> = Keys::new("page.keys", &keys)?.iter().collect();
             if !keys.is_empty() {
@@ -126,6 +168,14 @@ impl Scan {
             }
         }
         Ok(None)
+    }
+
+    /// Requests the page at the cursor, and moves to the next one.
+    async fn advance(&mut self) -> Result<v1::ScanResponse, Error> {
+        let response = self.request_with_retries().await?;
+        let next = response.next.map(|cursor| (self.shard, cursor));
+        (self.shard, self.cursor) = next.unwrap_or((self.shard + 1, 0));
+        Ok(response)
     }
 
     async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
@@ -169,6 +219,7 @@ impl Scan {
             epoch: route.epoch.0,
             variable: self.variable.0,
             cursor: self.cursor,
+            count: self.count,
         };
         let response = client.scan(request).await;
         Ok(response

@@ -18,13 +18,11 @@ const ATTEMPTS_MAX: u32 = 10;
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of keys that are pulled to read the clocks of the shards that they fall on.
 const CLOCK_KEYS: u64 = 64;
-/// The size of a row's key, LSN and index entry, in floats.
-const ROW_OVERHEAD_FLOATS: usize = 6;
 /// Stands for the current time until a change turns out to need it.
 const UNKNOWN_TIME: ScheduleTime = ScheduleTime { clock: u64::MAX, epoch: 0.0 };
 
 impl Session {
-    /// Changes the optimizers of any number of variables atomically, and returns each changed
+    /// Changes the optimizers or storage of any number of variables atomically, and returns each changed
     /// variable as it was and as it is now. The change applies to all later pushes of this session,
     /// and to other sessions as soon as the servers learn of it.
     ///
@@ -153,17 +151,9 @@ fn check_memory(
     (view, reports): (&JobView, &[v1::ShardReport]),
     loads: &[v1::NodeStatus],
 ) -> Result<(), Error> {
-    let row_floats = |variable: &Variable| match &variable.spec.shape {
-        Shape::Table(table) => {
-            let dim = table.dim as usize;
-            (ROW_OVERHEAD_FLOATS + dim + variable.spec.optimizer.state_width(dim)) as f64
-        }
-        Shape::Dense(_) => 1.0,
-    };
-    let growth = changes
-        .iter()
-        .map(|(old, new)| row_floats(new) / row_floats(old) - 1.0)
-        .fold(0.0, f64::max);
+    let row_bytes = |it: &Variable| it.spec.row_layout().map_or(1.0, |it| it.row_bytes() as f64);
+    let growth =
+        changes.iter().map(|(old, new)| row_bytes(new) / row_bytes(old) - 1.0).fold(0.0, f64::max);
     for v1::NodeStatus { server, load } in loads {
         let (Some(server), Some(load)) = (server, load) else { continue };
         let is_hosted = |report: &&v1::ShardReport| {
@@ -174,8 +164,8 @@ fn check_memory(
         let more = (hosted as f64 * growth) as u64;
         if load.memory_limit > 0 && more > load.memory_limit.saturating_sub(load.memory_bytes) {
             let problem = format!(
-                "the new optimizer state needs up to {} MiB more on node {}, which would exceed its \
-                 memory limit; add servers, or choose an optimizer with less state",
+                "the larger rows need up to {} MiB more on node {}, which would exceed its memory \
+                 limit; add servers, or choose an optimizer with less state or a lower precision",
                 more.div_ceil(1 << 20),
                 server.node
             );

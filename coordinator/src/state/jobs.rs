@@ -131,8 +131,8 @@ impl State {
         for spec in specs {
             let known = variables.iter().find(|variable| variable.spec.name == spec.name);
             numbers.push(match known {
-                // The optimizer is not part of a variable's identity. See `set_optimizers`.
-                Some(variable) if variable.spec.shape == spec.shape => variable.id,
+                // The optimizer and the storage may differ. See `set_optimizers`.
+                Some(variable) if variable.spec.shape.matches(&spec.shape) => variable.id,
                 Some(variable) => {
                     let difference = variable.spec.difference(&spec).map(|one| {
                         format!(": {} is {}, not {}", one.field, one.existing, one.wanted)

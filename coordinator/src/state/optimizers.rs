@@ -1,4 +1,4 @@
-//! Changes to the optimizers of existing variables (docs/internals/protocol.md 2.9).
+//! Changes to the optimizers and storage of existing variables (docs/internals/protocol.md 2.9).
 
 use downpour_core::id::JobId;
 use downpour_core::model::history::describe_changes;
@@ -38,13 +38,13 @@ impl State {
         Ok(Reply::ViewVersion(version))
     }
 
-    /// Makes the schedules that are given in epochs start again, because the job has new data.
-    pub(super) fn start_new_data(&mut self, id: JobId) {
+    /// Applies `change` to every variable, and gives those that it changes a new revision.
+    pub(super) fn revise_variables(&mut self, id: JobId, change: impl Fn(&mut Variable)) {
         let version = self.cluster.version;
         let view = self.job_mut(id).view_mut();
         for variable in &mut view.variables {
             let mut new = variable.clone();
-            new.start_new_data();
+            change(&mut new);
             if new != *variable {
                 (*variable, view.version) = (variable.revised(new), version);
             }

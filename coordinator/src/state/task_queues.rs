@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use downpour_core::id::{JobId, SessionId};
+use downpour_core::model::spec::Variable;
 use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
 use downpour_proto::v1;
 use prost::Message as _;
@@ -41,7 +42,7 @@ impl State {
         // Keep the clock, so that learning rate schedules continue.
         let clock = self.cluster.task_queues.get(&id).map_or(0, |before| before.totals().clock);
         self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
-        self.start_new_data(id);
+        self.revise_variables(id, Variable::start_new_data);
         // No checkpoint contains any task of the new queue.
         if let Some(complete) = &mut self.job_mut(id).checkpoints.complete {
             complete.tasks_done = 0;
@@ -62,7 +63,11 @@ impl State {
         if let Some(task_queue) =
             task_queue.filter(|task_queue| task_queue.generation() == generation)
         {
+            let was_finished = task_queue.is_finished();
             Arc::make_mut(task_queue).advance(session, request);
+            if task_queue.is_finished() && !was_finished {
+                self.revise_variables(id, Variable::finish_run);
+            }
         }
         Ok(Reply::Done)
     }

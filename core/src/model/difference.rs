@@ -15,8 +15,8 @@ pub struct Difference {
 }
 
 impl VariableSpec {
-    /// Returns the first field, other than the name and the optimizer, in which `wanted` differs
-    /// from `self`.
+    /// Returns the first field, other than the name, the optimizer and the storage, in which
+    /// `wanted` differs from `self`.
     #[must_use]
     pub fn difference(&self, wanted: &VariableSpec) -> Option<Difference> {
         // Each kind precedes its parameters, so both lists are aligned up to the first difference.
@@ -29,7 +29,7 @@ impl VariableSpec {
 fn fields(spec: &VariableSpec) -> Vec<(&'static str, String)> {
     let mut fields = Vec::new();
     match &spec.shape {
-        Shape::Table(TableSpec { dim, init, group, row_format }) => fields.extend([
+        Shape::Table(TableSpec { dim, init, group, row_format, storage: _ }) => fields.extend([
             ("kind", "table".into()),
             ("dim", dim.to_string()),
             ("init", describe_init(*init)),

@@ -1,7 +1,8 @@
-//! Changes to the optimizer of an existing variable (docs/internals/protocol.md 2.9).
+//! Changes to the optimizer and storage of an existing variable (docs/internals/protocol.md 2.9).
 
 use crate::model::optimizer::{OptimizerSpec, PushRate, Schedule, ScheduleTime, StepScalars};
-use crate::model::spec::Variable;
+use crate::model::spec::{Shape, Variable};
+use crate::model::storage::{Age, Storage};
 
 /// A schedule has decayed to 0 once the rate is at most this fraction of the base rate. A step
 /// schedule never reaches exactly 0.
@@ -22,6 +23,10 @@ pub struct OptimizerHistory {
     /// The number of epochs of the run on the current data that restarted the schedule, or 0. Other
     /// workers of that run do not restart it again.
     pub restarted_for_epochs: u64,
+    /// The storage that a training program last asked for, if it is not the current one.
+    pub declared_storage: Option<Storage>,
+    /// The number of runs that have finished while the table's rows expired after runs.
+    pub finished_runs: u64,
 }
 
 impl Variable {
@@ -52,6 +57,30 @@ impl Variable {
         self.history.declared = (declared != merged).then_some(declared);
     }
 
+    /// Replaces a table's storage settings and keeps the declaration.
+    pub fn set_storage(&mut self, storage: Storage) {
+        let Shape::Table(table) = &mut self.spec.shape else { return };
+        let declared = self.history.declared_storage.unwrap_or(table.storage);
+        self.history.declared_storage = (declared != storage).then_some(declared);
+        table.storage = storage;
+    }
+
+    /// Like [`Variable::declare`], for a table's storage settings.
+    pub fn declare_storage(&mut self, declared: Storage) {
+        let Shape::Table(table) = &mut self.spec.shape else { return };
+        let before = self.history.declared_storage.unwrap_or(table.storage);
+        table.storage = table.storage.merged(&before, &declared);
+        self.history.declared_storage = (declared != table.storage).then_some(declared);
+    }
+
+    /// Ages the rows of a table that expire after runs. A frozen table keeps its rows.
+    pub fn finish_run(&mut self) {
+        let ages = matches!(self.spec.storage().expire_after, Some(Age::Runs(_)));
+        if ages && !self.spec.optimizer.frozen {
+            self.history.finished_runs = self.history.finished_runs.saturating_add(1);
+        }
+    }
+
     /// Makes the schedule start again at `now`, if the variable has one.
     pub fn restart_schedule(&mut self, now: ScheduleTime) {
         if self.spec.optimizer.schedule != Schedule::default() {
@@ -78,8 +107,8 @@ impl Variable {
     /// Returns true if `other` is this variable, at any revision.
     #[must_use]
     pub fn is_same_variable(&self, other: &Variable) -> bool {
-        (self.id, &self.spec.name, &self.spec.shape)
-            == (other.id, &other.spec.name, &other.spec.shape)
+        (self.id, &self.spec.name) == (other.id, &other.spec.name)
+            && self.spec.shape.matches(&other.spec.shape)
     }
 
     /// Returns true if the optimizer state must be reset on the way from this revision to `later`.
@@ -97,6 +126,7 @@ impl Variable {
         if self.is_reset_by(later) {
             changes.push("optimizer state reset".into());
         }
+        changes.extend(self.spec.storage().changes(&later.spec.storage()));
         let ScheduleTime { clock, epoch } = later.history.schedule_start;
         let schedule = later.spec.optimizer.schedule;
         if self.history.schedule_start != later.history.schedule_start
@@ -164,7 +194,7 @@ mod tests {
     use crate::id::VariableId;
     use crate::model::init::Init;
     use crate::model::optimizer::{LrDecay, OptimizerKind};
-    use crate::model::spec::{Shape, TableSpec, VariableSpec};
+    use crate::model::spec::{TableSpec, VariableSpec};
 
     fn cosine(rate: f32) -> OptimizerSpec {
         let then = LrDecay::Cosine { steps: 10.into(), floor: rate / 4.0 };
@@ -189,6 +219,17 @@ mod tests {
         assert_eq!(item.spec.optimizer, OptimizerSpec { l2_decay: 0.1, ..cosine(0.5) });
         item.declare(cosine(2.0), 10.into());
         assert_eq!(item, variable(cosine(2.0)), "another rate does not restart the schedule");
+    }
+
+    #[test]
+    fn declared_storage_keeps_the_changes_of_an_operator() {
+        let (mut item, default) = (variable(cosine(1.0)), Storage::default());
+        item.set_storage(Storage { max_rows: Some(5), ..default });
+        item.declare_storage(Storage { admit_after: 2, ..default });
+        assert_eq!(item.spec.storage(), Storage { admit_after: 2, max_rows: Some(5), ..default });
+        item.declare_storage(Storage { max_rows: Some(9), ..default });
+        assert_eq!(item.spec.storage(), Storage { max_rows: Some(9), ..default });
+        assert_eq!(item.history, OptimizerHistory::default());
     }
 
     #[test]

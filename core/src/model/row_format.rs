@@ -1,8 +1,8 @@
-//! The wire format of table rows between clients and servers. Servers always compute and store f32.
+//! The float types of table rows. Servers always compute in f32.
 
 use crate::model::tensor_bytes::FLOAT_BYTES;
 
-/// The float type of rows and their gradients on the wire.
+/// The float type of rows, on the wire or in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RowFormat {
     /// 32-bit floats, without loss.

@@ -9,6 +9,7 @@ use crate::model::init::Init;
 use crate::model::optimizer::{OptimizerSpec, Rule};
 use crate::model::parameter::InvalidParameter;
 use crate::model::row_format::RowFormat;
+use crate::model::storage::{RowLayout, Storage};
 use crate::routing::shard_of;
 
 /// Maximum length of a name.
@@ -123,13 +124,16 @@ pub struct TableSpec {
     pub group: String,
     /// The wire format of rows and their gradients.
     pub row_format: RowFormat,
+    /// How the rows are stored, admitted and removed. Only these settings can change.
+    pub storage: Storage,
 }
 
 impl TableSpec {
-    /// Creates a table definition with the `f32` row format.
+    /// Creates a table definition with the `f32` row format and the default storage.
     #[must_use]
     pub fn new(dim: u32, init: Init, group: impl Into<String>) -> Self {
-        TableSpec { dim, init, group: group.into(), row_format: RowFormat::F32 }
+        let (row_format, storage) = Default::default();
+        TableSpec { dim, init, group: group.into(), row_format, storage }
     }
 
     /// Returns the size of a row on the wire, in bytes.
@@ -178,6 +182,19 @@ pub enum Shape {
     Dense(DenseSpec),
 }
 
+impl Shape {
+    /// Returns true if `other` differs at most in its [`Storage`].
+    #[must_use]
+    pub fn matches(&self, other: &Shape) -> bool {
+        match (self, other) {
+            (Shape::Table(one), Shape::Table(other)) => {
+                *one == TableSpec { storage: one.storage, ..other.clone() }
+            }
+            _ => self == other,
+        }
+    }
+}
+
 /// The definition of a variable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VariableSpec {
@@ -202,6 +219,7 @@ impl VariableSpec {
             Shape::Table(table) => {
                 check_range("table.dim", table.dim.into(), 1, DIM_MAX.into())?;
                 check_name("table.group", &table.group)?;
+                table.storage.validate()?;
                 Ok(table.init.validate()?)
             }
             Shape::Dense(dense) => {
@@ -231,6 +249,22 @@ impl VariableSpec {
         }
     }
 
+    /// Returns the storage settings of a table, or the default ones for a dense variable.
+    #[must_use]
+    pub fn storage(&self) -> Storage {
+        match &self.shape {
+            Shape::Table(table) => table.storage,
+            Shape::Dense(_) => Storage::default(),
+        }
+    }
+
+    /// Returns the layout of a table's rows, or `None` for a dense variable.
+    #[must_use]
+    pub fn row_layout(&self) -> Option<RowLayout> {
+        let Shape::Table(table) = &self.shape else { return None };
+        Some(table.storage.layout(table.dim as usize, &self.optimizer))
+    }
+
     /// Returns the salt for [`shard_of`], derived from the table's group or the dense variable's
     /// name.
     #[must_use]
@@ -249,7 +283,7 @@ pub struct Variable {
     pub id: VariableId,
     /// The variable's definition, with its current optimizer.
     pub spec: VariableSpec,
-    /// How the optimizer has changed since the variable was defined.
+    /// How the optimizer and the storage have changed since the variable was defined.
     pub history: OptimizerHistory,
 }
 

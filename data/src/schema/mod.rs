@@ -6,11 +6,13 @@ mod spec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use downpour_core::model::pattern;
+use downpour_core::model::storage::Storage;
 pub use label::{Label, LabelRule, Objective};
 use spec::Budget;
 pub use spec::{
     BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
-    Pooling, Spec, Transform,
+    Pooling, Setting, Spec, StorageSpec, Transform,
 };
 
 use crate::{Error, Result, Salt};
@@ -29,6 +31,7 @@ pub struct Schema {
     numbers: Vec<Number>,
     labels: Vec<Label>,
     label_columns: Vec<String>,
+    storage: BTreeMap<String, Storage>,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -170,7 +173,8 @@ impl Schema {
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
         let label_columns = labels.iter().map(|label| label.column.clone()).collect();
-        let schema = Self { spec, text_columns, features, numbers, labels, label_columns };
+        let storage = storage(&spec, &features, budget)?;
+        let schema = Self { spec, text_columns, features, numbers, labels, label_columns, storage };
         if schema.columns().contains("") {
             return Err(Error::schema(
                 "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
@@ -256,6 +260,12 @@ impl Schema {
             }
         }
         Ok(tables)
+    }
+
+    /// Returns the storage settings of a table, or `None` if no `[[table]]` section selects it.
+    #[must_use]
+    pub fn storage(&self, table: &str) -> Option<Storage> {
+        self.storage.get(table).copied()
     }
 
     /// Returns the names of all columns that must be read.
@@ -424,6 +434,45 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
         });
     }
     Ok(features)
+}
+
+fn storage(
+    spec: &Spec,
+    features: &[Feature],
+    budget: &mut Budget,
+) -> Result<BTreeMap<String, Storage>> {
+    let tables: BTreeSet<&str> = features.iter().map(|feature| feature.table.as_str()).collect();
+    let mut settings: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
+    for section in &spec.tables {
+        let mut patterns = section.names.expand_within(budget)?;
+        patterns.extend(patterns.is_empty().then(|| "*".into()));
+        for one in patterns {
+            budget.spend(&one, tables.len(), one.len())?;
+            let matching = Vec::from_iter(tables.iter().filter(|it| pattern::matches(&one, it)));
+            if matching.is_empty() {
+                let known = Vec::from_iter(tables).join(", ");
+                return Err(Error::schema(format!(
+                    "[[table]] {one:?} matches no table; the tables are: {known}"
+                )));
+            }
+            for table in matching {
+                let of_table = settings.entry(table).or_default();
+                for (name, value) in &section.settings {
+                    let text = match value {
+                        Setting::Number(number) => number.to_string(),
+                        Setting::Text(text) => text.clone(),
+                    };
+                    budget.spend(table, 1, size_of::<(&str, String)>() + text.len())?;
+                    of_table.insert(name, text);
+                }
+            }
+        }
+    }
+    let parse = |(table, settings): (&str, BTreeMap<&str, String>)| {
+        let invalid = |invalid| Error::schema(format!("table {table:?}: {invalid}"));
+        Ok((table.into(), Storage::default().with(settings).map_err(invalid)?))
+    };
+    settings.into_iter().map(parse).collect()
 }
 
 fn unique<'a>(kind: &str, names: impl IntoIterator<Item = &'a String>) -> Result<()> {

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Objective, Result};
@@ -35,6 +37,28 @@ pub struct Spec {
     pub numbers: Vec<NumberSpec>,
     #[serde(rename = "label", skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<LabelSpec>,
+    #[serde(rename = "table", skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<StorageSpec>,
+}
+
+/// The storage settings of embedding tables. A later section overrides single settings of an
+/// earlier one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StorageSpec {
+    /// Names of tables, ranges such as `C1..C26`, or patterns such as `C*`. Default: all tables.
+    #[serde(default, alias = "name", skip_serializing_if = "Columns::is_empty")]
+    pub names: Columns,
+    /// The fields of [`Storage`](downpour_core::model::storage::Storage), by name.
+    #[serde(flatten)]
+    pub settings: BTreeMap<String, Setting>,
+}
+
+/// The value of a storage setting.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "a [[table]] setting must be a whole number or a string")]
+pub enum Setting {
+    Number(i64),
+    Text(String),
 }
 
 /// Options for reading files. Unset options are inferred from the file extension.

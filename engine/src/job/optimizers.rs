@@ -9,6 +9,7 @@ use downpour_core::model::history::describe_changes;
 use downpour_core::model::optimizer::{OptimizerSpec, PushRate, ScheduleTime};
 use downpour_core::model::pattern;
 use downpour_core::model::spec::{InvalidSpec, Shape, Variable};
+use downpour_core::model::storage::Storage;
 use downpour_core::protocol::task_queue::Plan;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ pub(crate) struct Optimizers(Arc<Mutex<State>>);
 struct State {
     /// The variables that this process trains, and the optimizers that it defined them with.
     declared: BTreeMap<VariableId, OptimizerSpec>,
+    /// The storage of the tables for which this process has specified one.
+    storage: BTreeMap<VariableId, Storage>,
     scales: LrScales,
     /// The job's multiplier of all learning rates, if a plateau has lowered it.
     plateau_scale: Option<f32>,
@@ -44,6 +47,11 @@ impl Optimizers {
     /// Records that this process trains a variable.
     pub(crate) fn declare(&self, variable: VariableId, optimizer: OptimizerSpec) {
         self.0.lock().declared.insert(variable, optimizer);
+    }
+
+    /// Records the storage that this process specifies for a table, if it does.
+    pub(crate) fn declare_storage(&self, table: VariableId, storage: Option<Storage>) {
+        self.0.lock().storage.extend(storage.map(|storage| (table, storage)));
     }
 
     /// Returns the multipliers that are in force.
@@ -72,8 +80,12 @@ impl Optimizers {
 
     /// Applies this process's definition of a variable, if it has one.
     fn redeclare(&self, variable: &mut Variable, now: ScheduleTime) {
-        if let Some(declared) = self.0.lock().declared.get(&variable.id) {
+        let state = self.0.lock();
+        if let Some(declared) = state.declared.get(&variable.id) {
             variable.declare(*declared, now);
+        }
+        if let Some(storage) = state.storage.get(&variable.id) {
+            variable.declare_storage(*storage);
         }
     }
 
@@ -318,6 +330,8 @@ impl Job {
         let kept = self.optimizers().trained(&state.view).into_iter().map(|variable| {
             let mut declared = variable.clone();
             declared.spec.optimizer = variable.declared();
+            let specified = self.optimizers().0.lock().storage.get(&variable.id).copied();
+            declared.set_storage(specified.unwrap_or_default());
             (declared, variable.clone())
         });
         for line in describe_changes(&Vec::from_iter(kept)) {

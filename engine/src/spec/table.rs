@@ -5,6 +5,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::storage::Storage;
 use downpour_data::Salt;
 
 use super::Adagrad;
@@ -32,6 +33,7 @@ pub struct Table {
     init: Init,
     group: Option<String>,
     row_format: RowFormat,
+    pub(crate) storage: Option<Storage>,
 }
 
 impl Table {
@@ -44,6 +46,7 @@ impl Table {
             init: Init::Normal { mean: 0.0, std: 0.01 },
             group: None,
             row_format: RowFormat::F32,
+            storage: None,
         }
     }
 
@@ -72,17 +75,36 @@ impl Table {
     /// Sets the wire format of rows and their gradients. Default: [`RowFormat::F32`].
     ///
     /// [`RowFormat::Bf16`] halves the bytes sent and rounds values to 8 bits of precision. Servers
-    /// always compute and store 32-bit floats.
+    /// always compute with 32-bit floats.
     #[must_use]
     pub fn row_format(mut self, row_format: RowFormat) -> Self {
         self.row_format = row_format;
         self
     }
 
+    /// Sets how the rows are stored, which keys get one, and when rows are removed. Unlike the other
+    /// settings of a table, these may differ from run to run. Default: the current settings of an
+    /// existing table, or else [`Storage::default`].
+    ///
+    /// ```
+    /// # use downpour_engine::{Age, RowFormat, Storage, Table};
+    /// let table = Table::dim(32).storage(Storage {
+    ///     precision: RowFormat::Bf16,
+    ///     admit_after: 3,
+    ///     expire_after: Some(Age::Runs(30)),
+    ///     ..Storage::default()
+    /// });
+    /// ```
+    #[must_use]
+    pub fn storage(mut self, storage: impl Into<Option<Storage>>) -> Self {
+        self.storage = storage.into().or(self.storage);
+        self
+    }
+
     /// Validates this definition for a table named `name`, without contacting a cluster.
     ///
     /// # Errors
-    /// Fails if the name, the dimension, the initializer or the optimizer is invalid.
+    /// Fails if the name, the dimension, the initializer, the optimizer or the storage is invalid.
     pub fn validate(&self, name: &str) -> Result<()> {
         Ok(self.clone().spec(name).validate().map_err(downpour_client::Error::from)?)
     }
@@ -93,6 +115,7 @@ impl Table {
             init: self.init,
             group: self.group.unwrap_or_else(|| name.into()),
             row_format: self.row_format,
+            storage: self.storage.unwrap_or_default(),
         };
         VariableSpec { name: name.into(), optimizer: self.optimizer, shape: Shape::Table(table) }
     }

@@ -63,6 +63,8 @@ impl From<&Variable> for v1::Variable {
             start_clock: history.schedule_start.clock,
             start_epoch: history.schedule_start.epoch,
             restarted_for_epochs: history.restarted_for_epochs,
+            declared_storage: history.declared_storage.map(Into::into),
+            finished_runs: history.finished_runs,
         });
         v1::Variable { id: id.0, spec: Some(spec.into()), history }
     }
@@ -89,6 +91,8 @@ impl TryFrom<v1::Variable> for Variable {
             declared: wire.declared.map(TryInto::try_into).transpose()?,
             schedule_start: ScheduleTime { clock: wire.start_clock, epoch: wire.start_epoch },
             restarted_for_epochs: wire.restarted_for_epochs,
+            declared_storage: wire.declared_storage.map(TryInto::try_into).transpose()?,
+            finished_runs: wire.finished_runs,
         };
         Ok(Variable { id: VariableId(variable.id), spec, history })
     }

@@ -78,6 +78,7 @@ pub(crate) async fn run(
         current.store(Some(Arc::clone(&host)));
         host.spawn("replica monitor", monitor::run(Arc::clone(&host)));
         host.spawn("checkpoint", take::run(Arc::clone(&host)));
+        host.spawn("eviction", super::eviction::run(Arc::clone(&host)));
         host.spawn("watch", watch(Arc::clone(&host)));
         let fenced = token.run_until_cancelled(heartbeats(&host, heartbeat)).await;
         current.store(None);

@@ -47,7 +47,7 @@ use crate::metrics::ServerMetrics;
 use crate::metrics::staleness::StalenessMetrics;
 use crate::pacing::Pacer;
 use crate::shard::state::{RejectedNewKeys, ShardState, Staleness};
-use crate::shard::{NotServed, Redirect, Role, Shard};
+use crate::shard::{EvictionReason, NotServed, Redirect, Role, Shard};
 use crate::storage::memory::Memory;
 
 /// State shared by all incarnations of this process.
@@ -348,6 +348,14 @@ impl ServerState {
         drop(shard);
         if effects.skipped_elements > 0 {
             self.process.metrics.not_stored_elements.inc_by(effects.skipped_elements);
+        }
+        if effects.unadmitted_keys > 0 {
+            self.process.metrics.unadmitted_keys.inc_by(effects.unadmitted_keys);
+        }
+        for (reason, rows) in EvictionReason::LABELS.into_iter().zip(effects.evicted_rows) {
+            if rows > 0 {
+                self.process.metrics.evicted_rows.with_label_values(&[reason]).inc_by(rows);
+            }
         }
         if let Some(rejected) = effects.rejected_keys {
             self.count_rejected_keys(hosted.key, rejected);

@@ -62,11 +62,12 @@ const RECORD: &[List] = &[
 pub(crate) const INSTALL_SNAPSHOT: Lists = Lists {
     parts: 2,
     items: &[
-        list(1, &[list(4, &[]), list(5, &[]), list(70, CLOCK_TABLE)]),
+        list(1, &[list(4, &[list(30, TABLE)]), list(5, &[]), list(70, CLOCK_TABLE)]),
         list(2, &[list(1, &[list(4, &[])])]),
         list(70, &[list(3, &[])]),
     ],
 };
+const TABLE: &[List] = &[list(4, &[]), list(5, &[])];
 const CLOCK_TABLE: &[List] = &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(110, &[])];
 
 /// Decodes a request that arrived as a frame.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ShardId, VariableId};
+use downpour_core::model::storage::Storage;
 use downpour_proto::access::Caller;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
@@ -57,15 +58,19 @@ impl Shard for Service {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
-        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor } =
+        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count } =
             request.into_inner();
+        let count = count.map(Storage::try_from).transpose()?;
         let server = self.current.load_full();
         let page = || {
             let host = server.as_ref().filter(|_| is_addressed_to(server.as_ref(), incarnation))?;
             let hosted = host.hosted(ShardKey { job: JobId(job), shard: ShardId(shard) })?;
             let shard = hosted.shard.lock();
             let state = shard.read(PrimaryEpoch(epoch), host.lease.contact()).ok()?;
-            state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES)
+            match count {
+                Some(storage) => state.count(VariableId(variable), cursor, storage.expire_after),
+                None => state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES),
+            }
         };
         page().map(Response::new).ok_or_else(|| {
             Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))

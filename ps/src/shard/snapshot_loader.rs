@@ -58,6 +58,10 @@ impl Loader {
             (Chunk::Metadata(metadata), Stage::Empty | Stage::Complete) => self.start(metadata)?,
             (Chunk::Sessions(sessions), Stage::Sessions) => self.load_sessions(sessions)?,
             (Chunk::Contribution(one), Stage::Sessions) => self.load_contribution(one)?,
+            (Chunk::Keys(keys), Stage::Sessions | Stage::Parameters) => {
+                self.stage = Stage::Parameters;
+                self.state.restore_keys(&keys)?;
+            }
             (Chunk::Rows(rows), Stage::Sessions | Stage::Parameters) => self.rows(&rows)?,
             (Chunk::Blocks(blocks), Stage::Sessions | Stage::Parameters) => self.blocks(&blocks)?,
             (Chunk::End(end), Stage::Sessions | Stage::Parameters) => return self.end(end),
@@ -109,7 +113,10 @@ impl Loader {
         }
         let closed = metadata.closed.unwrap_or_default().try_into()?;
         let mut variables = Vec::with_capacity(metadata.variables.len());
-        for (wanted, v1::SnapshotVariable { variable, steps }) in (1..).zip(metadata.variables) {
+        let mut tables = Vec::with_capacity(metadata.variables.len());
+        for (wanted, one) in (1..).zip(metadata.variables) {
+            let v1::SnapshotVariable { variable, steps, table } = one;
+            tables.push(table);
             let missing = || Invalid::new("metadata.variables.variable", "is missing");
             let variable = Variable::try_from(variable.ok_or_else(missing)?)?;
             if variable.id != VariableId(wanted) {
@@ -130,6 +137,7 @@ impl Loader {
         if !self.state.restore_metadata(variables, sessions, lineage, clock_state) {
             return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
         }
+        self.state.restore_tables(tables, Lsn(metadata.newer_than))?;
         (self.stage, self.rows, self.blocks) = (Stage::Sessions, 0, 0);
         Ok(())
     }
@@ -190,6 +198,7 @@ impl Loader {
             );
             return Err(Invalid::new("end", problem));
         }
+        self.state.check_restored()?;
         self.stage = Stage::Complete;
         Ok(true)
     }

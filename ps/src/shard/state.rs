@@ -5,6 +5,7 @@
 
 mod assignment;
 mod digest;
+mod eviction;
 mod redefine;
 mod resolve;
 mod rounds;
@@ -18,7 +19,7 @@ use downpour_checkpoint::write::VariableSize;
 use downpour_core::hash::salt;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
-use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::spec::{Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::dedup::{
@@ -94,6 +95,10 @@ enum Parameters {
 pub struct ApplyStats {
     /// Number of elements skipped because they would not be finite.
     pub skipped_elements: u64,
+    /// Number of row gradients that were dropped because their keys are not admitted yet.
+    pub unadmitted_keys: u64,
+    /// Whether an updated table has more rows than its budget.
+    pub over_budget: bool,
 }
 
 /// The new keys of a push that were rejected for lack of memory.
@@ -207,11 +212,7 @@ impl ShardState {
     /// Returns the number of rows in all tables.
     #[must_use]
     pub fn rows(&self) -> u64 {
-        let rows = |variable: &VariableState| match &variable.parameters {
-            Parameters::Table(table) => table.rows(),
-            Parameters::Dense(_) => 0,
-        };
-        self.variables.iter().map(rows).sum()
+        self.tables().map(|(_, table)| table.rows()).sum()
     }
 
     /// Returns the memory used by all rows and blocks, in bytes.
@@ -281,6 +282,8 @@ impl ShardState {
                 ApplyStats::default()
             }
             Body::EndRound(end) => self.end_round(end, lsn)?,
+            Body::Evict(evict) => self.evict(evict, lsn)?,
+            Body::TimeMark(mark) => self.mark(*mark, lsn)?,
         };
         self.lineage.advance(lsn);
         Ok(applied)
@@ -289,15 +292,21 @@ impl ShardState {
     /// Opens a snapshot at the last record, omitting the rows and blocks last written at or before
     /// `newer_than`.
     pub fn open_snapshot(&mut self, newer_than: Lsn) -> SnapshotId {
-        let variable = |state: &VariableState| v1::SnapshotVariable {
-            variable: Some((&state.variable).into()),
-            steps: state.steps,
+        let mut keys = Vec::new();
+        let variable = |VariableState { variable, steps, .. }: &VariableState| {
+            let table = self.table(variable.id).map(|table| table.snapshot_state(newer_than));
+            let (table, parts) = table.unwrap_or_default();
+            let named = |part| v1::SnapshotKeys { variable: variable.id.0, ..part };
+            keys.extend(parts.into_iter().map(named));
+            v1::SnapshotVariable { variable: Some(variable.into()), steps: *steps, table }
         };
+        let variables = self.variables.iter().map(variable).collect();
         let metadata = MetadataSource {
             lineage: &self.lineage,
             clock: self.clock,
             rollback_epoch: self.rollback_epoch,
-            variables: self.variables.iter().map(variable).collect(),
+            variables,
+            keys,
             dedup_table: &self.dedup_table,
             clock_table: &self.clock_table,
             contributions: &self.contributions,
@@ -393,12 +402,19 @@ impl ShardState {
                 self.variables.push(VariableState::new(&variable, self.identity));
             }
             let state = &mut self.variables[at];
-            if state.variable.is_reset_by(&variable) {
-                // The reset rewrote every row and block, so this snapshot contains them all.
-                *state = VariableState::new(&variable, self.identity);
-            }
+            // A reset or a new layout rewrote every row and block, so this snapshot has them all.
+            let resets = state.variable.is_reset_by(&variable);
+            let settings = (variable.spec.optimizer, variable.spec.storage());
             match &mut state.parameters {
-                Parameters::Table(table) => table.set_optimizer(variable.spec.optimizer, None),
+                Parameters::Table(table) => {
+                    if resets || state.variable.spec.row_layout() != variable.spec.row_layout() {
+                        table.take_rows();
+                    }
+                    table.configure(settings, self.identity.shards, resets, Lsn::ZERO);
+                }
+                Parameters::Dense(_) if resets => {
+                    *state = VariableState::new(&variable, self.identity);
+                }
                 Parameters::Dense(dense) => dense.set_optimizer(variable.spec.optimizer, None),
             }
             (state.variable, state.steps) = (variable, steps);
@@ -431,7 +447,7 @@ impl ShardState {
         else {
             return Err(Invalid::new("rows.variable", format!("variable {id} is not a table")));
         };
-        let row_bytes = table.width() * FLOAT_BYTES;
+        let row_bytes = table.snapshot_width() * FLOAT_BYTES;
         let aligned =
             rows.keys.len().is_multiple_of(KEY_BYTES) && rows.keys.len() == rows.lsns.len();
         if !aligned || !table::fits(&rows.keys, &rows.floats, row_bytes) {
@@ -683,6 +699,7 @@ impl ShardState {
                 Change::Assignment(assignment) => variable.assign(assignment, lsn),
                 _ => applied.skipped_elements += variable.apply(update, &mut hints, lsn),
             }
+            variable.report(&mut applied);
         }
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
@@ -802,13 +819,13 @@ impl VariableState {
         let spec = &variable.spec;
         let partition = Partition { shard, shards, salt: spec.routing_salt() };
         let parameters = match &spec.shape {
-            Shape::Table(table) => Parameters::Table(Table::new(TableConfig {
-                dim: table.dim as usize,
-                init: table.init,
-                optimizer: spec.optimizer,
-                seed,
-                salt: salt(&spec.name),
-            })),
+            Shape::Table(TableSpec { dim, init, storage, .. }) => {
+                let (dim, init, optimizer) = (*dim as usize, *init, spec.optimizer);
+                let salt = salt(&spec.name);
+                let mut table = Table::new(TableConfig { dim, init, optimizer, seed, salt });
+                table.configure((optimizer, *storage), shards, false, Lsn::ZERO);
+                Parameters::Table(table)
+            }
             Shape::Dense(dense) => {
                 Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, partition))
             }

@@ -2,6 +2,7 @@
 
 mod assignment;
 mod clocks;
+mod eviction;
 pub(crate) mod fixture;
 mod identity;
 mod learner;

@@ -1,4 +1,4 @@
-//! An arena of fixed-width rows with stable addresses.
+//! An arena of fixed-width rows without gaps.
 
 mod batch;
 
@@ -23,7 +23,11 @@ const WORD_BYTES: usize = size_of::<u32>();
 #[derive(Debug)]
 pub(crate) struct Arena {
     width: usize,
+    /// None of them is empty.
     slabs: Vec<RowSlab>,
+    /// The slab that was emptied last. A table at its budget would otherwise free and allocate one
+    /// over and over.
+    spare: Option<Slab>,
     /// Number of low bits of a row number that hold the offset within the slab.
     offset_bits: u32,
     len: usize,
@@ -44,6 +48,7 @@ impl Arena {
         Arena {
             width,
             slabs: Vec::new(),
+            spare: None,
             offset_bits: capacity.next_power_of_two().ilog2(),
             len: 0,
         }
@@ -66,7 +71,7 @@ impl Arena {
 
     /// Returns the total size of the slabs, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.slabs.iter().map(|rows| rows.slab.bytes()).sum()
+        self.slabs.iter().map(|rows| &rows.slab).chain(&self.spare).map(Slab::bytes).sum()
     }
 
     /// Adds a row with arbitrary contents and returns its number.
@@ -75,7 +80,8 @@ impl Arena {
     /// Panics when the row numbers are exhausted, at about 2^32 rows.
     pub(crate) fn push(&mut self) -> u32 {
         if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
-            let slab = Slab::new(slab_bytes(self.slabs.len(), self.width));
+            let new = || Slab::new(slab_bytes(self.slabs.len(), self.width));
+            let slab = self.spare.take().unwrap_or_else(new);
             let capacity = capacity(slab.bytes(), self.width);
             self.slabs.push(RowSlab { slab, len: 0, capacity });
         }
@@ -89,6 +95,23 @@ impl Arena {
             .ok()
             .filter(|&row| row < u32::MAX)
             .expect("a table has fewer than 2^32 rows per shard")
+    }
+
+    /// Removes a row by moving the last row to its place.
+    pub(crate) fn swap_remove(&mut self, row: u32) {
+        let (stride, (slab, offset)) = (self.stride(), split(row, self.offset_bits));
+        let (last, others) = self.slabs.split_last_mut().expect("the arena has the row");
+        last.len -= 1;
+        let moved = last.len * stride..(last.len + 1) * stride;
+        match others.get_mut(slab) {
+            Some(rows) => rows.slab.words_mut()[offset * stride..][..stride]
+                .copy_from_slice(&last.slab.words()[moved]),
+            None => last.slab.words_mut().copy_within(moved, offset * stride),
+        }
+        self.len -= 1;
+        if let Some(empty) = self.slabs.pop_if(|last| last.len == 0) {
+            self.spare = Some(empty.slab);
+        }
     }
 
     /// Iterates over all row numbers in allocation order.

@@ -17,7 +17,7 @@
 //! - Each row is stored exactly once: on its hash's page, or in `spilled` if that page was full.
 //! - Every bucket that precedes a row's bucket in its probe sequence is full and marked
 //!   `OVERFLOWED`, so a search stops at the first unmarked bucket.
-//! - Rows leave a bucket only during an expansion step, which rewrites all pages of the group.
+//! - Rows leave a bucket only when its whole page is rewritten, by an expansion step or a removal.
 //!
 //! The hash must be a bijection of the key, because it stands in for the key in `spilled`.
 
@@ -172,6 +172,46 @@ impl Index {
         if self.len >= self.step_at {
             self.step(prefetch_row, hash_of);
         }
+    }
+
+    /// Removes the ascending `rows`. Their pages are rewritten, because overflow marks would
+    /// otherwise accumulate until every search probes the whole page.
+    pub(crate) fn remove(&mut self, rows: &[u32], hash_of: impl Fn(u32) -> u64) {
+        let mut pages = Vec::with_capacity(rows.len());
+        for hash in rows.iter().map(|&row| hash_of(row)) {
+            if self.spilled.remove(&hash).is_none() {
+                pages.push(self.page_number(hash));
+            }
+        }
+        pages.sort_unstable();
+        pages.dedup();
+        let mut kept = Vec::new();
+        for at in pages {
+            let page = self.pages[at].as_mut().expect("every hash maps to an allocated page");
+            for bucket in page.lines_mut() {
+                let stored = bucket[ROWS..ROWS + count(bucket)].iter();
+                let others = stored.filter(|row| rows.binary_search(row).is_err());
+                kept.extend(others.map(|&row| (hash_of(row), row)));
+                bucket.fill(0);
+            }
+            kept.drain(..).for_each(|(hash, row)| self.put(hash, row));
+        }
+        self.len -= rows.len();
+    }
+
+    /// Changes the number of the row with this hash.
+    pub(crate) fn renumber(&mut self, hash: u64, from: u32, to: u32) {
+        let at = self.page_number(hash);
+        let page = self.pages[at].as_mut().expect("every hash maps to an allocated page");
+        for probe in 0..BUCKETS {
+            let bucket = &mut page.lines_mut()[position(home(hash), probe)];
+            let rows = ROWS..ROWS + count(bucket);
+            if let Some(row) = bucket[rows].iter_mut().find(|row| **row == from) {
+                *row = to;
+                return;
+            }
+        }
+        self.spilled.insert(hash, to);
     }
 
     /// Iterates over the rows on all pages that cover the hashes whose low word is in `range`. The

@@ -8,7 +8,7 @@ use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_proto::convert::{clock, validate};
-use downpour_proto::tensor::KEY_BYTES;
+use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -29,7 +29,7 @@ pub struct Record {
 pub enum Body {
     /// Consumes a session's sequence number and applies its updates.
     Push(Push),
-    /// Defines a variable on the shard, or changes the optimizer of an existing one.
+    /// Defines a variable on the shard, or changes the settings of an existing one.
     Define(Box<Variable>),
     /// Sets the sessions that are closed from this record onward.
     Close(ClosedSessions),
@@ -43,6 +43,10 @@ pub enum Body {
     ModeChange(ModeChange),
     /// Ends a round.
     EndRound(EndRound),
+    /// Removes rows from a table.
+    Evict(v1::Evict),
+    /// Dates the rows of a table that expire after a time.
+    TimeMark(v1::TimeMark),
 }
 
 /// The end of a round, as resolved by the primary. Each variable that received contributions takes
@@ -184,7 +188,8 @@ impl Record {
         let body = match &self.body {
             Body::Push(push) => push.updates.iter().map(Update::bytes).sum(),
             Body::Define(_) => RECORD_BYTES,
-            Body::RolledBack => 0,
+            Body::RolledBack | Body::TimeMark(_) => 0,
+            Body::Evict(evict) => evict.keys.len(),
             Body::Close(closed) => closed.open.len() * size_of::<SessionId>(),
             Body::ClockUpdate(..) | Body::Leave(..) => 0,
             Body::ModeChange(mode_change) => {
@@ -460,6 +465,8 @@ impl From<&Record> for v1::Record {
             }),
             Body::ModeChange(mode_change) => v1::record::Body::ModeChange(mode_change.into()),
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
+            Body::Evict(evict) => v1::record::Body::Evict(evict.clone()),
+            Body::TimeMark(mark) => v1::record::Body::TimeMark(*mark),
         };
         v1::Record {
             lsn: record.lsn.0,
@@ -513,6 +520,11 @@ impl TryFrom<v1::Record> for Record {
             }
             v1::record::Body::ModeChange(mode_change) => Body::ModeChange(mode_change.try_into()?),
             v1::record::Body::EndRound(end) => Body::EndRound(end.try_into()?),
+            v1::record::Body::Evict(evict) => {
+                Keys::new("record.evict.keys", &evict.keys)?;
+                Body::Evict(evict)
+            }
+            v1::record::Body::TimeMark(mark) => Body::TimeMark(mark),
         };
         let (lsn, previous) = (Lsn(record.lsn), Lsn(record.previous_lsn));
         let first = lsn.count() == 1 && previous.epoch() < lsn.epoch();

@@ -5,14 +5,17 @@
 //! a write changes one that belongs to the snapshot and that the cursor has not passed, the old
 //! value is *saved* for the reader. After the write, its LSN is newer than the snapshot, so the
 //! cursor skips it. Each row and block is therefore returned exactly once, with its value at the
-//! snapshot's LSN.
+//! snapshot's LSN. A row is also saved before it is evicted, or moved behind the cursor.
 //!
 //! **Cost.** Without an open snapshot, a push pays one branch per batch. With one, it pays a
 //! comparison per row and a copy of each row that is written ahead of the cursor. Saved data is
 //! bounded like the shard's log; beyond that limit, pushes get a retryable error.
 
+use std::collections::VecDeque;
+
 use bytes::BytesMut;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
+use downpour_core::model::storage::RowLayout;
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, SessionState};
 use downpour_core::protocol::lineage::Lineage;
@@ -133,11 +136,24 @@ impl RowSnapshots {
                 snapshot.saved.extend_from_slice(header);
                 snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(row)));
                 if planted(Bug::TornSnapshotSlots)
-                    && arena.width() > 1
+                    && arena.width() == 2
                     && let Some(slot) = snapshot.saved.last_mut()
                 {
                     *slot = row;
                 }
+            }
+        }
+    }
+
+    /// Saves a row that is about to move to a lower number, for each snapshot whose cursor lies
+    /// between the two.
+    pub(crate) fn before_move(&mut self, arena: &Arena, from: u32, to: u32) {
+        let header = arena.header(from);
+        for snapshot in self.0.iter_mut().filter(|_| !planted(Bug::MissMovedRow)) {
+            if (to + 1..=from).contains(&snapshot.next) && snapshot.range.contains(row_lsn(header))
+            {
+                snapshot.saved.extend_from_slice(header);
+                snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(from)));
             }
         }
     }
@@ -157,7 +173,7 @@ impl RowSnapshots {
         while out.bytes() < bytes_max && !snapshot.saved.is_empty() {
             let mut row = snapshot.saved.split_off(snapshot.saved.len() - stride);
             if planted(Bug::TornSnapshotSlots)
-                && arena.width() > 1
+                && arena.width() == 2
                 && let Some(slot) = row.last_mut()
             {
                 *slot = arena.floats(*slot).last().map_or(0, |slot| slot.to_bits());
@@ -196,14 +212,19 @@ pub(crate) struct RowsOut {
     keys: BytesMut,
     lsns: BytesMut,
     floats: BytesMut,
+    layout: RowLayout,
+    /// Scratch space for the values of one row.
+    values: Vec<f32>,
 }
 
 impl RowsOut {
-    /// Allocates buffers for about `bytes` bytes of rows with `width` floats.
-    pub(crate) fn with_capacity(bytes: usize, width: usize) -> Self {
+    /// Allocates buffers for about `bytes` bytes of rows with this layout.
+    pub(crate) fn with_capacity(bytes: usize, layout: RowLayout) -> Self {
+        let width = layout.values();
         let rows = bytes / (HEADER_WORDS + width) / WORD_BYTES + 1;
         let buffer = |words: usize| BytesMut::with_capacity(rows * words * WORD_BYTES);
-        RowsOut { keys: buffer(2), lsns: buffer(2), floats: buffer(width) }
+        let values = vec![0.0; width];
+        RowsOut { keys: buffer(2), lsns: buffer(2), floats: buffer(width), layout, values }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -218,6 +239,10 @@ impl RowsOut {
         for (out, words) in [(&mut self.keys, &header[..2]), (&mut self.lsns, &header[2..])] {
             let word = u64::from(words[0]) | u64::from(words[1]) << 32;
             out.extend_from_slice(&word.to_le_bytes());
+        }
+        if self.layout.is_packed() {
+            self.layout.decode(floats, &mut self.values);
+            return put_floats(&mut self.floats, &self.values);
         }
         put_floats(&mut self.floats, floats);
     }
@@ -243,6 +268,8 @@ struct OpenSnapshot {
     /// them.
     contributions: Contributions,
     last_contributor: SessionId,
+    /// The removed keys and admission counts that have not been returned yet.
+    keys: VecDeque<v1::SnapshotKeys>,
     /// The number of variables in the snapshot, and how many of them have been read completely.
     variables: u32,
     read: u32,
@@ -256,6 +283,8 @@ pub(crate) struct MetadataSource<'a> {
     pub(crate) clock: u64,
     pub(crate) rollback_epoch: PrimaryEpoch,
     pub(crate) variables: Vec<v1::SnapshotVariable>,
+    /// Each has either removed keys or counts.
+    pub(crate) keys: Vec<v1::SnapshotKeys>,
     pub(crate) dedup_table: &'a DedupTable,
     pub(crate) clock_table: &'a ClockTable,
     pub(crate) contributions: &'a Contributions,
@@ -292,6 +321,7 @@ impl Snapshots {
             clock,
             rollback_epoch,
             variables,
+            keys,
             dedup_table,
             clock_table,
             contributions,
@@ -319,6 +349,7 @@ impl Snapshots {
             sessions_done: false,
             contributions: contributions.clone(),
             last_contributor: SessionId(0),
+            keys: keys.into(),
             read: 0,
             rows: 0,
             blocks: 0,
@@ -349,6 +380,14 @@ impl Snapshots {
         if let Some((session, kept)) = snapshot.contributions.after(snapshot.last_contributor) {
             snapshot.last_contributor = session;
             return Ok(Chunk::Contribution(rounds::to_proto(session, kept)));
+        }
+        if let Some(rest) = snapshot.keys.front_mut() {
+            let bytes = bytes_max.max(1).next_multiple_of(KEY_BYTES);
+            let removed = rest.removed.split_to(bytes.min(rest.removed.len()));
+            let counts = rest.counts.split_to(bytes.min(rest.counts.len()));
+            let keys = v1::SnapshotKeys { variable: rest.variable, removed, counts };
+            snapshot.keys.pop_front_if(|rest| rest.removed.is_empty() && rest.counts.is_empty());
+            return Ok(Chunk::Keys(keys));
         }
         // Saved rows occupy memory, so return them first once they fill a chunk.
         let variables = (1..=snapshot.variables).map(VariableId);
@@ -389,7 +428,7 @@ impl OpenSnapshot {
         match &chunk {
             Chunk::Rows(rows) => self.rows += (rows.keys.len() / KEY_BYTES) as u64,
             Chunk::Blocks(blocks) => self.blocks += blocks.blocks.len() as u64,
-            Chunk::Metadata(_) | Chunk::Sessions(_) | Chunk::Contribution(_) | Chunk::End(_) => {}
+            _ => {}
         }
         chunk
     }
@@ -409,7 +448,7 @@ fn session_to_proto(session: SessionId, session_state: &SessionState) -> v1::Sna
 
 /// Builds a chunk from the rows read from a table.
 pub(crate) fn rows_chunk(variable: VariableId, rows: RowsOut) -> Chunk {
-    let RowsOut { keys, lsns, floats } = rows;
+    let RowsOut { keys, lsns, floats, .. } = rows;
     Chunk::Rows(v1::SnapshotRows {
         variable: variable.0,
         keys: keys.freeze(),

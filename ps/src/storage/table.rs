@@ -1,8 +1,8 @@
 //! The embedding rows of one table on one shard.
 //!
 //! A row consists of a key, an LSN, weights and optimizer slots, stored in an [`Arena`]. They are
-//! updated together (docs/internals/protocol.md 2.4) and never move as the table grows. The
-//! [`Index`] stores only row numbers, and keys are compared in the rows themselves.
+//! updated together (docs/internals/protocol.md 2.4) and move only to fill the gap of an evicted
+//! row. The [`Index`] stores only row numbers, and keys are compared in the rows themselves.
 //!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
@@ -12,32 +12,33 @@
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.
 
 mod assignment;
+mod eviction;
 mod row_hints;
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use downpour_core::hash::mix64;
 use downpour_core::id::Lsn;
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::optimizer::{OptimizerSpec, StepScalars, Update};
+use downpour_core::model::storage::{RowLayout, Storage};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
+use eviction::Lifecycle;
 pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
 pub use row_hints::RowHints;
 
-use crate::storage::arena::{Arena, ArenaRef, Batch, put_key, put_lsn};
+use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_lsn};
 use crate::storage::index::{BATCH, Index, NONE};
 use crate::storage::pool::LINE_WORDS;
 use crate::storage::pull_cache::PullCache;
 use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, SnapshotRange};
-
-/// Upper bound on the index bytes per row, as measured by the index tests.
-const INDEX_ROW_BYTES: u64 = 8;
 
 /// The rows of one table on one shard.
 #[derive(Debug)]
@@ -50,6 +51,17 @@ pub struct Table {
     arena: Arena,
     snapshots: RowSnapshots,
     pull_cache: RefCell<PullCache>,
+    layout: RowLayout,
+    /// This shard's share of the table's budget, or `u64::MAX`.
+    rows_max: u64,
+    /// Whether keys are counted before they get a row.
+    admits: bool,
+    /// Whether this replica has applied an update since the last time mark.
+    written: bool,
+    /// The number of gradients that were dropped before admission, since it was last taken.
+    unadmitted: u64,
+    /// Boxed, because a request prefetches the whole struct.
+    lifecycle: Box<Lifecycle>,
 }
 
 /// The dimension, initializer and optimizer of a table.
@@ -67,39 +79,69 @@ pub struct TableConfig {
 }
 
 impl Table {
-    /// Creates an empty table.
+    /// Creates an empty table with the default storage.
     pub fn new(config: TableConfig) -> Self {
         let TableConfig { dim, init, optimizer, seed, salt } = config;
-        let arena = Arena::new(dim + optimizer.state_width(dim));
+        let layout = Storage::default().layout(dim, &optimizer);
         Table {
             dim,
             initializer: Initializer::new(init, seed, salt),
             optimizer,
             salt,
             index: Index::default(),
-            arena,
+            arena: Arena::new(layout.words()),
             snapshots: RowSnapshots::default(),
             pull_cache: RefCell::default(),
+            layout,
+            rows_max: u64::MAX,
+            admits: false,
+            written: false,
+            unadmitted: 0,
+            lifecycle: Box::default(),
         }
     }
 
-    /// Replaces the optimizer. Unless `reset_at` is set, it must have the same slots. A reset keeps
-    /// the weights, initializes the slots and gives every row that LSN, so that the next
-    /// incremental checkpoint contains all rows. Open snapshots must be closed afterwards.
-    pub(crate) fn set_optimizer(&mut self, optimizer: OptimizerSpec, reset_at: Option<Lsn>) {
-        self.optimizer = optimizer;
-        let Some(lsn) = reset_at else { return };
-        let dim = self.dim;
-        let old = std::mem::replace(&mut self.arena, Arena::new(dim + optimizer.state_width(dim)));
-        (self.index, self.pull_cache) = Default::default();
-        for from in old.numbers() {
-            let row = self.add(old.key(from));
-            let (header, floats) = self.arena.row_mut(row);
-            put_lsn(header, lsn);
-            let (weights, state) = floats.split_at_mut(dim);
-            weights.copy_from_slice(&old.floats(from)[..dim]);
-            optimizer.init_state(state);
+    /// Replaces the optimizer and the storage settings of a table that has `shards` shards.
+    ///
+    /// If `resets`, or if the layout changes, all rows are rewritten and get the LSN `lsn`, so that
+    /// the next incremental checkpoint contains them. A reset keeps the weights and initializes the
+    /// slots. Returns true in that case, and open snapshots must then be closed.
+    pub(crate) fn configure(
+        &mut self,
+        (optimizer, storage): (OptimizerSpec, Storage),
+        shards: u32,
+        resets: bool,
+        lsn: Lsn,
+    ) -> bool {
+        let (dim, layout) = (self.dim, storage.layout(self.dim, &optimizer));
+        let old_layout = std::mem::replace(&mut self.layout, layout);
+        (self.optimizer, self.admits) = (optimizer, storage.admit_after > 1);
+        self.rows_max = storage.shard_rows_max(layout, shards).unwrap_or(u64::MAX);
+        self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
+        if !resets && layout == old_layout {
+            return false;
         }
+        let old = self.take_rows();
+        let mut values = vec![0.0; old_layout.values().max(layout.values())];
+        for from in old.numbers() {
+            old_layout.decode(old.floats(from), &mut values[..old_layout.values()]);
+            let updates = if old_layout.counted { values[old_layout.floats] } else { 0.0 };
+            if resets {
+                optimizer.init_state(&mut values[dim..layout.floats]);
+            }
+            values[layout.floats..].fill(updates);
+            let row = self.add(old.key(from));
+            let (header, words) = self.arena.row_mut(row);
+            put_lsn(header, lsn);
+            layout.encode(&values[..layout.values()], words);
+        }
+        true
+    }
+
+    /// Removes all rows, without recording an eviction.
+    pub(crate) fn take_rows(&mut self) -> Arena {
+        (self.index, self.pull_cache) = Default::default();
+        std::mem::replace(&mut self.arena, Arena::new(self.layout.words()))
     }
 
     /// Returns the number of weights per row.
@@ -111,14 +153,15 @@ impl Table {
         self.arena.len() as u64
     }
 
-    /// Returns the memory used by the rows and their index, in bytes.
+    /// Returns the memory used by the rows, their index and the admission counters, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.arena.bytes() + self.index.bytes()) as u64
+        (self.arena.bytes() + self.index.bytes() + self.lifecycle.bytes()) as u64
     }
 
     /// Returns the size of the rows in a snapshot, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
-        self.rows() * self.arena.row_bytes() as u64
+        let row_bytes = (HEADER_WORDS + self.layout.values()) * FLOAT_BYTES;
+        self.rows() * row_bytes as u64 + self.lifecycle.counters.bytes() as u64
     }
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
@@ -160,6 +203,9 @@ impl Table {
             return false;
         }
         match self.dim {
+            _ if self.layout.is_packed() => {
+                self.put_with_new(&batch, keys, &mut NormalSamples::default(), out);
+            }
             // A copy of constant length is inlined. For a short row, a call to `memcpy` costs more
             // than the copy.
             LINE_WORDS => put_rows(&batch, LINE_WORDS, out),
@@ -177,13 +223,17 @@ impl Table {
         samples: &mut NormalSamples,
         out: &mut BytesMut,
     ) {
-        let mut initial = vec![0.0; self.dim];
-        for (weights, key) in batch.floats(self.dim).zip(keys.iter()) {
-            let weights = weights.unwrap_or_else(|| {
-                self.initializer.write(key, samples, &mut initial);
-                &initial
-            });
-            put_floats(out, weights);
+        let mut weights = vec![0.0; self.dim];
+        for (words, key) in batch.floats(self.arena.width()).zip(keys.iter()) {
+            match words {
+                Some(words) if !self.layout.is_packed() => {
+                    put_floats(out, &words[..self.dim]);
+                    continue;
+                }
+                Some(words) => self.layout.decode(words, &mut weights),
+                None => self.initializer.write(key, samples, &mut weights),
+            }
+            put_floats(out, &weights);
         }
     }
 
@@ -205,6 +255,11 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let update = self.optimizer.update(scalars);
+        self.written = true;
+        if self.admits {
+            let (keys, gradients) = self.admit(keys, gradients, lsn);
+            return self.push_batches(Keys::trusted(&keys), &gradients, &update, lsn);
+        }
         if let Some((rows, samples)) = hints.take(keys) {
             return self.push_batch::<HINTED_KEYS_MAX>(
                 keys,
@@ -215,6 +270,37 @@ impl Table {
                 lsn,
             );
         }
+        self.push_batches(keys, gradients, &update, lsn)
+    }
+
+    /// Counts the keys that have no row. Returns the keys that have one or get one now, and their
+    /// gradients.
+    #[inline(never)]
+    fn admit(&mut self, keys: Keys<'_>, gradients: &[u8], lsn: Lsn) -> (Bytes, Bytes) {
+        let mut new = Vec::new();
+        self.for_each_new(keys, Admission::Always, |position| new.push(position));
+        let key = |position| keys.get(position).unwrap_or_default();
+        let Lifecycle { counters, storage, counter_bytes, .. } = &mut *self.lifecycle;
+        new.iter().for_each(|&position| counters.prefetch(key(position)));
+        // Decide before counting, as the memory accounting of the primary does.
+        let counts = Vec::from_iter(new.into_iter().map(|at| (at, counters.get(key(at)))));
+        let mut dropped = Vec::new();
+        for (at, count) in counts.into_iter().filter(|&(_, count)| count < storage.admit_after - 1) {
+            counters.set(key(at), count + 1, lsn, *counter_bytes);
+            dropped.push(at);
+        }
+        self.unadmitted += dropped.len() as u64;
+        let gradients = remove_items(gradients, self.dim * FLOAT_BYTES, &dropped);
+        (remove_items(keys.as_bytes(), KEY_BYTES, &dropped), gradients)
+    }
+
+    /// Returns and resets the number of gradients that were dropped before admission.
+    pub(crate) fn take_unadmitted(&mut self) -> u64 {
+        std::mem::take(&mut self.unadmitted)
+    }
+
+    #[inline(always)]
+    fn push_batches(&mut self, keys: Keys<'_>, gradients: &[u8], update: &Update, lsn: Lsn) -> u64 {
         let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
         let (mut rows, mut skipped) = ([NONE; BATCH], 0);
         for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
@@ -224,7 +310,7 @@ impl Table {
             }
             skipped += InstructionSet::best().run(
                 #[inline(always)]
-                || self.push_batch::<BATCH>(keys, rows, None, gradients, &update, lsn),
+                || self.push_batch::<BATCH>(keys, rows, None, gradients, update, lsn),
             );
         }
         skipped
@@ -242,7 +328,7 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let finder = Finder { index: &self.index, salt: self.salt };
-        let prefetch_floats = samples.is_none().then_some(self.width());
+        let prefetch_floats = samples.is_none().then_some(self.arena.width());
         let mut batch = Batch::<_, N>::new(&mut self.arena);
         if !finder.resolve(&mut batch, keys, rows, prefetch_floats) || !self.snapshots.is_empty() {
             match samples {
@@ -255,7 +341,14 @@ impl Table {
             batch = Batch::new(&mut self.arena);
             batch.locate(rows);
         }
-        batch.change(lsn, |rows| update.apply_all(self.dim, rows, gradients))
+        batch.change(lsn, |rows| {
+            if self.layout.is_plain() {
+                return update.apply_all(self.dim, rows, gradients);
+            }
+            let local = if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
+            let seed = mix64(lsn.0 ^ local) ^ self.salt;
+            apply_encoded((self.dim, self.layout), update, (keys, rows), gradients, seed)
+        })
     }
 
     /// Creates the missing rows, and saves the existing ones for open snapshots.
@@ -270,35 +363,40 @@ impl Table {
 
     /// Returns the memory cost of a new row including its index entry, in bytes.
     pub(crate) fn row_cost(&self) -> u64 {
-        self.arena.row_bytes() as u64 + INDEX_ROW_BYTES
+        self.layout.row_bytes()
     }
 
     /// Returns the bytes that pushing `keys` would allocate.
-    pub(crate) fn growth(&self, keys: Keys<'_>) -> u64 {
+    pub(crate) fn growth(&self, keys: Keys<'_>, admission: Admission) -> u64 {
         let mut bytes = 0;
-        self.for_each_new(keys, |_| bytes += self.row_cost());
+        self.for_each_new(keys, admission, |_| bytes += self.row_cost());
         bytes
     }
 
-    /// Admits new keys while they fit into `headroom` bytes, subtracting their cost from it.
+    /// Accepts new keys while they fit into `headroom` bytes, subtracting their cost from it.
     /// Returns the positions in `keys` of those that do not fit.
-    pub(crate) fn admit_new_keys(&self, keys: Keys<'_>, headroom: &mut u64) -> Vec<usize> {
+    pub(crate) fn fit_new_keys(&self, keys: Keys<'_>, admission: Admission, headroom: &mut u64) -> Vec<usize> {
         let cost = self.row_cost();
         let mut rejected = Vec::new();
-        self.for_each_new(keys, |position| match headroom.checked_sub(cost) {
+        self.for_each_new(keys, admission, |position| match headroom.checked_sub(cost) {
             Some(left) => *headroom = left,
             None => rejected.push(position),
         });
         rejected
     }
 
-    /// Calls `each` with the position of every key that has no row, in order.
-    fn for_each_new(&self, keys: Keys<'_>, mut each: impl FnMut(usize)) {
+    /// Calls `each` with the position of every key that has no row and would get one, in order.
+    fn for_each_new(&self, keys: Keys<'_>, admission: Admission, mut each: impl FnMut(usize)) {
+        let is_admitted = |key| {
+            let Lifecycle { counters, storage, .. } = &*self.lifecycle;
+            !self.admits || admission == Admission::Always || counters.get(key) >= storage.admit_after - 1
+        };
         let mut batch = [NONE; BATCH];
         for (keys, first) in keys.chunks(BATCH).zip((0..).step_by(BATCH)) {
             let rows = &mut batch[..keys.len()];
             self.look_up(keys, rows, 0);
-            (0..rows.len()).filter(|&at| rows[at] == NONE).for_each(|at| each(first + at));
+            let new = keys.iter().enumerate().filter(|&(at, key)| rows[at] == NONE && is_admitted(key));
+            new.for_each(|(at, _)| each(first + at));
         }
     }
 
@@ -306,16 +404,14 @@ impl Table {
     /// order.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
         self.encode_rows(self.arena.numbers(), sink);
+        self.lifecycle.encode(true, sink);
     }
 
     /// Like `encode`, but only for the rows whose hash has its low word in `range`. Replicas with
     /// the same rows select the same ones, regardless of memory layout.
     pub(crate) fn sample(&self, range: RangeInclusive<u32>, sink: &mut impl FnMut(u64)) {
-        let inside = |row: &u32| range.contains(&(hash(self.arena.key(*row), self.salt) as u32));
-        // Prefetch all rows before reading any, because pushes to the shard are blocked meanwhile.
-        let near: Vec<u32> = self.index.rows_near(range.clone()).collect();
-        near.iter().for_each(|&row| self.arena.prefetch_row(row, self.dim.min(LINE_WORDS)));
-        self.encode_rows(near.into_iter().filter(inside), sink);
+        self.encode_rows(self.rows_in(range).into_iter(), sink);
+        self.lifecycle.encode(false, sink);
     }
 
     fn encode_rows(&self, rows: impl Iterator<Item = u32>, sink: &mut impl FnMut(u64)) {
@@ -353,10 +449,12 @@ impl Table {
 
     fn create(&mut self, key: u64, samples: &mut NormalSamples) -> u32 {
         let row = self.add(key);
-        let (_, floats) = self.arena.row_mut(row);
-        let (weights, state) = floats.split_at_mut(self.dim);
-        self.initializer.write(key, samples, weights);
-        self.optimizer.init_state(state);
+        let floats = self.layout.floats;
+        overwrite(self.layout, self.arena.row_mut(row).1, |values| {
+            self.initializer.write(key, samples, &mut values[..self.dim]);
+            self.optimizer.init_state(&mut values[self.dim..floats]);
+            values[floats..].fill(0.0);
+        });
         row
     }
 
@@ -372,7 +470,12 @@ impl Table {
 
     /// Returns the number of floats per row, including the optimizer slots.
     pub(crate) fn width(&self) -> usize {
-        self.arena.width()
+        self.layout.floats
+    }
+
+    /// Returns the number of floats per row in a snapshot.
+    pub(crate) fn snapshot_width(&self) -> usize {
+        self.layout.values()
     }
 
     /// Restores rows from a snapshot, overwriting rows last written at or before `base`. `raw`
@@ -387,12 +490,12 @@ impl Table {
         raw: &[u8],
         base: Lsn,
     ) -> Result<(), u64> {
-        let width = self.arena.width();
+        let width = self.snapshot_width();
         let mut rows = lsns.iter().zip(raw.chunks_exact(width * FLOAT_BYTES));
         let mut batch = [NONE; BATCH];
         for keys in keys.chunks(BATCH) {
             let found = &mut batch[..keys.len()];
-            self.look_up(keys, found, width);
+            self.look_up(keys, found, self.arena.width());
             for ((&row, key), (lsn, raw)) in found.iter().zip(keys.iter()).zip(&mut rows) {
                 // The key may have appeared earlier in this batch.
                 let find = || self.finder().find(&self.arena, key);
@@ -405,7 +508,9 @@ impl Table {
                 };
                 let (header, row) = self.arena.row_mut(row);
                 put_lsn(header, Lsn(lsn));
-                row.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
+                overwrite(self.layout, row, |values| {
+                    values.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
+                });
             }
         }
         Ok(())
@@ -430,10 +535,72 @@ impl Table {
 
     /// Returns the next rows of a snapshot, and whether they are the last.
     pub(crate) fn read_snapshot(&mut self, id: SnapshotId, bytes_max: usize) -> (RowsOut, bool) {
-        let mut out = RowsOut::with_capacity(bytes_max, self.arena.width());
+        let mut out = RowsOut::with_capacity(bytes_max, self.layout);
         let end = self.snapshots.read(id, &self.arena, bytes_max, &mut out);
         (out, end)
     }
+}
+
+/// Whether a key without a row must pass the table's admission to get one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// It must, as for a gradient.
+    Counted,
+    /// It gets a row at once, as for an assignment.
+    Always,
+}
+
+/// Lets `write` change the values of a row, and rounds them to nearest. The values of a new row are
+/// arbitrary.
+#[inline(always)]
+fn overwrite(layout: RowLayout, words: &mut [f32], write: impl FnOnce(&mut [f32])) {
+    if !layout.is_packed() {
+        return write(words);
+    }
+    let mut values = vec![0.0; layout.values()];
+    layout.decode(words, &mut values);
+    write(&mut values);
+    layout.encode(&values, words);
+}
+
+/// Applies gradients to rows that are packed or count their updates. The rounding of a row depends
+/// on its key and on `seed`.
+#[inline(never)]
+fn apply_encoded(
+    (dim, layout): (usize, RowLayout),
+    update: &Update,
+    (keys, rows): (Keys<'_>, &mut [&mut [f32]]),
+    gradients: &[u8],
+    seed: u64,
+) -> u64 {
+    let (mut values, mut skipped) = (vec![0.0; layout.values()], 0);
+    let gradients = gradients.chunks_exact(dim * FLOAT_BYTES);
+    InstructionSet::best().run(
+        #[inline(always)]
+        || {
+            for ((words, key), gradient) in rows.iter_mut().zip(keys.iter()).zip(gradients) {
+                layout.decode(words, &mut values);
+                let (floats, updates) = values.split_at_mut(layout.floats);
+                let (weights, state) = floats.split_at_mut(dim);
+                skipped += u64::from(update.apply(weights, state, gradient));
+                updates.iter_mut().for_each(|updates| *updates += 1.0);
+                layout.encode_stochastically(&values, words, mix64(key ^ seed) as u32);
+            }
+        },
+    );
+    skipped
+}
+
+/// Copies items of `width` bytes, omitting those at the ascending `positions`.
+pub(crate) fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
+    let mut rest = Vec::with_capacity(items.len() - positions.len() * width);
+    let mut start = 0;
+    for position in positions {
+        rest.extend_from_slice(&items[start..position * width]);
+        start = (position + 1) * width;
+    }
+    rest.extend_from_slice(&items[start..]);
+    rest.into()
 }
 
 /// Looks up the rows of keys. It does not borrow the arena, so that the rows can be borrowed
@@ -595,8 +762,8 @@ mod tests {
         let mut table = counting(1, Init::Zeros);
         push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
         let (raw, mut headroom) = (raw_keys(0..700), table.row_cost());
-        assert_eq!(table.growth(Keys::trusted(&raw)), 3 * table.row_cost());
-        assert_eq!(table.admit_new_keys(Keys::trusted(&raw), &mut headroom), [307, 607]);
+        assert_eq!(table.growth(Keys::trusted(&raw), Admission::Counted), 3 * table.row_cost());
+        assert_eq!(table.fit_new_keys(Keys::trusted(&raw), Admission::Counted, &mut headroom), [307, 607]);
     }
 
     proptest! {

@@ -62,6 +62,7 @@ fn create_job(script: &Script, servers: &[v1::ServerRef]) {
 fn create_job_with(script: &Script, servers: &[v1::ServerRef], optimizer: v1::optimizer::Kind) {
     let table = v1::TableSpec {
         row_format: 0,
+        storage: None,
         dim: DIM as u32,
         init: Some(v1::Init { kind: Some(v1::init::Kind::Constant(0.0)) }),
         group: "wide".into(),

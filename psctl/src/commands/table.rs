@@ -1,5 +1,7 @@
 //! `psctl table`
 
+mod storage;
+
 use anyhow::Context as _;
 use downpour_engine::{CancellationToken, Cluster, ImportOptions, OptimizerSpec, VectorFiles};
 use indicatif::ProgressBar;
@@ -11,6 +13,10 @@ use crate::output::{self, Format, count};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
+    /// List the embedding tables of a job, with their rows, memory and storage settings
+    List(storage::ListArgs),
+    /// Change the precision, admission, expiry or budget of tables
+    Set(storage::SetArgs),
     /// Load pre-trained vectors into a table, by ID
     Import(ImportArgs),
 }
@@ -80,7 +86,11 @@ struct Imported {
 
 impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
-        let Self::Import(args) = self;
+        let args = match self {
+            Self::List(args) => return storage::list(args, format).await,
+            Self::Set(args) => return storage::set(args, format).await,
+            Self::Import(args) => args,
+        };
         job::find(&args.connection.cluster().await?, &args.job).inspect_err(|_| {
             print_status!("`downpour-worker init` creates a job without training it");
         })?;

@@ -48,6 +48,7 @@ fn response() -> v1::GetClusterResponse {
         init: None,
         group: "g".into(),
         row_format: 0,
+        storage: None,
     });
     let adam = v1::Adam { learning_rate: 0.001, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 };
     let kind = Some(v1::optimizer::Kind::Adam(adam));

@@ -135,7 +135,7 @@ impl Kind {
         schema: &Schema,
         table: impl Fn(u32) -> Table,
     ) -> Result<BTreeMap<String, TableHandle>> {
-        let define = |(name, dim)| (name, table(self.table_dim(dim)));
+        let define = |(name, dim)| (name, table(self.table_dim(dim)).storage(schema.storage(name)));
         let handles = job.tables(schema.tables()?.into_iter().map(define).collect())?;
         Ok(handles.into_iter().map(|handle| (handle.name().to_owned(), handle)).collect())
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::job::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
-const MAY_CHANGE: [&str; 3] = ["file", "weight", "user"];
+const MAY_CHANGE: [&str; 4] = ["file", "weight", "user", "table"];
 /// Label settings that may differ between runs.
 const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];

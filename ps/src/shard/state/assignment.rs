@@ -23,7 +23,7 @@ impl ShardState {
         let keys = keys.into_iter().flat_map(u64::to_le_bytes).collect();
         let steps = Some(variable.steps);
         let page = v1::Assignment { keys, values: values.freeze(), first_column: 0, steps };
-        Some(v1::ScanResponse { page: Some(page), next })
+        Some(v1::ScanResponse { page: Some(page), next, count: None })
     }
 }
 

@@ -1,7 +1,8 @@
-//! Changes the optimizer of an existing variable (docs/internals/protocol.md 2.9).
+//! Changes the optimizer and storage of an existing variable (docs/internals/protocol.md 2.9).
 
 use downpour_core::id::{Lsn, VariableId};
 use downpour_core::model::spec::Variable;
+use downpour_core::model::storage::Age;
 use downpour_core::sim_bugs::{Bug, planted};
 
 use super::{ApplyError, ApplyStats, Parameters, ShardState};
@@ -25,28 +26,43 @@ impl ShardState {
         self.variable(id).is_some_and(|state| state.variable.spec.optimizer.frozen)
     }
 
-    /// Gives an existing variable a later revision of its optimizer.
+    /// Gives an existing variable a later revision of its settings.
     pub(super) fn redefine(
         &mut self,
         variable: &Variable,
         lsn: Lsn,
     ) -> Result<ApplyStats, ApplyError> {
+        let shards = self.identity.shards;
         let state =
             self.variable_mut(variable.id).filter(|state| is_revision(&state.variable, variable));
         let state = state.ok_or(ApplyError::Mismatch(lsn))?;
         let (optimizer, resets) = (variable.spec.optimizer, state.variable.is_reset_by(variable));
-        let reset_at = resets.then_some(lsn);
-        match &mut state.parameters {
-            Parameters::Table(table) => table.set_optimizer(optimizer, reset_at),
-            Parameters::Dense(dense) => dense.set_optimizer(optimizer, reset_at),
-        }
+        let runs = variable.history.finished_runs;
+        let rewritten = match &mut state.parameters {
+            Parameters::Table(table) => {
+                let storage = variable.spec.storage();
+                let rewritten = table.configure((optimizer, storage), shards, resets, lsn);
+                if matches!(storage.expire_after, Some(Age::Runs(_)))
+                    && runs > state.variable.history.finished_runs
+                {
+                    table.mark(runs, lsn);
+                }
+                rewritten
+            }
+            Parameters::Dense(dense) => {
+                dense.set_optimizer(optimizer, resets.then_some(lsn));
+                resets
+            }
+        };
         state.variable = variable.clone();
         if resets {
             state.steps = 0;
-            // An open snapshot has announced the previous slots. Its reader starts again.
-            self.close_snapshots();
-            self.recount_reserved_bytes();
         }
+        if rewritten {
+            // An open snapshot has announced the previous layout. Its reader starts again.
+            self.close_snapshots();
+        }
+        self.recount_reserved_bytes();
         Ok(ApplyStats::default())
     }
 }

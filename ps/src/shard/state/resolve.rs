@@ -1,12 +1,12 @@
 //! Resolves a push on the primary into a self-contained record (docs/internals/protocol.md 2.3).
 
-use bytes::Bytes;
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
 use super::{FiniteCheck, RejectedNewKeys, ShardState};
 use crate::storage::record::{Change, Push, ReadVersion, Update};
+use crate::storage::table::{Admission, remove_items};
 
 /// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
 /// over several pushes, and a push with an implausible clock cannot run every learning rate
@@ -39,7 +39,17 @@ impl ShardState {
     /// update gets its learning rate, step count and powers of beta. New keys are admitted as long
     /// as they fit into `headroom`, the bytes that new rows may use.
     #[must_use]
-    pub fn resolve(&self, mut push: Push, headroom: u64) -> (Push, Option<RejectedNewKeys>) {
+    pub fn resolve(&self, push: Push, headroom: u64) -> (Push, Option<RejectedNewKeys>) {
+        self.resolve_with(push, headroom, &[])
+    }
+
+    /// Like [`ShardState::resolve`]. A table may also use the bytes that were just `freed` in it.
+    pub(crate) fn resolve_with(
+        &self,
+        mut push: Push,
+        headroom: u64,
+        freed: &[(VariableId, u64)],
+    ) -> (Push, Option<RejectedNewKeys>) {
         if let Some(Rejection { reason, variable }) = push.rejection {
             return rejected(push, reason, variable);
         }
@@ -64,30 +74,64 @@ impl ShardState {
         if let Some(variable) = self.oversized_contribution(&push) {
             return rejected(push, RejectionReason::RoundTooLarge, variable);
         }
-        let rejected_keys = self.admit(&mut push, headroom);
+        let rejected_keys = self.admit(&mut push, headroom, freed);
         push.rejection = late.or(push.rejection);
         (push, rejected_keys)
     }
 
-    /// Removes the new keys that do not fit into `headroom` from a push, and records the partial
-    /// rejection.
-    fn admit(&self, push: &mut Push, mut headroom: u64) -> Option<RejectedNewKeys> {
+    /// Returns true if a push would fit into `headroom` even if all its keys were new.
+    fn surely_fits(&self, push: &Push, headroom: u64) -> bool {
         let max_cost = |update: &Update| match (self.table(update.variable), update.change.rows()) {
             (Some(table), Some((keys, _))) => Keys::trusted(keys).len() as u64 * table.row_cost(),
             _ => 0,
         };
-        if push.updates.iter().map(max_cost).sum::<u64>() <= headroom {
+        headroom == u64::MAX || push.updates.iter().map(max_cost).sum::<u64>() <= headroom
+    }
+
+    /// If the new rows of a push exceed `headroom`, returns its valid updates of tables that evict,
+    /// each with its number of new rows.
+    pub(crate) fn rows_to_evict<'a>(&self, push: &'a Push, headroom: u64) -> Vec<(&'a Update, u64)> {
+        let evicting = |update: &Update| self.table(update.variable).filter(|table| table.evicts());
+        let is_valid = |it: &Update| self.check(it.variable, &it.change, FiniteCheck::Required).is_ok();
+        if self.surely_fits(push, headroom)
+            || !push.updates.iter().any(|update| evicting(update).is_some())
+            || push.rejection.is_some()
+            || !push.updates.iter().all(is_valid)
+        {
+            return Vec::new();
+        }
+        let is_ignored = |it: &Update| it.change.is_gradient() && self.is_frozen(it.variable);
+        let updates = push.updates.iter().filter(|update| !is_ignored(update));
+        let growth = Vec::from_iter(updates.map(|it| (it, self.growth(it.variable, &it.change))));
+        if growth.iter().map(|(_, bytes)| bytes).sum::<u64>() <= headroom {
+            return Vec::new();
+        }
+        let rows = |(update, bytes): (_, u64)| Some((update, bytes / evicting(update)?.row_cost()));
+        growth.into_iter().filter_map(rows).collect()
+    }
+
+    /// Removes the new keys that do not fit from a push, and records the partial rejection.
+    fn admit(
+        &self,
+        push: &mut Push,
+        mut headroom: u64,
+        freed: &[(VariableId, u64)],
+    ) -> Option<RejectedNewKeys> {
+        if self.surely_fits(push, headroom) {
             return None;
         }
         let mut rejected_keys: Option<RejectedNewKeys> = None;
         push.updates.retain_mut(|update| {
-            let variable = update.variable;
+            let (variable, admission) = (update.variable, admission(&update.change));
             let (Some(table), Some((keys, gradients))) =
                 (self.table(variable), update.change.rows_mut())
             else {
                 return true;
             };
-            let rejected = table.admit_new_keys(Keys::trusted(keys), &mut headroom);
+            let freed = freed.iter().find(|(id, _)| *id == variable).map_or(0, |(_, bytes)| *bytes);
+            let mut room = headroom.saturating_add(freed);
+            let rejected = table.fit_new_keys(Keys::trusted(keys), admission, &mut room);
+            headroom = headroom.min(room);
             let Some(&first) = rejected.first() else { return true };
             let first = Keys::trusted(keys).get(first).unwrap_or_default();
             let sum =
@@ -117,14 +161,6 @@ fn rejected(
     (Push { rejection, updates: Vec::new(), ..push }, None)
 }
 
-/// Copies items of `width` bytes, omitting those at the ascending `positions`.
-fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
-    let mut rest = Vec::with_capacity(items.len() - positions.len() * width);
-    let mut start = 0;
-    for position in positions {
-        rest.extend_from_slice(&items[start..position * width]);
-        start = (position + 1) * width;
-    }
-    rest.extend_from_slice(&items[start..]);
-    rest.into()
+pub(super) fn admission(change: &Change) -> Admission {
+    if change.is_gradient() { Admission::Counted } else { Admission::Always }
 }

@@ -11,6 +11,7 @@ use downpour_proto::convert::validate::UPDATES_MAX;
 use downpour_proto::tensor::{Keys, widened};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 
+use super::resolve::admission;
 use super::{
     ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
 };
@@ -51,9 +52,10 @@ impl ShardState {
             updates.map(|(variable, change)| self.growth(*variable, change)).sum();
     }
 
-    fn growth(&self, variable: VariableId, change: &Change) -> u64 {
+    /// Returns the bytes of the rows that a change would create.
+    pub(super) fn growth(&self, variable: VariableId, change: &Change) -> u64 {
         let rows = self.table(variable).zip(change.rows());
-        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys)))
+        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys), admission(change)))
     }
 
     /// Returns the first contributed variable if the push would exceed the shard's contribution
@@ -175,6 +177,7 @@ impl ShardState {
             let Some(change) = variable.mean(gradients, round.contributors.len()) else { continue };
             applied.skipped_elements += variable.apply_mean(&change, scalars, lsn);
             variable.steps = *step;
+            variable.report(&mut applied);
         }
         self.contributions = contributions;
         self.contributions.end_round(round.number, self.dedup_table.closed());

@@ -5,7 +5,7 @@ use downpour_core::id::Lsn;
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{Keys, put_floats};
 
-use super::{Table, hash};
+use super::{Table, overwrite};
 use crate::storage::arena::put_lsn;
 use crate::storage::index::{BATCH, NONE};
 
@@ -16,20 +16,21 @@ impl Table {
     pub(crate) fn assign(&mut self, keys: Keys<'_>, first_column: usize, values: &[u8], lsn: Lsn) {
         let width = values.len() / FLOAT_BYTES / keys.len();
         let mut values = values.chunks_exact(width * FLOAT_BYTES);
+        self.written = true;
         let mut batch = [NONE; BATCH];
         for keys in keys.chunks(BATCH) {
             let rows = &mut batch[..keys.len()];
-            self.look_up(keys, rows, self.width());
+            self.look_up(keys, rows, self.arena.width());
             let mut samples = self.presample(keys, rows);
             self.prepare(keys, rows, &mut samples);
             for (&row, values) in rows.iter().zip(&mut values) {
                 let (header, row) = self.arena.row_mut(row);
                 put_lsn(header, lsn);
-                self.optimizer.init_state(&mut row[self.dim..]);
-                row[first_column..]
-                    .iter_mut()
-                    .zip(floats(values))
-                    .for_each(|(old, new)| *old = new);
+                overwrite(self.layout, row, |row| {
+                    self.optimizer.init_state(&mut row[self.dim..self.layout.floats]);
+                    let columns = row[first_column..].iter_mut();
+                    columns.zip(floats(values)).for_each(|(old, new)| *old = new);
+                });
             }
         }
     }
@@ -40,12 +41,15 @@ impl Table {
     pub(crate) fn scan(&self, cursor: u32, bytes: usize) -> (Vec<u64>, BytesMut, Option<u32>) {
         let pages = self.snapshot_bytes().div_ceil(bytes as u64).max(1);
         let range = cursor..=cursor.saturating_add((u64::from(u32::MAX) / pages) as u32);
-        let near = self.index.rows_near(range.clone()).map(|row| (self.arena.key(row), row));
-        let mut rows: Vec<(u64, u32)> =
-            near.filter(|&(key, _)| range.contains(&(hash(key, self.salt) as u32))).collect();
+        let rows = self.rows_in(range.clone()).into_iter();
+        let mut rows: Vec<(u64, u32)> = rows.map(|row| (self.arena.key(row), row)).collect();
         rows.sort_unstable();
         let mut out = BytesMut::with_capacity(rows.len() * self.width() * FLOAT_BYTES);
-        rows.iter().for_each(|&(_, row)| put_floats(&mut out, self.arena.floats(row)));
+        let mut values = vec![0.0; self.width()];
+        for &(_, row) in &rows {
+            self.layout.decode(self.arena.floats(row), &mut values);
+            put_floats(&mut out, &values);
+        }
         (rows.into_iter().map(|(key, _)| key).collect(), out, range.end().checked_add(1))
     }
 }

@@ -48,6 +48,8 @@ impl RowHints {
             return RowHints::default();
         }
         let mut bytes = 0;
+        // A push looks up only the keys that it has admitted.
+        let lists = lists.filter(|(table, _)| access == Access::Pull || !table.admits);
         let few =
             lists.filter(|(_, keys)| keys.len() <= HINTED_KEYS_MAX).take_while(|(table, keys)| {
                 bytes += keys.len() * table.arena.row_bytes();
@@ -74,7 +76,7 @@ impl RowHints {
         let (found, new) = found_and_new(&rows);
         for at in found {
             let (table, _) = wanted[at];
-            let floats = if access == Access::Pull { table.dim } else { table.width() };
+            let floats = if access == Access::Pull { table.dim } else { table.arena.width() };
             table.arena.prefetch_row(rows[at], floats);
         }
         if access == Access::Push {

@@ -134,6 +134,9 @@ impl Options {
             let shape = Shape::Table(TableSpec::new(dim, Init::Zeros, name));
             let salt = VariableSpec { name: name.into(), optimizer, shape }.routing_salt();
             let state = optimizer.state_width(dim as usize) as u64;
+            let storage = schema.storage(name).unwrap_or_default();
+            let layout = storage.layout(dim as usize, &optimizer);
+            let budget = storage.shard_rows_max(layout, self.shards).unwrap_or(u64::MAX);
             let shards = rows_per_shard(keys, salt, self.shards).into_iter();
             tables.push(Table {
                 name: name.into(),
@@ -141,7 +144,7 @@ impl Options {
                 rows_exact: keys.exact().is_some(),
                 dim,
                 state,
-                bytes: shards.map(|rows| shard_bytes(rows, u64::from(dim) + state)).sum(),
+                bytes: shards.map(|rows| shard_bytes(rows.min(budget), layout.words() as u64)).sum(),
             });
         }
         let dense = self.optimizer(self.optimizer_dense)?;

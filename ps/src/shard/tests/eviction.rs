@@ -1,0 +1,272 @@
+//! Half precision, admission and eviction (docs/internals/protocol.md 2.11 to 2.13).
+
+use std::ops::Range;
+
+use downpour_core::id::{Lsn, SessionId, VariableId};
+use downpour_core::model::spec::Variable;
+use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use proptest::prelude::*;
+
+use super::fixture::*;
+use crate::shard::snapshot_loader::Loader;
+use crate::shard::{Contact, Shard};
+use crate::storage::record::{Body, Change, Update};
+
+fn revise(shard: &mut Shard, id: VariableId, change: impl FnOnce(&mut Variable)) {
+    shard.on_view(changed(&shard.view, |view| {
+        view.version += 1;
+        let variable = &mut view.variables[id.0 as usize - 1];
+        let mut new = variable.clone();
+        change(&mut new);
+        *variable = variable.revised(new);
+    }));
+}
+
+/// Applies settings of the form `name=value name=value`.
+fn set(shard: &mut Shard, id: VariableId, settings: &str) {
+    revise(shard, id, |variable| {
+        let pairs = settings.split(' ').filter_map(|setting| setting.split_once('='));
+        variable.set_storage(variable.spec.storage().with(pairs).expect("valid settings"));
+    });
+}
+
+fn send(shard: &mut Shard, updates: Vec<Update>, headroom: u64) -> Option<Rejection> {
+    let push = push_of(SESSION, shard.state().dedup_table().next(SESSION), updates);
+    ticket(shard.push(context(shard.epoch(), 1), push, Contact::Leased, headroom)).rejection
+}
+
+fn touch(shard: &mut Shard, keys: Range<u64>) {
+    assert_eq!(send(shard, vec![rows(COUNTS, 1, &Vec::from_iter(keys), 1.0)], u64::MAX), None);
+}
+
+fn present(shard: &Shard, keys: Range<u64>) -> usize {
+    keys.filter(|&key| count(shard, key) > 0.0).count()
+}
+
+fn settle(shard: &mut Shard, seconds: u64) {
+    while shard.evict_pending(seconds) {}
+}
+
+/// Loads the changes since the loader's last snapshot. Returns false if it got a full one instead.
+fn save(shard: &mut Shard, loader: &mut Loader, mut meanwhile: impl FnMut(&mut Shard)) -> bool {
+    let snapshot = shard.open_snapshot(loader.at()).expect("the shard is serving");
+    let (expected, mut is_incremental) = (shard.state().digest(), true);
+    loop {
+        let chunk = shard.read_snapshot(snapshot, 512).expect("the snapshot is open");
+        if matches!(&chunk, Chunk::Metadata(metadata) if metadata.newer_than == 0) {
+            (*loader, is_incremental) = (Loader::new(shard.state().identity()), false);
+        }
+        if loader.load(chunk).expect("the snapshot is consistent") {
+            break;
+        }
+        meanwhile(shard);
+    }
+    shard.close_snapshot(snapshot);
+    assert_eq!(loader.state().digest(), expected);
+    is_incremental
+}
+
+#[test]
+fn half_precision_halves_the_rows_and_keeps_small_updates() {
+    let [mut primary, mut backup] = cluster();
+    touch(&mut primary, 0..64);
+    let row_cost = |shard: &Shard| shard.state().tables().last().expect("a table").1.row_cost();
+    assert_eq!(row_cost(&primary), 24 + 9 * 4);
+    [COUNTS, EMBEDDING].into_iter().for_each(|id| set(&mut primary, id, "precision=bf16"));
+    assert_eq!((row_cost(&primary), count(&primary, 5)), (24 + 5 * 4, 1.0));
+    let keys = Vec::from_iter(0..64);
+    for _ in 0..500 {
+        // Rounding to nearest would lose every one of these updates.
+        send(&mut primary, vec![rows(COUNTS, 1, &keys, 0.001)], u64::MAX);
+        replicate(&mut primary, &mut backup);
+    }
+    let mean = keys.iter().map(|&key| count(&primary, key)).sum::<f32>() / 64.0;
+    assert!((mean - 1.5).abs() < 0.03, "{mean}");
+    assert_eq!(encoded(&backup), encoded(&primary));
+}
+
+#[test]
+fn key_gets_a_row_at_its_nth_push_even_after_a_failover() {
+    let [mut primary, mut backup] = cluster();
+    set(&mut primary, COUNTS, "admit_after=3");
+    touch(&mut primary, 0..100);
+    touch(&mut primary, 0..10);
+    assert_eq!((primary.state().rows(), primary.take_effects().unadmitted_keys), (0, 110));
+    replicate(&mut primary, &mut backup);
+    backup.on_view(changed(&primary.view, |view| view.shards[0] = route(2, 2, 2, &[2])));
+    touch(&mut backup, 5..20);
+    assert_eq!((backup.state().rows(), count(&backup, 5), count(&backup, 10)), (5, 1.0, 0.0));
+    send(&mut backup, vec![assignment(COUNTS, &[500], &[7.0], (0, None))], u64::MAX);
+    assert_eq!(count(&backup, 500), 7.0, "an assignment needs no admission");
+}
+
+#[test]
+fn round_counts_as_one_push_and_respects_the_budget() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "admit_after=2 max_rows=3");
+    for (round, expected) in [(1, 0), (2, 3)] {
+        let contributors = vec![SessionId(8), SessionId(9)];
+        for &session in &contributors {
+            let one = rows(COUNTS, 1, &[1, 2, 3, 4, 5], 1.0);
+            let change = Change::Contribution { round, gradients: Box::new(one.change.clone()) };
+            ticket(push(&mut shard, push_of(session, round, vec![Update { change, ..one }])));
+        }
+        let end = shard.state().resolve_round(Round { number: round, contributors });
+        shard.append(Body::EndRound(end.expect("the round is open")));
+        assert_eq!(shard.state().rows(), expected);
+    }
+}
+
+#[test]
+fn budget_keeps_the_recent_or_the_frequent_rows() {
+    for (policy, expected) in [("lru", 0), ("lfu", 20)] {
+        let [mut shard] = cluster();
+        set(&mut shard, COUNTS, &format!("max_rows=1000 eviction={policy}"));
+        (0..50).for_each(|_| touch(&mut shard, 0..20));
+        for first in (100..3100).step_by(50) {
+            touch(&mut shard, first..first + 50);
+            assert!(shard.state().rows() <= 1000);
+        }
+        assert!(shard.state().rows() > 950);
+        assert_eq!(present(&shard, 0..20), expected, "{policy}");
+        assert_eq!(present(&shard, 2600..3100), 500, "{policy}");
+    }
+}
+
+#[test]
+fn endless_keys_use_flat_memory_and_a_lower_budget_frees_it() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "max_bytes=200KiB");
+    let mut sizes = Vec::new();
+    for first in (0..30_000).step_by(1000) {
+        touch(&mut shard, first..first + 1000);
+        sizes.push(shard.state().bytes());
+    }
+    assert!(sizes[10..].iter().all(|&bytes| bytes == sizes[10] && bytes < 230 << 10), "{sizes:?}");
+    set(&mut shard, COUNTS, "max_rows=100");
+    settle(&mut shard, 0);
+    assert_eq!((shard.state().rows(), present(&shard, 29_000..30_000)), (100, 100));
+    assert!(shard.state().bytes() < sizes[10] / 3);
+}
+
+#[test]
+fn table_that_evicts_accepts_new_keys_at_the_memory_limit() {
+    let [mut shard] = cluster();
+    (0..10).for_each(|key| touch(&mut shard, key..key + 1));
+    let new = || vec![rows(COUNTS, 1, &[0, 20, 21], 1.0)];
+    let reason = |rejection: Option<Rejection>| rejection.map(|rejection| rejection.reason);
+    set(&mut shard, COUNTS, "eviction=lru");
+    assert_eq!(send(&mut shard, new(), 0), None);
+    assert_eq!([0, 1, 2, 3, 21].map(|key| count(&shard, key)), [2.0, 0.0, 0.0, 1.0, 1.0]);
+    assert_eq!((shard.state().rows(), shard.take_effects().evicted_rows), (10, [0, 0, 2]));
+    // The freed memory is not for other tables, and an invalid push evicts nothing.
+    let both = vec![rows(COUNTS, 1, &[30], 1.0), rows(EMBEDDING, 3, &[30], 1.0)];
+    assert_eq!(reason(send(&mut shard, both, 0)), Some(RejectionReason::MemoryLimit));
+    let invalid = vec![rows(COUNTS, 1, &[31], f32::NAN)];
+    assert_eq!(reason(send(&mut shard, invalid, 0)), Some(RejectionReason::NotFinite));
+    assert_eq!((shard.state().rows(), count(&shard, 30)), (10, 1.0));
+    set(&mut shard, COUNTS, "eviction=none");
+    let refused = send(&mut shard, vec![rows(COUNTS, 1, &[40], 1.0)], 0);
+    assert_eq!(reason(refused), Some(RejectionReason::MemoryLimit));
+}
+
+#[test]
+fn rows_expire_after_a_time_but_only_while_they_are_trained() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "expire_after=100s");
+    for (keys, seconds) in [(0..10, 1000), (5..20, 1050), (20..21, 1099)] {
+        touch(&mut shard, keys);
+        settle(&mut shard, seconds);
+    }
+    settle(&mut shard, 1120);
+    assert_eq!(shard.state().rows(), 21);
+    let sooner = Some(downpour_core::model::storage::Age::Seconds(49));
+    let counted = shard.state().count(COUNTS, 0, sooner).and_then(|response| response.count);
+    assert_eq!(counted.map(|count| count.expired), Some(20));
+    touch(&mut shard, 20..21);
+    settle(&mut shard, 1120);
+    assert_eq!((present(&shard, 0..5), present(&shard, 5..21)), (0, 16));
+}
+
+#[test]
+fn rows_expire_when_runs_finish_without_them() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "expire_after=2runs");
+    for (run, expected) in [(1, 11), (2, 21), (3, 21), (4, 21)] {
+        touch(&mut shard, 0..1);
+        touch(&mut shard, run * 10..run * 10 + 10);
+        revise(&mut shard, COUNTS, Variable::finish_run);
+        settle(&mut shard, 0);
+        assert_eq!((shard.state().rows(), count(&shard, 0)), (expected, run as f32));
+    }
+}
+
+#[test]
+fn evicted_row_does_not_return_from_an_older_snapshot() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "max_rows=60");
+    let mut loader = Loader::new(shard.state().identity());
+    touch(&mut shard, 0..60);
+    save(&mut shard, &mut loader, |_| ());
+    touch(&mut shard, 100..130);
+    touch(&mut shard, 0..5);
+    assert!(save(&mut shard, &mut loader, |_| ()));
+    // The shard does not remember this many removals.
+    touch(&mut shard, 200..600);
+    assert!(!save(&mut shard, &mut loader, |_| ()));
+}
+
+#[test]
+fn record_that_evicts_a_missing_row_is_rejected() {
+    let [mut primary, mut backup] = cluster();
+    set(&mut primary, COUNTS, "max_rows=2");
+    touch(&mut primary, 0..2);
+    replicate(&mut primary, &mut backup);
+    let (before, previous) = (encoded(&backup), backup.last());
+    let body = Body::Evict(downpour_proto::v1::Evict { variable: 1, keys: raw_keys(&[1, 2]) });
+    let record = crate::storage::record::Record { lsn: Lsn(previous.0 + 1), previous, body };
+    assert!(backup.state.apply(&record).is_err());
+    assert_eq!(encoded(&backup), before);
+}
+
+const SETTINGS: [&str; 9] = [
+    "precision=bf16",
+    "precision=f32",
+    "admit_after=2",
+    "admit_after=1",
+    "max_rows=700",
+    "max_rows=40",
+    "eviction=lfu",
+    "eviction=lru",
+    "expire_after=3s",
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn replicas_and_snapshots_agree_through_eviction(
+        steps in prop::collection::vec((0..SETTINGS.len(), 0..900u64, 1..300u64), 1..12),
+    ) {
+        let [mut primary, mut backup] = cluster();
+        let mut loader = Loader::new(primary.state().identity());
+        for (seconds, (setting, first, count)) in (0..).zip(steps) {
+            set(&mut primary, EMBEDDING, SETTINGS[setting]);
+            let mut train = |shard: &mut Shard, keys: Range<u64>| {
+                send(shard, vec![rows(EMBEDDING, 3, &Vec::from_iter(keys), 0.3)], u64::MAX);
+                shard.evict_pending(seconds);
+                replicate(shard, &mut backup);
+            };
+            (0..2).for_each(|_| train(&mut primary, first..first + count));
+            let mut key = first;
+            save(&mut primary, &mut loader, |shard| {
+                key = (key + 337) % 1200;
+                train(shard, key..key + 3);
+            });
+            prop_assert_eq!(backup.state().digest(), primary.state().digest());
+            prop_assert_eq!(backup.state().sample_digest(), primary.state().sample_digest());
+        }
+    }
+}
