@@ -385,7 +385,9 @@ impl Session {
     pub async fn explain(&self, error: Error) -> Error {
         let unknown = match &error {
             Error::NotFound { .. } => true,
-            Error::SessionClosed(_) | Error::Unknown { .. } if self.ended().is_some() => false,
+            // A server may report this before the session has noticed its own end.
+            Error::SessionClosed(_) => false,
+            Error::Unknown { .. } if self.ended().is_some() => false,
             _ => return error,
         };
         let id = self.0.id;

@@ -220,15 +220,18 @@ async fn closed_session_makes_pending_pushes_unknown() {
 }
 
 #[tokio::test]
-async fn explain_turns_not_found_into_evicted() {
+async fn explain_turns_not_found_and_closed_into_evicted() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     wait_for_state(&session, "the watch has started", |state| state.version > 0).await;
     let unknown = Error::NotFound { what: "request tasks", message: "no open session".into() };
     let id = session.id();
     let evicted = async { cluster.change_view(|view| view.requests.evicted.push(id)) };
-    let (why, ()) = tokio::join!(session.explain(unknown), evicted);
-    assert!(matches!(why, Error::Evicted(session, None) if session == id), "{why}");
+    let closed = session.explain(Error::SessionClosed(id));
+    let (first, second, ()) = tokio::join!(biased; session.explain(unknown), closed, evicted);
+    for why in [first, second] {
+        assert!(matches!(why, Error::Evicted(session, None) if session == id), "{why}");
+    }
 }
 
 #[tokio::test]
