@@ -479,7 +479,8 @@ impl Catalog {
             .collect();
         let later = complete.keys().filter(|name| latest.is_some_and(|it| *name > it)).count();
         let newest = complete.values().rev().take(later.saturating_add(count));
-        let best: Vec<_> = complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();
+        let best: Vec<_> =
+            complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();
         let used = used.iter().chain(&best).filter_map(|name| complete.get(name));
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
@@ -504,7 +505,8 @@ impl Catalog {
         count: usize,
         used: &[CheckpointName],
     ) -> Result<PruneResult, Error> {
-        let RetentionPlan { mut kept, surplus } = self.plan_retention(job, count, used, None).await?;
+        let RetentionPlan { mut kept, surplus } =
+            self.plan_retention(job, count, used, None).await?;
         let mut deleted: Vec<_> = surplus.into_iter().map(|manifest| manifest.checkpoint).collect();
         for (name, _) in self.delete_all(job, &deleted).await? {
             deleted.retain(|one| *one != name);

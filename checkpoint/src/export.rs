@@ -85,7 +85,8 @@ pub async fn export(
     let reading = progress.clone();
     let reading = move |done, total| reading(Stage::Reading, done, total);
     let (tracker, next) = (Tracker::new(catalog.chain_bytes(chain)?, reading), AtomicU32::new(0));
-    let lanes = [(); CONCURRENT_READS].map(|()| read_shards(catalog, chain, &next, &model, &tracker));
+    let lanes =
+        [(); CONCURRENT_READS].map(|()| read_shards(catalog, chain, &next, &model, &tracker));
     try_join_all(lanes).await?;
     let writing = move |done, total| progress(Stage::Writing, done, total);
     let tracker = Tracker::new(model.table_bytes(), writing);
@@ -109,7 +110,8 @@ async fn read_shards(
         if shard.0 >= shards {
             return blocking(model.checkpoint.clone(), move || lane.spill(0)).await;
         }
-        let files = chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
+        let files =
+            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
         lane.newer.clear();
         // The newest version of a row wins, so the files are read from the newest to the oldest.
         for (position, (manifest, file)) in files.into_iter().enumerate().rev() {
@@ -128,17 +130,25 @@ struct Lane {
     model: Arc<Model>,
     tables: BTreeMap<u32, Unsorted>,
     bytes: usize,
-    /// The keys in the newer files of the current shard, by table.
+    /// The keys that the newer files of the current shard hold or removed, by table.
     newer: BTreeMap<u32, HashSet<u64>>,
+    /// The removals of the current file, which apply only to older files.
+    removals: Vec<v1::SnapshotKeys>,
 }
 
 impl Lane {
     fn new(model: Arc<Model>) -> Self {
-        Lane { model, tables: BTreeMap::new(), bytes: 0, newer: BTreeMap::new() }
+        Lane {
+            model,
+            tables: BTreeMap::new(),
+            bytes: 0,
+            newer: BTreeMap::new(),
+            removals: Vec::new(),
+        }
     }
 
-    /// Adds the weights in `piece`, except those that a newer file has replaced. `has_base` is true
-    /// if older files follow.
+    /// Adds the weights in `piece`, except those that a newer file has replaced or removed.
+    /// `has_base` is true if older files follow.
     fn add(&mut self, piece: Chunk, has_base: bool) -> Result<(), Error> {
         match piece {
             Chunk::Rows(rows) => self.add_rows(rows, has_base),
@@ -147,6 +157,16 @@ impl Lane {
                 let mut dense = self.model.dense.lock();
                 if let (Some(values), &[block]) = (dense.get_mut(&variable), &blocks[..]) {
                     values.entry(block).or_insert(floats);
+                }
+                Ok(())
+            }
+            Chunk::Keys(keys) if !keys.removed.is_empty() => {
+                self.removals.push(keys);
+                Ok(())
+            }
+            Chunk::End(_) => {
+                for v1::SnapshotKeys { variable, removed, .. } in self.removals.drain(..) {
+                    self.newer.entry(variable).or_default().extend(tensor_bytes::keys(&removed));
                 }
                 Ok(())
             }

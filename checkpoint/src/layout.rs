@@ -3,6 +3,8 @@
 use downpour_core::model::spec::{Shape, Variable};
 use serde::{Deserialize, Serialize};
 
+use crate::head::ShardHeader;
+
 /// The element type of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
@@ -56,7 +58,8 @@ pub struct Column {
     pub width: Option<usize>,
 }
 
-/// Returns a variable's tensors in order: keys or block ids, LSNs, weights, optimizer slots.
+/// Returns a variable's tensors in order: keys or block ids, LSNs, weights, optimizer slots and,
+/// for LFU eviction, update counts.
 #[must_use]
 pub fn columns(variable: &Variable) -> Vec<Column> {
     let spec = &variable.spec;
@@ -73,13 +76,30 @@ pub fn columns(variable: &Variable) -> Vec<Column> {
     };
     let slots = spec.optimizer.slots().iter();
     let slots = slots.map(|slot| column(slot.name, Dtype::F32, dim.map(|dim| slot.width(dim))));
-    [identity, column("lsn", Dtype::U64, None), weights].into_iter().chain(slots).collect()
+    let updates = spec.storage().counts_updates().then(|| column("updates", Dtype::F32, Some(1)));
+    let first = [identity, column("lsn", Dtype::U64, None), weights];
+    first.into_iter().chain(slots).chain(updates).collect()
 }
 
-/// Returns the number of floats in the weight column and in each optimizer slot, for a row of `dim`
-/// weights.
+/// Returns the tensors for the removed keys and the admission counters of the variable with index
+/// `at`, and their lengths. A file omits those of length 0.
+pub(crate) fn key_columns(head: &ShardHeader, at: usize) -> [(Column, u64); 2] {
+    let (name, state) = (&head.variables()[at].spec.name, &head.metadata.variables[at].table);
+    let generations = state.iter().flat_map(|state| &state.counters);
+    let written = generations.filter(|generation| generation.lsn > head.newer_than().0);
+    [
+        ("removed", Dtype::U64, state.as_ref().map_or(0, |state| state.removed)),
+        ("admission", Dtype::U32, written.map(|it| u64::from(it.entries)).sum()),
+    ]
+    .map(|(what, dtype, length)| {
+        (Column { name: format!("{name}/{what}"), dtype, width: None }, length)
+    })
+}
+
+/// Returns the number of floats in each float tensor of [`columns`], for a row of `dim` weights.
 #[must_use]
 pub fn float_widths(variable: &Variable, dim: usize) -> Vec<usize> {
     let slots = variable.spec.optimizer.slots().iter();
-    std::iter::once(dim).chain(slots.map(|slot| slot.width(dim))).collect()
+    let updates = variable.spec.storage().counts_updates().then_some(1);
+    std::iter::once(dim).chain(slots.map(|slot| slot.width(dim))).chain(updates).collect()
 }

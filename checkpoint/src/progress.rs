@@ -50,7 +50,10 @@ impl Meter {
         while let Some(piece) = reader.next_piece()? {
             each(piece)?;
             let added = self.add(reader.bytes_read() - counted);
-            added.map_err(|source| Error::Io { object: reader.header().owner.job.clone(), source })?;
+            added.map_err(|source| Error::Io {
+                object: reader.header().owner.job.clone(),
+                source,
+            })?;
             counted = reader.bytes_read();
         }
         Ok(())

@@ -8,6 +8,7 @@
 //! built from the pieces unless it receives [`Chunk::End`].
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use downpour_core::id::Lsn;
@@ -19,7 +20,7 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde_json::value::RawValue;
 
 use crate::head::ShardHeader;
-use crate::layout::{Dtype, Tensor, columns, float_widths};
+use crate::layout::{Column, Dtype, Tensor, columns, float_widths, key_columns};
 use crate::store::Download;
 use crate::{Error, Malformed};
 
@@ -102,6 +103,8 @@ struct Tensors {
     values: u64,
     /// The file offset of each column.
     starts: Vec<u64>,
+    /// The unread file offsets of the removed keys and of the admission counters.
+    unread_keys: [Range<u64>; 2],
 }
 
 impl ShardReader {
@@ -210,7 +213,16 @@ impl ShardReader {
     }
 
     fn parameters(&mut self) -> Result<Option<Chunk>, Fault> {
-        while let Some(tensors) = self.remaining.front() {
+        while let Some(tensors) = self.remaining.front_mut() {
+            if let Some(at) = tensors.unread_keys.iter().position(|range| !range.is_empty()) {
+                let unread = &mut tensors.unread_keys[at];
+                let mut parts = [Bytes::new(), Bytes::new()];
+                let bytes = (unread.end - unread.start).min(PIECE_BYTES as u64);
+                parts[at] = self.input.read(unread.start, bytes as usize)?.into();
+                unread.start += bytes;
+                let ([removed, counts], variable) = (parts, tensors.index as u32 + 1);
+                return Ok(Some(Chunk::Keys(v1::SnapshotKeys { variable, removed, counts })));
+            }
             let piece = match shape(&self.header, tensors).clone() {
                 Shape::Table(table) => self.rows_piece(&table)?,
                 Shape::Dense(dense) => self.block_piece(&dense)?,
@@ -231,8 +243,8 @@ impl ShardReader {
         let columns = columns(variable);
         let widths = float_widths(variable, table.dim as usize);
         let stride = widths.iter().sum::<usize>() * FLOAT_BYTES;
-        let done = self.keys.len() as u64;
-        let count = (PIECE_BYTES / stride).max(1).min((tensors.entry_count - done) as usize);
+        let (done, expected_rows) = (self.keys.len() as u64, tensors.entry_count);
+        let count = (PIECE_BYTES / stride).max(1).min((expected_rows - done) as usize);
         if count == 0 {
             check_unique(&columns[0].name, "key", &mut self.keys)?;
             return Ok(None);
@@ -268,7 +280,7 @@ impl ShardReader {
         };
         let variable = variable.id.0;
         let (keys, lsns, floats) = (keys.into(), lsns.into(), floats.into());
-        Ok(Some(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats })))
+        Ok(Some(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats, expected_rows })))
     }
 
     /// Reads the next block of the current dense variable. Its offset is the total length of the
@@ -346,7 +358,15 @@ fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>), Faul
         let start = |tensor: &Tensor| tensor.data_offsets[0].saturating_add(8 + length);
         let starts = tensors.iter().map(start).collect();
         offsets.extend(tensors.iter().map(|tensor| tensor.data_offsets));
-        left.push(Tensors { index, entry_count: lines, values, starts });
+        let mut unread_keys = [0..0, 0..0];
+        for (unread, (column, count)) in unread_keys.iter_mut().zip(key_columns(&head, index)) {
+            if count > 0 {
+                let tensor = take_tensor(&column, &mut Some(count), &mut entries)?;
+                *unread = start(&tensor)..tensor.data_offsets[1].saturating_add(8 + length);
+                offsets.push(tensor.data_offsets);
+            }
+        }
+        left.push(Tensors { index, entry_count: lines, values, starts, unread_keys });
     }
     if let Some((name, _)) = entries.first_key_value() {
         return Err(Malformed::new(name, "does not belong to any variable in the file").into());
@@ -365,33 +385,42 @@ fn take_tensors(
     let mut values = None;
     let mut tensors = Vec::new();
     for column in columns(variable) {
-        let bad = |problem: String| Malformed::new(&column.name, problem);
-        let json = entries.remove(&column.name).ok_or_else(|| bad("is missing".into()))?;
-        let tensor: Tensor =
-            serde_json::from_str(json.get()).map_err(|error| bad(error.to_string()))?;
-        if tensor.dtype != column.dtype {
-            return Err(bad(format!("has dtype {:?}, expected {:?}", tensor.dtype, column.dtype)));
-        }
         // Keys, block ids, LSNs and table floats have one entry per row or block. Each slot of a
         // dense variable has as many floats as its values.
         let flat_floats = column.dtype == Dtype::F32 && column.width.is_none();
-        let expected = if flat_floats { &mut values } else { &mut lines };
-        let first = tensor.shape.first().copied().unwrap_or_default();
-        let lines = *expected.get_or_insert(first);
-        let shape: Vec<u64> =
-            std::iter::once(lines).chain(column.width.map(|width| width as u64)).collect();
-        if tensor.shape != shape {
-            return Err(bad(format!("has shape {:?}, expected {shape:?}", tensor.shape)));
-        }
-        let elements = shape.iter().try_fold(1u64, |product, &size| product.checked_mul(size));
-        let bytes = elements.and_then(|elements| elements.checked_mul(column.dtype.bytes()));
-        let [start, end] = tensor.data_offsets;
-        if bytes.is_none() || bytes != end.checked_sub(start) {
-            return Err(bad(format!("offsets {start} to {end} do not match shape {shape:?}")));
-        }
-        tensors.push(tensor);
+        let length = if flat_floats { &mut values } else { &mut lines };
+        tensors.push(take_tensor(&column, length, entries)?);
     }
     Ok((lines.unwrap_or_default(), values.unwrap_or_default(), tensors))
+}
+
+/// Removes a tensor from `entries` and validates it. Its first dimension must be `length`, or sets
+/// `length` if that is unknown.
+fn take_tensor(
+    column: &Column,
+    length: &mut Option<u64>,
+    entries: &mut BTreeMap<String, &RawValue>,
+) -> Result<Tensor, Malformed> {
+    let bad = |problem: String| Malformed::new(&column.name, problem);
+    let json = entries.remove(&column.name).ok_or_else(|| bad("is missing".into()))?;
+    let tensor: Tensor =
+        serde_json::from_str(json.get()).map_err(|error| bad(error.to_string()))?;
+    if tensor.dtype != column.dtype {
+        return Err(bad(format!("has dtype {:?}, expected {:?}", tensor.dtype, column.dtype)));
+    }
+    let length = *length.get_or_insert(tensor.shape.first().copied().unwrap_or_default());
+    let shape: Vec<u64> =
+        std::iter::once(length).chain(column.width.map(|width| width as u64)).collect();
+    if tensor.shape != shape {
+        return Err(bad(format!("has shape {:?}, expected {shape:?}", tensor.shape)));
+    }
+    let elements = shape.iter().try_fold(1u64, |product, &size| product.checked_mul(size));
+    let bytes = elements.and_then(|elements| elements.checked_mul(column.dtype.bytes()));
+    let [start, end] = tensor.data_offsets;
+    if bytes.is_none() || bytes != end.checked_sub(start) {
+        return Err(bad(format!("offsets {start} to {end} do not match shape {shape:?}")));
+    }
+    Ok(tensor)
 }
 
 /// Checks that the tensors are contiguous and fill the file.

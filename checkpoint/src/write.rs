@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::Malformed;
 use crate::head::{ShardHeader, ShardIdentity};
-use crate::layout::{Dtype, Tensor, columns, encode_header, float_widths};
+use crate::layout::{Dtype, Tensor, columns, encode_header, float_widths, key_columns};
 use crate::manifest::ShardEntry;
 use crate::store::Extent;
 
@@ -40,7 +40,7 @@ pub struct ShardWriter {
 #[derive(Debug)]
 struct Body {
     entry: ShardEntry,
-    /// The unwritten range of each tensor, by variable and column.
+    /// The unwritten range of each tensor, by variable and column. The two key columns come last.
     tensors: Vec<Vec<Range<u64>>>,
 }
 
@@ -76,6 +76,7 @@ impl ShardWriter {
             (piece, Some(head)) => {
                 let body = self.body.get_or_insert_with(|| Body::new(head, &self.sizes, out));
                 match piece {
+                    Chunk::Keys(keys) => body.keys(keys, out)?,
                     Chunk::Rows(rows) => body.rows(head, rows, out)?,
                     Chunk::Blocks(blocks) => body.blocks(head, &blocks, out)?,
                     Chunk::End(end) => return body.end(end).map(|()| true),
@@ -104,7 +105,10 @@ impl Body {
                 Shape::Dense(_) => blocks += entries,
             }
             let columns = columns(variable);
-            tensors.push(vec![0..0; columns.len()]);
+            tensors.push(vec![0..0; columns.len() + 2]);
+            for (index, (column, length)) in (columns.len()..).zip(key_columns(head, at)) {
+                all.extend((length > 0).then(|| (column, vec![length], at, index)));
+            }
             for (index, column) in columns.into_iter().enumerate() {
                 let shape = match (column.dtype, column.width) {
                     (_, Some(width)) => vec![entries, width as u64],
@@ -133,6 +137,14 @@ impl Body {
         let (lsn, newer_than, bytes) = (head.lsn(), head.newer_than(), start + end);
         let entry = ShardEntry { lsn, newer_than, attempt: 0, bytes, crc32: 0, rows, blocks };
         Body { entry, tensors }
+    }
+
+    fn keys(&mut self, keys: v1::SnapshotKeys, out: &mut Vec<Extent>) -> Result<(), Malformed> {
+        let at = variable_index(keys.variable);
+        let unknown = || Malformed::new("keys.variable", "is not in this snapshot");
+        let mut columns = vec![Bytes::new(); self.tensors.get(at).ok_or_else(unknown)?.len() - 2];
+        columns.extend([keys.removed, keys.counts]);
+        self.append(at, columns, out)
     }
 
     fn rows(
@@ -277,9 +289,12 @@ impl ShardFile {
                     (Chunk::Rows(rows), _) if rows.variable == variable.id.0 => {
                         size.entries += (rows.keys.len() / KEY_BYTES) as u64;
                     }
-                    (Chunk::Blocks(some), Shape::Dense(dense)) if some.variable == variable.id.0 => {
+                    (Chunk::Blocks(some), Shape::Dense(dense))
+                        if some.variable == variable.id.0 =>
+                    {
                         size.entries += some.blocks.len() as u64;
-                        let lengths = some.blocks.iter().map(|&block| dense.block_len(block) as u64);
+                        let lengths =
+                            some.blocks.iter().map(|&block| dense.block_len(block) as u64);
                         size.values += lengths.sum::<u64>();
                     }
                     _ => {}

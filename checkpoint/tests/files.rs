@@ -80,8 +80,7 @@ fn malformed_file_is_rejected_with_the_field_name() {
     assert_eq!(rejected("\"__metadata__\"", "\"_-metadata__\""), "__metadata__");
     assert_eq!(rejected(r#"\"newer_than\":0"#, r#"\"newer_than\":x"#), "__metadata__.downpour");
     for length_kept in [0, 4, 8, 100, length, file.len() - 1] {
-        let opened =
-            ShardReader::from_bytes("f", file[..length_kept].to_vec());
+        let opened = ShardReader::from_bytes("f", file[..length_kept].to_vec());
         assert!(matches!(opened, Err(Error::Structure { .. })), "{length_kept}");
     }
     let endless = [&u64::MAX.to_le_bytes()[..], &file[8..]].concat();
@@ -446,7 +445,8 @@ async fn export_has_the_newest_version_of_each_row_in_key_order() {
     let mut chain = vec![checkpoint(&catalog, 1, &[], 300).await];
     let mut expected = BTreeMap::new();
     for (version, rows) in [(1, 300), (2, 400), (3, 20)] {
-        let mut manifest = Manifest { checkpoint: CheckpointName::at(version, 1), ..chain[0].clone() };
+        let mut manifest =
+            Manifest { checkpoint: CheckpointName::at(version, 1), ..chain[0].clone() };
         for (shard, entry) in (0..).map(ShardId).zip(&mut manifest.files) {
             let mut pieces = pieces(shard, chain.last().unwrap().files[0].lsn, rows);
             for piece in &mut pieces {

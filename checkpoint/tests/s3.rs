@@ -27,8 +27,7 @@ async fn in_a_bucket() {
         let again = store.create(&name, bytes as u64, content()).await;
         assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
         store.fetch(&name, stored).await.unwrap();
-        let wrong =
-            store.fetch(&name, downpour_checkpoint::store::Stored { crc32: 1, ..stored });
+        let wrong = store.fetch(&name, downpour_checkpoint::store::Stored { crc32: 1, ..stored });
         assert!(matches!(wrong.await, Err(Error::Checksum { .. })));
     }
     let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));

@@ -141,8 +141,7 @@ impl Default for Config {
             raft_tick_ms: 50,
             raft_election_ticks: 10,
             compact_entries: 8192,
-            // An open transfer slows pushes to its shard and retains their log. Two concurrent
-            // transfers finish no sooner than two in sequence, and each stays open twice as long.
+            // An idle server needs several to use its cores. A busy one sends them in turn.
             transfers_per_server: 4,
             moves_max: 64,
             auto_rebalance: AutoRebalance::Off,

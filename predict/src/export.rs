@@ -18,7 +18,9 @@ use safetensors::SafeTensors;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::features::{FEATURES_FILE, Features, FileInfo, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns};
+use crate::features::{
+    FEATURES_FILE, Features, FileInfo, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns,
+};
 pub use crate::location::Destination;
 use crate::location::{Files, seal};
 use crate::onnx::proto::{FLOAT, TensorProto};
@@ -108,7 +110,8 @@ pub async fn write(
         report.iter().for_each(|report| report(verb, done, total, BYTES));
     };
     let written =
-        downpour_checkpoint::export::export(catalog, &chain, directory, MEMORY_BYTES_MAX, progress).await?;
+        downpour_checkpoint::export::export(catalog, &chain, directory, MEMORY_BYTES_MAX, progress)
+            .await?;
     let tables = manifest.variables.iter().filter_map(|variable| {
         let Shape::Table(table) = &variable.spec.shape else { return None };
         let written = written.iter().find(|it| it.name == variable.spec.name)?;

@@ -180,7 +180,7 @@ impl Follower {
             (delta.version, delta.created_ms) =
                 (manifest.checkpoint.to_string(), manifest.created_ms);
             for (shard, file) in (0..).map(ShardId).zip(&manifest.files) {
-                if file.rows + file.blocks > 0 {
+                if file.lsn > file.newer_than {
                     let reader = catalog.open_file(manifest, shard).await?;
                     delta = blocking(move || delta.read(reader)).await?;
                 }
@@ -259,10 +259,18 @@ impl Delta {
     /// fit the model.
     fn add(&mut self, piece: &Chunk) -> Option<()> {
         let spec = |id| self.variables.iter().find(|it| it.id.0 == id).map(|it| &it.spec);
+        let table = |id| {
+            let name = &spec(id)?.name;
+            self.base.tables.iter().position(|table| table.name == *name)
+        };
         match piece {
+            Chunk::Keys(keys) => {
+                let changes = &mut self.tables[table(keys.variable)?];
+                let removed = keys.removed.as_chunks().0.iter();
+                removed.for_each(|key| changes.remove(u64::from_le_bytes(*key)));
+            }
             Chunk::Rows(rows) => {
-                let name = &spec(rows.variable)?.name;
-                let index = self.base.tables.iter().position(|table| table.name == *name)?;
+                let index = table(rows.variable)?;
                 let mut row = vec![0f32; self.base.tables[index].dim];
                 let keys = rows.keys.as_chunks::<8>().0;
                 let stride = (rows.floats.len() / keys.len().max(1)).max(1);

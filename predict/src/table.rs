@@ -90,21 +90,30 @@ fn too_large(table: &str) -> Error {
     Error::model(format!("table {table:?}"), "has values too large for fp16; use f32 or int8 rows")
 }
 
+/// Marks a key whose row was evicted.
+const REMOVED: usize = usize::MAX;
+
 /// Rows that changed after the export.
 #[derive(Clone, Default)]
 pub(crate) struct Changes {
-    /// The start of each key's row in `floats`.
+    /// The start of each key's row in `floats`, or [`REMOVED`].
     starts: HashMap<u64, usize>,
     floats: Vec<f32>,
 }
 
 impl Changes {
     pub(crate) fn insert(&mut self, key: u64, row: &[f32]) {
-        let start = *self.starts.entry(key).or_insert(self.floats.len());
-        match self.floats.get_mut(start..start + row.len()) {
-            Some(old) => old.copy_from_slice(row),
-            None => self.floats.extend(row),
+        let start = self.starts.entry(key).or_insert(REMOVED);
+        if *start == REMOVED {
+            *start = self.floats.len();
+            self.floats.extend(row);
+        } else {
+            self.floats[*start..][..row.len()].copy_from_slice(row);
         }
+    }
+
+    pub(crate) fn remove(&mut self, key: u64) {
+        self.starts.insert(key, REMOVED);
     }
 }
 
@@ -214,7 +223,8 @@ impl Table {
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Row<'_> {
         let mut changes = self.changes.iter().rev();
-        if let Some(row) = changes.find_map(|it| Some(&it.floats[*it.starts.get(&key)?..])) {
+        if let Some(row) = changes.find_map(|it| Some(it.floats.get(*it.starts.get(&key)?..))) {
+            let Some(row) = row else { return Row::Unseen(key) };
             prefetch(row.as_ptr());
             return Row::Changed(&row[..self.dim]);
         }
@@ -253,7 +263,10 @@ impl Table {
         {
             let newer = std::mem::replace(&mut changes, Arc::unwrap_or_clone(older));
             for (&key, &start) in &newer.starts {
-                changes.insert(key, &newer.floats[start..][..self.dim]);
+                match newer.floats.get(start..) {
+                    Some(row) => changes.insert(key, &row[..self.dim]),
+                    None => changes.remove(key),
+                }
             }
         }
         table.changes.extend((!changes.starts.is_empty()).then(|| changes.into()));

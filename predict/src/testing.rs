@@ -33,6 +33,7 @@ const SCHEMA: &str = "encoding = 2\ndim = 2\n[[key]]\ncolumn = 'user'\n[[key]]\n
     pool = 'mean'\n[[number]]\ncolumn = 'price'\n[[label]]\ncolumn = 'click'";
 
 /// A row to store: its table (`user` or `tags`), the raw value, and the row's first element.
+/// NaN removes the row.
 pub type Row<'a> = (&'a str, &'a str, f32);
 
 /// The rows of [`write_export`].
@@ -136,7 +137,12 @@ fn variables() -> Vec<Variable> {
 }
 
 fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> {
-    let described = |it: &Variable| v1::SnapshotVariable { variable: Some(it.into()), steps: 1, table: None };
+    let described = |it: &Variable| {
+        let removed = rows.iter().filter(|row| row.0 == it.spec.name && row.2.is_nan()).count();
+        let table = v1::TableState { removed: removed as u64, ..Default::default() };
+        let table = (removed > 0).then_some(table);
+        v1::SnapshotVariable { variable: Some(it.into()), steps: 1, table }
+    };
     let mut pieces = vec![Chunk::Metadata(v1::SnapshotMetadata {
         lsn: lsn.0,
         newer_than: newer_than.0,
@@ -149,13 +155,21 @@ fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> 
     for (variable, table) in [(1, "user"), (2, "tags")] {
         pieces.extend(rows.iter().filter(|row| row.0 == table).map(|&(_, value, first)| {
             let keys = Salt::new(table).key(value.as_bytes()).to_le_bytes().to_vec().into();
+            if first.is_nan() {
+                return Chunk::Keys(v1::SnapshotKeys {
+                    variable,
+                    removed: keys,
+                    counts: bytes(&[]),
+                });
+            }
             let (lsns, floats) = (lsn.0.to_le_bytes().to_vec().into(), bytes(&[first, 0.37]));
-            Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats })
+            Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats, expected_rows: 0 })
         }));
     }
     let (blocks, lsns, floats) = (vec![0, 1], vec![lsn.0; 2], bytes(&[1.0, 0.0, 1.0, 0.0, weight]));
     pieces.push(Chunk::Blocks(v1::SnapshotBlocks { variable: 3, blocks, lsns, floats }));
-    pieces.push(Chunk::End(v1::SnapshotEnd { rows: rows.len() as u64, blocks: 2 }));
+    let rows = rows.iter().filter(|row| !row.2.is_nan()).count() as u64;
+    pieces.push(Chunk::End(v1::SnapshotEnd { rows, blocks: 2 }));
     pieces
 }
 

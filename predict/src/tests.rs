@@ -222,7 +222,9 @@ async fn follower_scores_like_a_fresh_export() {
         for step in 0..12u8 {
             let (x, user) =
                 (f32::from(step) / 7.0, ["ada", "grace", "alan"][usize::from(step % 3)]);
-            let changed = [("user", user, x), ("tags", "new", -x), ("tags", "a", x * x)];
+            // Some checkpoints evict a user, who returns in a later one.
+            let first = if [3, 4, 10].contains(&step) { f32::NAN } else { x };
+            let changed = [("user", user, first), ("tags", "new", -x), ("tags", "a", x * x)];
             // The full checkpoint lacks most rows, as if the servers had evicted them.
             let name = fixture.job.save(&changed[..=usize::from(step % 3)], x, step != 8).await;
             // The follower also has to catch up with several checkpoints at once.

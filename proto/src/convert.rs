@@ -2,10 +2,10 @@
 
 pub mod clock;
 pub mod delta;
+mod storage;
 mod task_queue;
 pub mod validate;
 mod validation;
-mod storage;
 mod variable;
 
 use std::collections::BTreeSet;

@@ -141,7 +141,7 @@ enum Command {
     /// Manage training jobs
     #[command(subcommand)]
     Job(job::Command),
-    /// Load rows into embedding tables
+    /// List embedding tables, limit their memory, and load rows into them
     #[command(subcommand)]
     Table(table::Command),
     /// List and evict workers

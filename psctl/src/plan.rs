@@ -349,7 +349,7 @@ async fn wait(
         let unsent = |step: &&Step| {
             let shard = step.shard_in(cluster)?;
             let is_promoting = step.action == "promote" && !shard.serves;
-            shard.moving.as_ref().map(|_| shard.unsent_bytes).or(is_promoting.then_some(0))
+            shard.moving.as_ref().map(|_| shard.unsent_bytes).or_else(|| is_promoting.then_some(0))
         };
         steps.iter().filter_map(unsent).collect()
     };

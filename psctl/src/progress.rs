@@ -100,7 +100,10 @@ mod tests {
         let line = |work, unit, seconds| line("read", work, unit, Duration::from_secs(seconds));
         assert_eq!(line((0, 8), "shards", 4), "read 0 of 8 shards");
         assert_eq!(line((2, 8), "shards", 0), "read 2 of 8 shards");
-        assert_eq!(line((6, 36), "shards", 4), "read 6 of 36 shards, 1.5 shards/s, 20 seconds left");
+        assert_eq!(
+            line((6, 36), "shards", 4),
+            "read 6 of 36 shards, 1.5 shards/s, 20 seconds left"
+        );
         assert_eq!(
             line((1 << 30, 4 << 30), BYTES, 4),
             "read 1.00 GiB of 4.00 GiB, 256.00 MiB/s, 12 seconds left"

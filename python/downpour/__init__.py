@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from downpour._optimizer import Optimizer
     from downpour._predict import Model, load
     from downpour._schema import Schema
+    from downpour._storage import Storage
     from downpour._table import Table
 
 __all__ = [
@@ -61,6 +62,7 @@ __all__ = [
     "Optimizer",
     "RolledBackError",
     "Schema",
+    "Storage",
     "Table",
     "UsageError",
     "Validation",
@@ -89,6 +91,7 @@ _DEFINED_IN = {
     "Model": "_predict",
     "Optimizer": "_optimizer",
     "Schema": "_schema",
+    "Storage": "_storage",
     "Table": "_table",
     "Validation": "_loader",
     "connect": "_cluster",
@@ -99,7 +102,7 @@ _DEFINED_IN = {
 }
 
 
-_WITHOUT_TORCH = {"Model", "Schema", "init", "load", "optim", "ray", "spark"}
+_WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
 _WITHOUT_TORCH |= {"worker_count", "worker_index"}
 
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 _Keys: TypeAlias = NDArray[np.int64]
 _Floats: TypeAlias = NDArray[np.float32]
 _Optimizer: TypeAlias = tuple[str, dict[str, float]]
-_Table: TypeAlias = tuple[str, int, tuple[str, float, float]]
+_Table: TypeAlias = tuple[str, int, tuple[str, float, float], Sequence[tuple[str, str]] | None]
 _Shapes: TypeAlias = Sequence[tuple[str, Sequence[int]]]
 
 VERSION: str

@@ -286,7 +286,10 @@ class EmbeddingBagCollection(EmbeddingModule):
             it if isinstance(it, EmbeddingBagConfig) else _from_torchrec(it, is_weighted)
             for it in _check.instance("tables", tables, Iterable, "a list")  # type: ignore[type-abstract]
         ]
-        checked = [TableDefinition.checked(it.name, it.embedding_dim, it.init, it.storage) for it in configs]
+        checked = [
+            TableDefinition.checked(it.name, it.embedding_dim, it.init, it.storage)
+            for it in configs
+        ]
         distinct = {table.name: table for table in checked}
         if not checked:
             raise ValueError("tables must not be empty")
@@ -325,7 +328,8 @@ class EmbeddingBagCollection(EmbeddingModule):
         features, storage = schema.features, schema._storage
         pooled = [feature for feature in features if feature.pooling != "padded"]
         configs = [
-            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init, storage.get(it.table)) for it in pooled
+            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init, storage.get(it.table))
+            for it in pooled
         ]
         module = cls(configs, is_weighted=any(feature.weighted for feature in features))
         module._follows_input = not module._is_weighted

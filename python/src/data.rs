@@ -1,5 +1,6 @@
 //! Schemas, hashing and reading, none of which needs a cluster.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use downpour_core::protocol::task_queue::TaskOrder;
@@ -67,7 +68,7 @@ impl Schema {
         raise(py, self.0.with_default_encoding(encoding).map(Self).map_err(Into::into))
     }
 
-    /// Returns, as JSON, the schema's source form and its features, numbers and labels.
+    /// Returns, as JSON, the schema's source form and its features, numbers, labels and storage.
     fn describe(&self) -> String {
         let features = self.0.features().iter().map(|feature| {
             let (hashed, weighted) = match &feature.source {
@@ -82,7 +83,12 @@ impl Schema {
                 "hashed": hashed, "weighted": weighted, "keep": feature.keep,
             })
         });
+        let storage = self.0.features().iter().filter_map(|feature| {
+            let settings = self.0.storage(&feature.table)?.settings();
+            Some((&feature.table, BTreeMap::from(settings)))
+        });
         json!({
+            "storage": BTreeMap::from_iter(storage),
             "spec": self.0.spec(),
             "features": Vec::from_iter(features),
             "numbers": Vec::from_iter(self.0.numbers().iter().map(|number| &number.column)),

@@ -204,3 +204,38 @@ def test_local_changes_of_shared_weights_are_errors(job):
         train(model, optimizer)
     with pytest.raises(downpour.UsageError, match="load_state_dict"):
         model.load_state_dict(model.state_dict())
+
+
+def test_storage_admits_rounds_and_evicts_rows(job):
+    storage = downpour.Storage(precision="bf16", admit_after=2, max_rows=20)
+    model = downpour.nn.Embedding("t", DIM, storage=storage)
+    optimizer = job.optimizer(model)
+
+    def step(ids):
+        optimizer.zero_grad()
+        model(torch.tensor(ids)).sum().backward()
+        optimizer.step()
+
+    step([1, 2, 2])
+    step([1, 3])
+    keys, rows = job.table("t").to_numpy()
+    assert keys.tolist() == [1]
+    assert torch.equal(torch.tensor(rows).bfloat16().float(), torch.tensor(rows))
+    for _ in range(2):
+        step(list(range(100, 300)))
+    assert 10 < len(stored(job)) <= 20
+    with pytest.raises(downpour.UsageError, match="max_bytes"):
+        downpour.Storage(max_bytes="a lot")
+
+
+def test_storage_comes_from_a_schema():
+    key = [{"columns": ["user", "item"]}]
+    sections = [{"admit_after": 2}, {"names": "u*", "max_rows": 5}]
+    module = downpour.nn.EmbeddingBagCollection.from_schema(
+        {"dim": 2, "key": key, "table": sections}
+    )
+    found = {table.name: dict(table.storage) for table in module._tables.values()}
+    assert (found["user"]["max_rows"], found["item"]["max_rows"]) == ("5", "none")
+    assert found["item"]["admit_after"] == "2"
+    with pytest.raises(downpour.DownpourError, match="matches no table"):
+        downpour.Schema({"dim": 2, "key": key, "table": [{"names": "site"}]})

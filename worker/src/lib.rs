@@ -71,12 +71,12 @@ mod train;
 
 pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
-    self as engine, Adagrad, Adam, AdamW, BestScore, CheckOptions, Checkpoints, DataCheck, Dataset,
-    Encoded, Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, LabelUse, Length,
-    LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths,
-    Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Schedule, Schema,
-    Sgd, Source, Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,
-    ValidationSummary, WarmStart,
+    self as engine, Adagrad, Adam, AdamW, Age, BestScore, CheckOptions, Checkpoints, DataCheck,
+    Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
+    LabelUse, Length, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec,
+    Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad,
+    Schedule, Schema, Sgd, Source, Staleness, StartPosition, Storage, Table, TableHandle, Targets,
+    Transport, Validation, ValidationSummary, WarmStart,
 };
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;

@@ -85,19 +85,19 @@ pub(crate) struct Bench {
     #[arg(long)]
     pub(crate) quick: bool,
     /// Also benchmark training, which needs LibTorch
-    #[arg(long)]
+    #[arg(long, group = "kind")]
     pub(crate) train: bool,
     /// Compare the Python package with plain PyTorch instead
-    #[arg(long, conflicts_with = "train")]
+    #[arg(long, group = "kind")]
     pub(crate) python: bool,
     /// Compare the file readers with pyarrow, and an object store with local files, instead
-    #[arg(long, conflicts_with_all = ["train", "python"])]
+    #[arg(long, group = "kind")]
     pub(crate) data: bool,
     /// Compare the model server with PyTorch behind FastAPI instead
-    #[arg(long, conflicts_with_all = ["train", "python", "data"])]
+    #[arg(long, group = "kind")]
     pub(crate) serve: bool,
     /// Time drains, checkpoints and recovery, next to the disk and a raw socket, instead
-    #[arg(long, conflicts_with_all = ["train", "python", "data", "serve"])]
+    #[arg(long, group = "kind")]
     pub(crate) state: bool,
     /// Size of the job of --state, in MiB [default: 2048, or 256 with --quick]
     #[arg(long, requires = "state")]
@@ -106,8 +106,11 @@ pub(crate) struct Bench {
     #[arg(long, requires = "state", value_name = "DIR")]
     pub(crate) bin_dir: Option<PathBuf>,
     /// Measure a coordinator with up to 200 simulated servers and 2,000 workers instead
-    #[arg(long, conflicts_with_all = ["train", "python", "data", "serve"])]
+    #[arg(long, group = "kind")]
     pub(crate) coordinator: bool,
+    /// Compare the memory and the AUC of compact tables with those of the defaults instead
+    #[arg(long, group = "kind")]
+    pub(crate) memory: bool,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -201,6 +204,7 @@ mod tests {
             mib: None,
             bin_dir: None,
             coordinator: false,
+            memory: false,
             output,
         };
         for (line, expected) in [

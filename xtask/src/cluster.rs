@@ -82,11 +82,19 @@ pub(crate) fn bench_data(root: &Path, bench: Bench) -> Result<()> {
     process::exec(&mut python)
 }
 
-/// Uses the profile of `cargo xtask train` and of the Python package.
 pub(crate) fn bench_serve(root: &Path, bench: Bench) -> Result<()> {
-    let mut python = crate::sdk::with_fastapi(root)?;
+    run_script(root, crate::sdk::with_fastapi(root)?, "bench/serve.py", &bench)
+}
+
+pub(crate) fn bench_memory(root: &Path, bench: Bench) -> Result<()> {
+    python::check()?;
+    run_script(root, process::command(root, "python3"), "bench/memory.py", &bench)
+}
+
+/// Uses the profile of `cargo xtask train` and of the Python package.
+fn run_script(root: &Path, mut python: Command, script: &str, bench: &Bench) -> Result<()> {
     build(root, "demo", &PROGRAMS, "psctl")?;
-    python.args(["bench/serve.py", "--bin-dir"]).arg(process::binaries("demo")?);
+    python.args([script, "--bin-dir"]).arg(process::binaries("demo")?);
     python.args(bench.quick.then_some("--quick"));
     if bench.output == Output::Json {
         python.args(["-o", "json"]);
@@ -98,7 +106,7 @@ pub(crate) fn bench_serve(root: &Path, bench: Bench) -> Result<()> {
 pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
     let mut state = build(root, "release", &[BENCH], BENCH.1)?;
     state.arg("state");
-    state.args(bench.mib.or(bench.quick.then_some(256)).map(|mib| format!("--mib={mib}")));
+    state.args(bench.mib.or_else(|| bench.quick.then_some(256)).map(|mib| format!("--mib={mib}")));
     if let Some(dir) = bench.bin_dir {
         // The benchmark runs in the root of the repository.
         let dir =

@@ -55,6 +55,7 @@ fn run(command: Command) -> Result<()> {
         Command::Bench(bench) if bench.python => sdk::bench(root, bench)?,
         Command::Bench(bench) if bench.data => cluster::bench_data(root, bench)?,
         Command::Bench(bench) if bench.serve => cluster::bench_serve(root, bench)?,
+        Command::Bench(bench) if bench.memory => cluster::bench_memory(root, bench)?,
         Command::Bench(bench) if bench.state => cluster::bench_state(root, bench)?,
         Command::Bench(bench) if bench.coordinator => cluster::bench_coordinator(root, bench)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,

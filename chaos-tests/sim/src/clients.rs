@@ -104,7 +104,8 @@ pub(crate) fn random_storage(rng: &mut Rng) -> Storage {
 
 fn evicted_table(seed: u64) -> VariableSpec {
     let table = TableSpec::new(EVICTED_DIM as u32, Init::Uniform { low: -1.0, high: 1.0 }, EVICTED);
-    let shape = Shape::Table(TableSpec { storage: random_storage(&mut Rng::new(seed, 201)), ..table });
+    let shape =
+        Shape::Table(TableSpec { storage: random_storage(&mut Rng::new(seed, 201)), ..table });
     VariableSpec { name: EVICTED.into(), optimizer: OptimizerSpec::Adagrad(ADAGRAD), shape }
 }
 
@@ -124,7 +125,8 @@ async fn join(shared: &Shared) -> Result<(Session, Vec<Defined>), Error> {
     let job = Job::Create(cluster::job(shared));
     let options = SessionOptions::worker("trainer");
     let session = Session::open(&cluster::coordinators(), &job, options).await?;
-    let variables = [trained_table(), counted_tensor(), convergence::table(), evicted_table(shared.seed)];
+    let variables =
+        [trained_table(), counted_tensor(), convergence::table(), evicted_table(shared.seed)];
     let defined = session.define_with_values(&variables, &[&[], &[0.0; 7], &[], &[]]).await?;
     Ok((session, defined))
 }

@@ -90,8 +90,12 @@ impl Store {
         let read = self.objects.get_range(&self.path(object), range.clone()).await;
         let bytes = read.map_err(|source| self.map_error(object, source))?;
         if bytes.len() as u64 != range.end - range.start {
-            let problem = format!("the store returned {} bytes for the range {range:?}", bytes.len());
-            return Err(Error::Io { object: self.full_name(object), source: io::Error::other(problem) });
+            let problem =
+                format!("the store returned {} bytes for the range {range:?}", bytes.len());
+            return Err(Error::Io {
+                object: self.full_name(object),
+                source: io::Error::other(problem),
+            });
         }
         Ok(bytes)
     }

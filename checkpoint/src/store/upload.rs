@@ -169,7 +169,7 @@ impl Upload {
 
     async fn complete(&mut self) -> Result<Stored, Error> {
         let crc32 = self.checksum.finish(self.bytes).ok_or_else(|| self.wrong_size())?;
-        let Upload { store, object, .. } = &*self;
+        let (store, object) = (&self.store, &self.object);
         let failed = |source| store.map_error(object, source);
         match &mut self.target {
             Target::Memory(content) => {

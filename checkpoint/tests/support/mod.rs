@@ -68,7 +68,11 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         clock: 12,
         variables: variables()
             .iter()
-            .map(|variable| v1::SnapshotVariable { variable: Some(variable.into()), steps: rows, table: None })
+            .map(|variable| v1::SnapshotVariable {
+                variable: Some(variable.into()),
+                steps: rows,
+                table: None,
+            })
             .collect(),
         epochs: vec![v1::SnapshotEpoch { epoch: 2, previous_lsn: 0 }],
         closed: Some(v1::ClosedSessions { high_water: 4, open: vec![3] }),
@@ -99,6 +103,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
                     lines += keys.len() as u64;
                     all.push(Chunk::Rows(v1::SnapshotRows {
                         variable: id,
+                        expected_rows: 0,
                         keys: keys
                             .iter()
                             .flat_map(|key| key.to_le_bytes())
@@ -159,6 +164,7 @@ pub fn normalize(pieces: &[Chunk]) -> (String, Vec<v1::SnapshotSession>, Entries
         match piece {
             Chunk::Metadata(one) => metadata = format!("{one:?}"),
             Chunk::Sessions(some) => sessions.extend(some.sessions.iter().cloned()),
+            Chunk::Keys(_) => panic!("these tables have the default storage"),
             Chunk::Contribution(_) => panic!("shard files contain no contributions"),
             Chunk::Rows(rows) => {
                 let words = |bytes: &[u8]| {

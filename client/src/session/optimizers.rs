@@ -22,9 +22,9 @@ const CLOCK_KEYS: u64 = 64;
 const UNKNOWN_TIME: ScheduleTime = ScheduleTime { clock: u64::MAX, epoch: 0.0 };
 
 impl Session {
-    /// Changes the optimizers or storage of any number of variables atomically, and returns each changed
-    /// variable as it was and as it is now. The change applies to all later pushes of this session,
-    /// and to other sessions as soon as the servers learn of it.
+    /// Changes the optimizers or storage of any number of variables atomically, and returns each
+    /// changed variable as it was and as it is now. The change applies to all later pushes of this
+    /// session, and to other sessions as soon as the servers learn of it.
     ///
     /// `change` is called with each variable and the job's current time, and edits it with methods
     /// such as [`Variable::set_optimizer`]. It may be called more than once.
@@ -169,7 +169,7 @@ fn check_memory(
                 more.div_ceil(1 << 20),
                 server.node
             );
-            return Err(Error::invalid("optimizer", problem));
+            return Err(Error::invalid("change", problem));
         }
     }
     Ok(())

@@ -183,7 +183,8 @@ async fn watch_sends_only_what_the_watcher_lacks() {
         };
         // No learner replaces the removed replica on a cordoned server.
         let admission = v1::Admission::Cordoned.into();
-        let cordon = v1::AdmitNodeRequest { node: change.remove[0].node, admission };
+        let cordon =
+            v1::AdmitNodeRequest { node: change.remove[0].node, admission, within_ms: None };
         group.operator(1).admit_node(cordon).await.unwrap();
         assert!(next(&mut client.0).await.deltas.is_empty());
         assert!(next(&mut old_client).await.jobs.is_empty());

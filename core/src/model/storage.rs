@@ -11,6 +11,8 @@ use crate::model::spec::{InvalidSpec, check_range};
 pub const ROW_OVERHEAD_BYTES: u64 = 24;
 /// Upper bound on the bytes per row that a table uses to remember which rows it removed.
 const REMOVAL_BYTES: u64 = 8;
+/// A byte budget reserves `1 / SLACK_DIVISOR` for memory that is allocated but holds no row yet.
+const SLACK_DIVISOR: u64 = 16;
 /// The default of [`Storage::admission_bytes`] for a table without a smaller budget.
 const ADMISSION_BYTES: u64 = 256 << 20;
 /// By default, the admission counters take at most `1 / ADMISSION_DIVISOR` of a budget.
@@ -18,7 +20,7 @@ const ADMISSION_DIVISOR: u64 = 8;
 /// Maximum number of runs after which rows can expire. A table remembers the end of each.
 const RUNS_MAX: u64 = 1000;
 
-const BYTE_UNITS: [(&str, u64); 9] = [
+const BYTE_UNITS: [(&str, u64); 10] = [
     ("TiB", 1 << 40),
     ("TB", 1_000_000_000_000),
     ("GiB", 1 << 30),
@@ -26,6 +28,7 @@ const BYTE_UNITS: [(&str, u64); 9] = [
     ("MiB", 1 << 20),
     ("MB", 1_000_000),
     ("KiB", 1 << 10),
+    ("KB", 1000),
     ("B", 1),
     ("", 1),
 ];
@@ -114,7 +117,9 @@ impl Storage {
             (text != "none").then(|| parser(text).ok_or_else(invalid)).transpose()
         }
         let size = |field| {
-            parse((field, text), "a size such as 512MiB or 2GB", |it| quantity(it, &BYTE_UNITS))
+            parse((field, text), "a whole size such as 1536MiB or 2GB", |it| {
+                quantity(it, &BYTE_UNITS)
+            })
         };
         match name {
             "precision" => {
@@ -214,7 +219,7 @@ impl Storage {
     /// Returns the eviction policy, or `None` if the table never evicts.
     #[must_use]
     pub fn policy(&self) -> Option<Eviction> {
-        self.eviction.or(self.max_rows.or(self.max_bytes).map(|_| Eviction::Lru))
+        self.eviction.or_else(|| self.max_rows.or(self.max_bytes).map(|_| Eviction::Lru))
     }
 
     /// Returns true if each row stores the number of its updates.
@@ -241,7 +246,8 @@ impl Storage {
     pub fn counter_bytes(&self, layout: RowLayout) -> u64 {
         let of_rows = self.max_rows.map(|rows| rows.saturating_mul(layout.row_bytes()));
         let budgets = [of_rows, self.max_bytes].into_iter().flatten();
-        let default = budgets.map(|bytes| bytes / ADMISSION_DIVISOR).fold(ADMISSION_BYTES, u64::min);
+        let default =
+            budgets.map(|bytes| bytes / ADMISSION_DIVISOR).fold(ADMISSION_BYTES, u64::min);
         if self.admit_after > 1 { self.admission_bytes.unwrap_or(default) } else { 0 }
     }
 
@@ -250,7 +256,8 @@ impl Storage {
     #[must_use]
     pub fn shard_rows_max(&self, layout: RowLayout, shards: u32) -> Option<u64> {
         let in_bytes = self.max_bytes.map(|bytes| {
-            bytes.saturating_sub(self.counter_bytes(layout)) / (layout.row_bytes() + REMOVAL_BYTES)
+            let for_rows = bytes.saturating_sub(self.counter_bytes(layout));
+            (for_rows - for_rows / SLACK_DIVISOR) / (layout.row_bytes() + REMOVAL_BYTES)
         });
         let rows = [self.max_rows, in_bytes].into_iter().flatten().min()?;
         Some((rows / u64::from(shards)).max(1))
@@ -461,7 +468,7 @@ mod tests {
         let all = storage(&given);
         assert_eq!(
             all.to_string(),
-            "precision bf16, admit_after 3, admission_bytes 1000B, expire_after 2d, \
+            "precision bf16, admit_after 3, admission_bytes 1KB, expire_after 2d, \
              max_rows 1000, max_bytes 2GiB, eviction lfu"
         );
         assert_eq!(Storage::default().merged(&Storage::default(), &all), all);
@@ -495,7 +502,7 @@ mod tests {
         let settings = [BF16, ("admit_after", "2"), ("max_bytes", "8MB")];
         let (storage, layout) = (storage(&settings), layout(&settings, 32, OptimizerKind::Adagrad));
         assert_eq!((layout.row_bytes(), storage.counter_bytes(layout)), (24 + 128, 1_000_000));
-        assert_eq!(storage.shard_rows_max(layout, 10), Some(7_000_000 / 160 / 10));
+        assert_eq!(storage.shard_rows_max(layout, 10), Some(7_000_000 / 16 * 15 / 160 / 10));
         assert_eq!(Storage::default().shard_rows_max(layout, 10), None);
     }
 

@@ -87,8 +87,8 @@ impl Job {
     /// training, by the job's stored schema. `progress` receives the number of rows checked so far.
     ///
     /// # Errors
-    /// Fails if the job has no such table or does not say how its IDs are hashed, and as
-    /// [`VectorFiles::check`] does.
+    /// Fails if the job has no such table or does not say how its IDs are hashed, if the rows
+    /// exceed the table's budget, and as [`VectorFiles::check`] does.
     pub fn import(
         &self,
         table: &str,
@@ -123,7 +123,20 @@ impl Job {
         target.width = columns.len();
         options.files.columns = Columns::Many(options.files.columns).expand()?;
         let rows = options.files.check(&target, progress)?;
+        if let Some(budget) = self.row_budget(table).filter(|&budget| rows > budget) {
+            return Err(Error::usage(format!(
+                "the files have {rows} rows, but the budget of table {table:?} is {budget} rows; \
+                 raise it with `psctl table set`"
+            )));
+        }
         Ok(Import { job: self.clone(), table: handle, files: options.files, target, rows, columns })
+    }
+
+    /// Returns the number of rows that a table may hold, or `None` if it has no budget.
+    pub(super) fn row_budget(&self, table: &str) -> Option<u64> {
+        let state = self.session().state();
+        let (spec, shards) = (&state.variable_named(table)?.spec, state.view.spec.shards);
+        Some(spec.storage().shard_rows_max(spec.row_layout()?, shards)? * u64::from(shards))
     }
 
     fn assign(

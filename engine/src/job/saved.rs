@@ -8,12 +8,11 @@ use std::fmt;
 use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::export::DENSE_FILE;
 use downpour_checkpoint::manifest::Manifest;
-use downpour_checkpoint::write::Scratch;
 use downpour_client::Session;
 use downpour_core::id::ShardId;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
-use downpour_core::model::tensor_bytes::floats;
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_data::TensorFile;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1::snapshot_chunk::Chunk;
@@ -208,15 +207,14 @@ impl SavedModel {
         wanted: impl Fn(&str) -> bool,
         mut add: impl FnMut(&VariableSpec, Piece) -> Result<()>,
     ) -> Result<()> {
-        let scratch = Scratch::default();
         for shard in (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(ShardId) {
             let files = chain_files(chain, shard).map_err(|bad| bad.in_object(&self.name))?;
             // Files are read from the newest to the oldest, and the first version of a row counts.
             let mut seen = HashSet::new();
             for (position, (manifest, _)) in files.into_iter().enumerate().rev() {
-                let mut file = self
-                    .cluster
-                    .block_on_interruptible(catalog.open_file(manifest, shard, &scratch))?;
+                let mut file =
+                    self.cluster.block_on_interruptible(catalog.open_file(manifest, shard))?;
+                let mut removed = Vec::new();
                 while let Some(chunk) = file.next_piece()? {
                     let (id, keys, values): (_, Vec<u64>, _) = match chunk {
                         Chunk::Rows(rows) => {
@@ -225,6 +223,11 @@ impl SavedModel {
                         Chunk::Blocks(it) => {
                             (it.variable, it.blocks.into_iter().map(u64::from).collect(), it.floats)
                         }
+                        Chunk::Keys(it) => {
+                            let keys = Keys::trusted(&it.removed);
+                            removed.extend(keys.iter().map(|key| (it.variable, key)));
+                            continue;
+                        }
                         _ => continue,
                     };
                     let header = file.header();
@@ -232,6 +235,7 @@ impl SavedModel {
                     let found = variables.find(|(it, _)| it.id.0 == id && wanted(&it.spec.name));
                     let Some((variable, stored)) = found else { continue };
                     let mut piece = Piece { steps: Some(stored.steps), ..Piece::default() };
+                    let update_count = usize::from(variable.spec.storage().counts_updates());
                     // A chunk has rows of equal size, or one block.
                     for (&key, row) in keys.iter().zip(values.chunks(values.len() / keys.len())) {
                         let is_newest = if position == 0 {
@@ -241,13 +245,17 @@ impl SavedModel {
                         };
                         if is_newest {
                             piece.keys.push(key);
-                            piece.values.extend(floats(row));
+                            piece
+                                .values
+                                .extend(floats(&row[..row.len() - update_count * FLOAT_BYTES]));
                         }
                     }
                     if !piece.keys.is_empty() {
                         add(&variable.spec, piece)?;
                     }
                 }
+                // A file's removals apply only to older files.
+                seen.extend(removed);
             }
         }
         Ok(())

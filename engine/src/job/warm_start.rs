@@ -266,6 +266,11 @@ impl Job {
                 tracing::info!("warm start: `{name}` starts fresh: {reason}");
                 continue;
             }
+            if let Some(budget) = self.row_budget(name).filter(|&budget| rows as u64 > budget) {
+                tracing::warn!(
+                    "warm start: `{name}` keeps at most {budget} of {rows} rows, its budget"
+                );
+            }
             let rows = if matches!(spec.shape, Shape::Table(_)) {
                 format!("{rows} rows of ")
             } else {

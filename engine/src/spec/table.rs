@@ -82,9 +82,9 @@ impl Table {
         self
     }
 
-    /// Sets how the rows are stored, which keys get one, and when rows are removed. Unlike the other
-    /// settings of a table, these may differ from run to run. Default: the current settings of an
-    /// existing table, or else [`Storage::default`].
+    /// Sets how the rows are stored, which keys get one, and when rows are removed. Unlike the
+    /// other settings of a table, these may differ from run to run. Default: the current settings
+    /// of an existing table, or else [`Storage::default`].
     ///
     /// ```
     /// # use downpour_engine::{Age, RowFormat, Storage, Table};

@@ -56,7 +56,7 @@ impl TryFrom<v1::Storage> for Storage {
                 (Some(_), Some(_)) => {
                     return Err(Invalid::new("storage.expire_runs", "excludes expire_seconds"));
                 }
-                (seconds, runs) => seconds.map(Age::Seconds).or(runs.map(Age::Runs)),
+                (seconds, runs) => seconds.map(Age::Seconds).or_else(|| runs.map(Age::Runs)),
             },
             max_rows: set(wire.max_rows),
             max_bytes: set(wire.max_bytes),

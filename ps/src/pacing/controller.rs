@@ -47,7 +47,7 @@ struct Policy {
 fn policy(priority: Priority) -> Policy {
     let (weight, budget_min, tolerance) = match priority {
         Priority::Rebalance => (1.0, 0.1, 0.1),
-        Priority::Drain => (2.0, 0.1, 0.2),
+        Priority::Drain => (2.0, 0.1, 0.25),
         // Checkpoints recur, so they tolerate less than a drain does.
         Priority::Checkpoint => (8.0, 0.15, 0.1),
         Priority::Deadline => (32.0, 0.25, 0.35),
@@ -345,7 +345,7 @@ mod tests {
         let queueing = |cores: f64| (10_000.0, 1e-3 * (1.0 + cores));
         let mut model = Model::new(0);
         model.run(3, [], queueing);
-        assert_near(model.run(20, [Priority::Drain], queueing)[0], 0.25);
+        assert_near(model.run(20, [Priority::Drain], queueing)[0], 1.0 / 3.0);
     }
 
     #[test]

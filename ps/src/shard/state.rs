@@ -85,6 +85,7 @@ struct VariableState {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request a cache miss")]
 enum Parameters {
     Table(Table),
     Dense(Dense),
@@ -459,6 +460,7 @@ impl ShardState {
             return Err(Invalid::new("rows.keys", format!("key {key} belongs to another shard")));
         }
         let twice = |key| Invalid::new("rows.keys", format!("key {key} appears twice"));
+        table.reserve(rows.expected_rows, rows.floats.len());
         table.restore(keys, lsns, &rows.floats, base).map_err(twice)?;
         Ok(keys.len() as u64)
     }
@@ -770,7 +772,7 @@ impl snapshot::Parameters for SnapshotParameters<'_> {
         match &mut self.0[id.0 as usize - 1].parameters {
             Parameters::Table(table) => {
                 let (rows, end) = table.read_snapshot(snapshot, bytes_max);
-                ((!rows.is_empty() || !end).then(|| rows_chunk(id, rows)), end)
+                ((!rows.is_empty() || !end).then(|| rows_chunk(id, rows, table.rows())), end)
             }
             Parameters::Dense(dense) => {
                 let (blocks, end) = dense.read_snapshot(snapshot, bytes_max);

@@ -13,6 +13,8 @@ use crate::storage::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
+/// With small slabs, each size is used this many times as often.
+const SMALL_SLABS_SLOWDOWN: usize = 32;
 
 /// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab and never
 /// copies rows.
@@ -31,6 +33,8 @@ pub(crate) struct Arena {
     /// Number of low bits of a row number that hold the offset within the slab.
     offset_bits: u32,
     len: usize,
+    /// Whether slabs grow more slowly, so that the unused part of the last one fits into a budget.
+    pub(crate) has_small_slabs: bool,
 }
 
 /// A slab of rows.
@@ -51,6 +55,7 @@ impl Arena {
             spare: None,
             offset_bits: capacity.next_power_of_two().ilog2(),
             len: 0,
+            has_small_slabs: false,
         }
     }
 
@@ -80,7 +85,8 @@ impl Arena {
     /// Panics when the row numbers are exhausted, at about 2^32 rows.
     pub(crate) fn push(&mut self) -> u32 {
         if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
-            let new = || Slab::new(slab_bytes(self.slabs.len(), self.width));
+            let slowdown = if self.has_small_slabs { SMALL_SLABS_SLOWDOWN } else { 1 };
+            let new = || Slab::new(slab_bytes(self.slabs.len() / slowdown, self.width));
             let slab = self.spare.take().unwrap_or_else(new);
             let capacity = capacity(slab.bytes(), self.width);
             self.slabs.push(RowSlab { slab, len: 0, capacity });

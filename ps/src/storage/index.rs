@@ -164,13 +164,23 @@ impl Index {
         hash_of: impl Fn(u32) -> u64,
     ) {
         if self.pages.is_empty() {
-            self.pages.resize_with(PAGES_MAX, || None);
-            self.pages[0] = Some(Page::new());
+            self.reserve(1);
         }
         self.put(hash, row);
         self.len += 1;
         if self.len >= self.step_at {
             self.step(prefetch_row, hash_of);
+        }
+    }
+
+    /// Grows an index that has no pages yet to the size that it would have with `rows` rows.
+    pub(crate) fn reserve(&mut self, rows: usize) {
+        if self.pages.is_empty() {
+            self.pages.resize_with(PAGES_MAX, || None);
+            self.pages[0] = Some(Page::new());
+            while rows >= self.step_at {
+                self.step(|_| (), |_| unreachable!("the index has no rows"));
+            }
         }
     }
 

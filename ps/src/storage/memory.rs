@@ -5,13 +5,12 @@
 //! requests, the program itself) is *sampled* as resident memory minus slabs. Its recent peak is
 //! used, because it fluctuates between samples.
 //!
-//! Only new keys are rejected, unless their table evicts.
-//!
-//! Initial values of dense variables are always accepted, because they
-//! are small and known in advance. Replicated records are always accepted too, because backups
-//! report their headroom to the primary, which admitted them. Contributions to rounds have their
-//! own limit and are exempt here, because a round cannot end without them. The rows that a
-//! contribution may create count from the time it arrives, once per session that names a new key.
+//! Only new keys are rejected, unless their table evicts. Initial values of dense variables are
+//! always accepted, because they are small and known in advance. Replicated records are always
+//! accepted too, because backups report their headroom to the primary, which admitted them.
+//! Contributions to rounds have their own limit and are exempt here, because a round cannot end
+//! without them. The rows that a contribution may create count from the time it arrives, once per
+//! session that names a new key.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -150,8 +150,10 @@ impl RowSnapshots {
     pub(crate) fn before_move(&mut self, arena: &Arena, from: u32, to: u32) {
         let header = arena.header(from);
         for snapshot in self.0.iter_mut().filter(|_| !planted(Bug::MissMovedRow)) {
-            if (to + 1..=from).contains(&snapshot.next) && snapshot.range.contains(row_lsn(header))
-            {
+            let crosses = |cursor| to < cursor && cursor <= from;
+            let belongs = snapshot.range.contains(row_lsn(header));
+            snapshot.rows += u64::from(belongs && crosses(snapshot.uncounted));
+            if belongs && crosses(snapshot.next) {
                 snapshot.saved.extend_from_slice(header);
                 snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(from)));
             }
@@ -386,7 +388,9 @@ impl Snapshots {
             let removed = rest.removed.split_to(bytes.min(rest.removed.len()));
             let counts = rest.counts.split_to(bytes.min(rest.counts.len()));
             let keys = v1::SnapshotKeys { variable: rest.variable, removed, counts };
-            snapshot.keys.pop_front_if(|rest| rest.removed.is_empty() && rest.counts.is_empty());
+            if rest.removed.is_empty() && rest.counts.is_empty() {
+                snapshot.keys.pop_front();
+            }
             return Ok(Chunk::Keys(keys));
         }
         // Saved rows occupy memory, so return them first once they fill a chunk.
@@ -447,12 +451,13 @@ fn session_to_proto(session: SessionId, session_state: &SessionState) -> v1::Sna
 }
 
 /// Builds a chunk from the rows read from a table.
-pub(crate) fn rows_chunk(variable: VariableId, rows: RowsOut) -> Chunk {
+pub(crate) fn rows_chunk(variable: VariableId, rows: RowsOut, expected_rows: u64) -> Chunk {
     let RowsOut { keys, lsns, floats, .. } = rows;
     Chunk::Rows(v1::SnapshotRows {
         variable: variable.0,
         keys: keys.freeze(),
         lsns: lsns.freeze(),
         floats: floats.freeze(),
+        expected_rows,
     })
 }

@@ -56,7 +56,8 @@ pub struct Table {
     rows_max: u64,
     /// Whether keys are counted before they get a row.
     admits: bool,
-    /// Whether this replica has applied an update since the last time mark.
+    /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
+    /// so that they cannot expire the other rows of a frozen or paused table.
     written: bool,
     /// The number of gradients that were dropped before admission, since it was last taken.
     unadmitted: u64,
@@ -118,6 +119,7 @@ impl Table {
         (self.optimizer, self.admits) = (optimizer, storage.admit_after > 1);
         self.rows_max = storage.shard_rows_max(layout, shards).unwrap_or(u64::MAX);
         self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
+        self.arena.has_small_slabs = storage.max_bytes.is_some();
         if !resets && layout == old_layout {
             return false;
         }
@@ -141,7 +143,9 @@ impl Table {
     /// Removes all rows, without recording an eviction.
     pub(crate) fn take_rows(&mut self) -> Arena {
         (self.index, self.pull_cache) = Default::default();
-        std::mem::replace(&mut self.arena, Arena::new(self.layout.words()))
+        let mut arena = Arena::new(self.layout.words());
+        arena.has_small_slabs = self.arena.has_small_slabs;
+        std::mem::replace(&mut self.arena, arena)
     }
 
     /// Returns the number of weights per row.
@@ -285,7 +289,8 @@ impl Table {
         // Decide before counting, as the memory accounting of the primary does.
         let counts = Vec::from_iter(new.into_iter().map(|at| (at, counters.get(key(at)))));
         let mut dropped = Vec::new();
-        for (at, count) in counts.into_iter().filter(|&(_, count)| count < storage.admit_after - 1) {
+        for (at, count) in counts.into_iter().filter(|&(_, count)| count < storage.admit_after - 1)
+        {
             counters.set(key(at), count + 1, lsn, *counter_bytes);
             dropped.push(at);
         }
@@ -345,7 +350,8 @@ impl Table {
             if self.layout.is_plain() {
                 return update.apply_all(self.dim, rows, gradients);
             }
-            let local = if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
+            let local =
+                if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
             let seed = mix64(lsn.0 ^ local) ^ self.salt;
             apply_encoded((self.dim, self.layout), update, (keys, rows), gradients, seed)
         })
@@ -375,7 +381,12 @@ impl Table {
 
     /// Accepts new keys while they fit into `headroom` bytes, subtracting their cost from it.
     /// Returns the positions in `keys` of those that do not fit.
-    pub(crate) fn fit_new_keys(&self, keys: Keys<'_>, admission: Admission, headroom: &mut u64) -> Vec<usize> {
+    pub(crate) fn fit_new_keys(
+        &self,
+        keys: Keys<'_>,
+        admission: Admission,
+        headroom: &mut u64,
+    ) -> Vec<usize> {
         let cost = self.row_cost();
         let mut rejected = Vec::new();
         self.for_each_new(keys, admission, |position| match headroom.checked_sub(cost) {
@@ -389,13 +400,16 @@ impl Table {
     fn for_each_new(&self, keys: Keys<'_>, admission: Admission, mut each: impl FnMut(usize)) {
         let is_admitted = |key| {
             let Lifecycle { counters, storage, .. } = &*self.lifecycle;
-            !self.admits || admission == Admission::Always || counters.get(key) >= storage.admit_after - 1
+            !self.admits
+                || admission == Admission::Always
+                || counters.get(key) >= storage.admit_after - 1
         };
         let mut batch = [NONE; BATCH];
         for (keys, first) in keys.chunks(BATCH).zip((0..).step_by(BATCH)) {
             let rows = &mut batch[..keys.len()];
             self.look_up(keys, rows, 0);
-            let new = keys.iter().enumerate().filter(|&(at, key)| rows[at] == NONE && is_admitted(key));
+            let new =
+                keys.iter().enumerate().filter(|&(at, key)| rows[at] == NONE && is_admitted(key));
             new.for_each(|(at, _)| each(first + at));
         }
     }
@@ -476,6 +490,12 @@ impl Table {
     /// Returns the number of floats per row in a snapshot.
     pub(crate) fn snapshot_width(&self) -> usize {
         self.layout.values()
+    }
+
+    /// Sizes the index of an empty table for `rows` rows, because growing it step by step takes a
+    /// quarter of a load's time. `received_bytes` bounds the memory that a false number can take.
+    pub(crate) fn reserve(&mut self, rows: u64, received_bytes: usize) {
+        self.index.reserve(rows.min(received_bytes as u64 * 32) as usize);
     }
 
     /// Restores rows from a snapshot, overwriting rows last written at or before `base`. `raw`
@@ -763,7 +783,10 @@ mod tests {
         push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
         let (raw, mut headroom) = (raw_keys(0..700), table.row_cost());
         assert_eq!(table.growth(Keys::trusted(&raw), Admission::Counted), 3 * table.row_cost());
-        assert_eq!(table.fit_new_keys(Keys::trusted(&raw), Admission::Counted, &mut headroom), [307, 607]);
+        assert_eq!(
+            table.fit_new_keys(Keys::trusted(&raw), Admission::Counted, &mut headroom),
+            [307, 607]
+        );
     }
 
     proptest! {

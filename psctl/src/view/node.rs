@@ -75,7 +75,7 @@ impl From<v1::NodeLoad> for Load {
 
 impl Node {
     pub(super) fn new(view: &v1::NodeView, load: Load, shards: &[Shard]) -> Self {
-        let v1::NodeView { node, name, incarnation, address, zone, alive, admission } =
+        let v1::NodeView { node, name, incarnation, address, zone, alive, admission, .. } =
             view.clone();
         let primary_shards: Vec<&Shard> =
             shards.iter().filter(|shard| shard.primary.as_ref() == Some(&name)).collect();

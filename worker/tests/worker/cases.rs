@@ -14,6 +14,7 @@ mod local;
 mod optimizers;
 mod predict;
 mod schema;
+mod storage;
 mod warm_start;
 
 use std::path::{Path, PathBuf};
@@ -88,7 +89,8 @@ impl Case {
         let mut command = Command::new(program);
         command.args(&words[1..]).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_STATE_HOME", self.path("state"));
-        let is_offline = line.starts_with("psctl local") || line.starts_with("psctl predict");
+        let offline = ["psctl local", "psctl predict", "psctl checkpoint list"];
+        let is_offline = offline.iter().any(|start| line.starts_with(start));
         if let (Some(cluster), false) = (&self.cluster, is_offline) {
             command.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
         }

@@ -17,6 +17,7 @@ const DIRECTORIES: [&str; 3] = ["docs/getting-started", "docs/guides", "docs/ope
 const SLOW: &[&str] = &[
     "docs/getting-started/installation.md",
     "docs/getting-started/your-own-data.md",
+    "docs/guides/big-models.md",
     "docs/guides/early-stopping.md",
     ELASTIC,
     "docs/guides/gpus.md",

@@ -169,8 +169,9 @@ fn auc(report: &Value) -> f64 {
     report["auc"].as_f64().unwrap()
 }
 
+/// Returns the first line after those that describe the input files.
 fn first_line(log: &str) -> &str {
-    log.lines().next().unwrap_or_default()
+    log.lines().find(|line| !line.contains(": reading ")).unwrap_or_default()
 }
 
 /// Returns the log line with the start position, and whether the worker resumed. A late worker may

@@ -1,5 +1,5 @@
-//! Every listed checkpoint is complete, and no row in it is torn (docs/internals/protocol.md 6 and
-//! 8).
+//! Every listed checkpoint is complete and can be loaded, and no row in it is torn
+//! (docs/internals/protocol.md 6 and 8).
 
 use anyhow::{Context, Result, ensure};
 use downpour_checkpoint::catalog::{Catalog, chain_files};
@@ -7,6 +7,8 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::ShardId;
 use downpour_proto::v1::snapshot_chunk::Chunk;
+use downpour_ps::shard::snapshot_loader::Loader;
+use downpour_ps::shard::state::ShardIdentity;
 
 use crate::clients::{ADAGRAD, TRAINED};
 use crate::cluster::CHECKPOINTS;
@@ -37,14 +39,17 @@ async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
     let trained = newest.variables.iter().find(|variable| variable.spec.name == TRAINED);
     let shards = newest.job.shards;
     for shard in (0..shards).map(ShardId) {
+        // The loader fails if a table ends up with other rows than it had at the snapshot.
+        let mut loader = Loader::new(ShardIdentity { shard, shards, seed: newest.job.seed });
         for (manifest, _) in chain_files(&chain, shard)? {
             let mut reader = catalog.open_file(manifest, shard).await?;
             while let Some(piece) = reader.next_piece()? {
-                if let Chunk::Rows(rows) = piece
+                if let Chunk::Rows(rows) = &piece
                     && trained.is_some_and(|variable| variable.id.0 == rows.variable)
                 {
                     check_trained_rows(&rows.floats)?;
                 }
+                loader.load(piece)?;
             }
         }
     }

@@ -95,7 +95,8 @@ fn new_checkpoint_sorts_after_the_restored_checkpoint() {
         let (uri, job_name) = ("file:///x".into(), "ctr".into());
         let checkpoint = checkpoint.into();
         let epoch = PrimaryEpoch(1);
-        job.view.requests.restore = Some(RestoreSpec { uri, job: job_name, checkpoint, epoch });
+        std::sync::Arc::make_mut(&mut job.view).requests.restore =
+            Some(RestoreSpec { uri, job: job_name, checkpoint, epoch });
         created_ms(&job, 50_000)
     };
     assert_eq!(restored_from(CheckpointName::at(70_000, 3).as_str()), 70_001);

@@ -25,7 +25,7 @@ fn mode_change_is_idempotent_and_survives_a_snapshot() {
         panic!("the mode change was rejected");
     };
     assert_eq!(
-        (view(&machine).version, view(&machine).consistency),
+        (view(&machine).version, view(&machine).consistency.clone()),
         (version, Consistency::hybrid(1))
     );
     assert_eq!(machine.apply(all(Consistency::hybrid(1))), Ok(Reply::ViewVersion(version)));

@@ -25,7 +25,7 @@ fn eviction_closes_the_session_and_is_recorded_in_the_view() {
     assert_eq!(machine.apply(Command::EvictSession(JOB, goes, None)), Ok(Reply::Changed(true)));
     let view = machine.state.cluster().job(JOB).unwrap().view.clone();
     assert!(view.sessions.contains(goes) && !view.sessions.contains(stays));
-    assert_eq!((view.requests.evicted, view.version), (vec![goes], machine.index));
+    assert_eq!((view.requests.evicted.clone(), view.version), (vec![goes], machine.index));
     assert_eq!(machine.apply(Command::EvictSession(JOB, goes, None)), Ok(Reply::Changed(false)));
     let never = machine.apply(Command::EvictSession(JOB, SessionId(99), None));
     assert!(matches!(never, Err(Rejection::NotFound(_))));

@@ -90,9 +90,14 @@ impl ShardState {
 
     /// If the new rows of a push exceed `headroom`, returns its valid updates of tables that evict,
     /// each with its number of new rows.
-    pub(crate) fn rows_to_evict<'a>(&self, push: &'a Push, headroom: u64) -> Vec<(&'a Update, u64)> {
+    pub(crate) fn rows_to_evict<'a>(
+        &self,
+        push: &'a Push,
+        headroom: u64,
+    ) -> Vec<(&'a Update, u64)> {
         let evicting = |update: &Update| self.table(update.variable).filter(|table| table.evicts());
-        let is_valid = |it: &Update| self.check(it.variable, &it.change, FiniteCheck::Required).is_ok();
+        let is_valid =
+            |it: &Update| self.check(it.variable, &it.change, FiniteCheck::Required).is_ok();
         if self.surely_fits(push, headroom)
             || !push.updates.iter().any(|update| evicting(update).is_some())
             || push.rejection.is_some()

@@ -1,4 +1,4 @@
-//! Half precision, admission and eviction (docs/internals/protocol.md 2.11 to 2.13).
+//! Half precision, admission and eviction (docs/internals/protocol.md 2.12 to 2.14).
 
 use std::ops::Range;
 
@@ -113,7 +113,10 @@ fn round_counts_as_one_push_and_respects_the_budget() {
             let change = Change::Contribution { round, gradients: Box::new(one.change.clone()) };
             ticket(push(&mut shard, push_of(session, round, vec![Update { change, ..one }])));
         }
-        let end = shard.state().resolve_round(Round { number: round, contributors });
+        let end = shard.state().resolve_round(Round {
+            number: round,
+            contributors: contributors.into_iter().collect(),
+        });
         shard.append(Body::EndRound(end.expect("the round is open")));
         assert_eq!(shard.state().rows(), expected);
     }
@@ -144,7 +147,7 @@ fn endless_keys_use_flat_memory_and_a_lower_budget_frees_it() {
         touch(&mut shard, first..first + 1000);
         sizes.push(shard.state().bytes());
     }
-    assert!(sizes[10..].iter().all(|&bytes| bytes == sizes[10] && bytes < 230 << 10), "{sizes:?}");
+    assert!(sizes[10..].iter().all(|&bytes| bytes == sizes[10] && bytes <= 200 << 10), "{sizes:?}");
     set(&mut shard, COUNTS, "max_rows=100");
     settle(&mut shard, 0);
     assert_eq!((shard.state().rows(), present(&shard, 29_000..30_000)), (100, 100));
@@ -180,8 +183,12 @@ fn rows_expire_after_a_time_but_only_while_they_are_trained() {
         touch(&mut shard, keys);
         settle(&mut shard, seconds);
     }
+    assert_eq!(
+        send(&mut shard, vec![assignment(COUNTS, &[20], &[1.0], (0, None))], u64::MAX),
+        None
+    );
     settle(&mut shard, 1120);
-    assert_eq!(shard.state().rows(), 21);
+    assert_eq!(shard.state().rows(), 21, "an import is not training");
     let sooner = Some(downpour_core::model::storage::Age::Seconds(49));
     let counted = shard.state().count(COUNTS, 0, sooner).and_then(|response| response.count);
     assert_eq!(counted.map(|count| count.expired), Some(20));

@@ -16,7 +16,6 @@ impl Table {
     pub(crate) fn assign(&mut self, keys: Keys<'_>, first_column: usize, values: &[u8], lsn: Lsn) {
         let width = values.len() / FLOAT_BYTES / keys.len();
         let mut values = values.chunks_exact(width * FLOAT_BYTES);
-        self.written = true;
         let mut batch = [NONE; BATCH];
         for keys in keys.chunks(BATCH) {
             let rows = &mut batch[..keys.len()];

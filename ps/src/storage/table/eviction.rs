@@ -86,8 +86,10 @@ impl Lifecycle {
     /// Returns the LSN up to which rows have the given age. The newest mark stands for the present,
     /// so nothing expires in a table that is only read.
     fn expired_at(&self, age: Option<Age>) -> Lsn {
-        let age = age.filter(|age| self.storage.expire_after.is_some_and(|it| it.has_unit_of(*age)));
-        let limit = age.zip(self.marks.last()).and_then(|(age, now)| now.time.checked_sub(age.count()));
+        let age =
+            age.filter(|age| self.storage.expire_after.is_some_and(|it| it.has_unit_of(*age)));
+        let limit =
+            age.zip(self.marks.last()).and_then(|(age, now)| now.time.checked_sub(age.count()));
         let mark = limit.and_then(|limit| self.marks.iter().rfind(|mark| mark.time <= limit));
         mark.map_or(Lsn::ZERO, |mark| Lsn(mark.lsn))
     }
@@ -210,7 +212,7 @@ impl Table {
         rows
     }
 
-    /// Returns true if rows expire after a time, and were written since the last mark, and that
+    /// Returns true if rows expire after a time, and were trained since the last mark, and that
     /// mark is old enough for the next one at `seconds`.
     pub(crate) fn needs_time_mark(&self, seconds: u64) -> bool {
         let Some(Age::Seconds(age)) = self.lifecycle.storage.expire_after else { return false };
@@ -311,7 +313,8 @@ impl Table {
             counts => counts,
         });
         let counts = counts.map(|counts| v1::SnapshotKeys { counts, ..Default::default() });
-        let removed = (state.removed > 0).then(|| v1::SnapshotKeys { removed, ..Default::default() });
+        let removed =
+            (state.removed > 0).then(|| v1::SnapshotKeys { removed, ..Default::default() });
         (Some(state), removed.into_iter().chain(counts).collect())
     }
 
@@ -322,7 +325,8 @@ impl Table {
         (newer_than, lineage): (Lsn, &Lineage),
     ) -> Result<(), Invalid> {
         let rows = state.as_ref().map(|state| state.rows);
-        let v1::TableState { evicted_lsn, removed, marks, counters, .. } = state.unwrap_or_default();
+        let v1::TableState { evicted_lsn, removed, marks, counters, .. } =
+            state.unwrap_or_default();
         let lsns = marks.iter().map(|it| it.lsn).chain(counters.iter().map(|it| it.lsn));
         let is_valid = lsns.chain([evicted_lsn]).all(|lsn| lineage.contains(Lsn(lsn)))
             && marks.is_sorted_by(|one, next| one.lsn < next.lsn && one.time < next.time)

@@ -43,7 +43,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
 }
 
 /// Verifies every byte of a checkpoint and of those it depends on, with a progress bar.
-pub(super) async fn verify_chain(catalog: &Catalog, manifest: Manifest, format: Format) -> anyhow::Result<()> {
+pub(super) async fn verify_chain(
+    catalog: &Catalog,
+    manifest: Manifest,
+    format: Format,
+) -> anyhow::Result<()> {
     let bar = Progress::new(format);
     Ok(catalog.verify(manifest, move |done, total| bar.set("verified", done, total, BYTES)).await?)
 }

@@ -124,7 +124,7 @@ impl Options {
         lower_bound: bool,
     ) -> anyhow::Result<Estimate> {
         let optimizer = self.optimizer(self.optimizer_table)?;
-        let mut tables = Vec::new();
+        let (mut tables, mut has_unknown_savings) = (Vec::new(), false);
         for ((name, dim), keys) in schema.tables()?.into_iter().zip(keys.values()) {
             let dim = match self.model {
                 Some(Model::Lr) => 1,
@@ -137,15 +137,25 @@ impl Options {
             let storage = schema.storage(name).unwrap_or_default();
             let layout = storage.layout(dim as usize, &optimizer);
             let budget = storage.shard_rows_max(layout, self.shards).unwrap_or(u64::MAX);
+            if storage.admit_after > 1 || storage.expire_after.is_some() {
+                has_unknown_savings = true;
+            }
             let shards = rows_per_shard(keys, salt, self.shards).into_iter();
             tables.push(Table {
                 name: name.into(),
-                rows: keys.count(),
+                rows: keys.count().min(budget.saturating_mul(self.shards.into())),
                 rows_exact: keys.exact().is_some(),
                 dim,
                 state,
-                bytes: shards.map(|rows| shard_bytes(rows.min(budget), layout.words() as u64)).sum(),
+                bytes: shards
+                    .map(|rows| shard_bytes(rows.min(budget), layout.words() as u64))
+                    .sum(),
             });
+        }
+        if has_unknown_savings {
+            print_status!(
+                "note: the memory estimate ignores the rows that admission and expiry save"
+            );
         }
         let dense = self.optimizer(self.optimizer_dense)?;
         let dense_bytes = self.model.map(|model| {

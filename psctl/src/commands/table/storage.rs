@@ -191,14 +191,16 @@ pub(super) async fn set(args: SetArgs, format: Format) -> anyhow::Result<()> {
         let removed: u64 = tables.iter().map(|table| table.expired + table.over_budget).sum();
         let (changed, dry_run) = (!changes.is_empty(), args.confirm.dry_run);
         if !dry_run {
-            if removed > 0 {
+            if removed > 0 && !args.confirm.yes {
                 let question = format!("Remove {} rows from job {}?", count(removed), args.job);
-                CONFIRM;
+                crate::plan::confirm_prompt(&question)?;
             }
             session.change_optimizers(change).await?;
         }
         match format {
-            Format::Json => output::json(&Report { job: args.job.clone(), changed, dry_run, tables }),
+            Format::Json => {
+                output::json(&Report { job: args.job.clone(), changed, dry_run, tables })
+            }
             Format::Table if changed => {
                 let rows = output::table(Change::TITLES, tables.iter().map(Row::cells));
                 let note = if dry_run { "\n(dry run: nothing was changed)" } else { "" };

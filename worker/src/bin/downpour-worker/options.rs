@@ -119,7 +119,7 @@ pub(crate) struct Options {
     /// deepfm if --ftrl-l1 is positive]
     #[arg(long, value_name = "STD", help_heading = "Model")]
     pub(crate) init_std: Option<f32>,
-    /// Wire format of embedding rows and their gradients. Servers always compute and store f32
+    /// Wire format of embedding rows and their gradients. Servers always compute in f32
     /// [default: f32]
     #[arg(long, value_name = "FORMAT", help_heading = "Model")]
     pub(crate) row_format: Option<RowFormatArg>,

@@ -15,7 +15,7 @@ const INIT: &str = "downpour-worker init --config run.toml";
 /// The bits of each row, with any optimizer state, by variable and key.
 type Rows = BTreeMap<String, BTreeMap<u64, Vec<u32>>>;
 
-fn rows(case: &Case, source: &str) -> Rows {
+pub(super) fn rows(case: &Case, source: &str) -> Rows {
     let coordinators = case.cluster().processes.coordinator_addresses();
     let cluster = engine::Cluster::connect(&coordinators, CancellationToken::new()).unwrap();
     let mut rows = Rows::new();
