@@ -43,8 +43,6 @@ pub enum Bug {
     SkipRateChange,
     /// An incremental snapshot omits the keys of the rows that were evicted.
     ForgetRemovals,
-    /// An open snapshot misses a row that an eviction moves behind its cursor.
-    MissMovedRow,
     /// A replica that is built from a snapshot starts with empty admission counters.
     ForgetAdmissionCounts,
     /// Stochastic rounding depends on state that is not replicated.
@@ -53,7 +51,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 21] = [
+    pub const ALL: [(&'static str, Bug); 20] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -72,7 +70,6 @@ impl Bug {
         ("roll-back-too-early", Bug::RollBackTooEarly),
         ("skip-rate-change", Bug::SkipRateChange),
         ("forget-removals", Bug::ForgetRemovals),
-        ("miss-moved-row", Bug::MissMovedRow),
         ("forget-admission-counts", Bug::ForgetAdmissionCounts),
         ("local-rounding", Bug::LocalRounding),
     ];

@@ -33,6 +33,9 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("retry-only-last-shard", 8),
     ("roll-back-too-early", 4),
     ("skip-rate-change", 1),
+    ("forget-removals", 3),
+    ("forget-admission-counts", 1),
+    ("local-rounding", 2),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

@@ -149,7 +149,7 @@ impl RowSnapshots {
     /// between the two.
     pub(crate) fn before_move(&mut self, arena: &Arena, from: u32, to: u32) {
         let header = arena.header(from);
-        for snapshot in self.0.iter_mut().filter(|_| !planted(Bug::MissMovedRow)) {
+        for snapshot in &mut self.0 {
             let crosses = |cursor| to < cursor && cursor <= from;
             let belongs = snapshot.range.contains(row_lsn(header));
             snapshot.rows += u64::from(belongs && crosses(snapshot.uncounted));

@@ -72,6 +72,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Ok((name.to_owned(), table?))
     });
     let features = Features::from_schema(&schema, tables.collect::<Result<_>>()?);
+    let samples = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
+    let samples =
+        if evaluates { job.existing_table("samples") } else { job.table("samples", samples) };
+    let features = features.one("row", &samples?).raw();
     let forward = |step: &Step| forward(step, &numbers);
     let files = |pattern: &str| Paths::new([options.data.join(pattern).display().to_string()]);
     if evaluates {
@@ -80,8 +84,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
         return Ok(job.finish()?);
     }
-    let samples = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
-    let features = features.one("row", &job.table("samples", samples)?).raw();
     let train = job.train(files("train-*.parquet"), features).batch_size(options.batch_size);
     let mut steps =
         train.pipeline_depth(2).shuffle_rows(4 * options.batch_size).dynamic_sharding().start()?;
