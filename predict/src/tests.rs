@@ -222,7 +222,7 @@ async fn follower_scores_like_a_fresh_export() {
         for step in 0..12u8 {
             let (x, user) =
                 (f32::from(step) / 7.0, ["ada", "grace", "alan"][usize::from(step % 3)]);
-            // Some checkpoints evict a user, who returns in a later one.
+            // These checkpoints remove the user's row, and later checkpoints add it again.
             let first = if [3, 4, 10].contains(&step) { f32::NAN } else { x };
             let changed = [("user", user, first), ("tags", "new", -x), ("tags", "a", x * x)];
             // The full checkpoint lacks most rows, as if the servers had evicted them.

@@ -25,9 +25,12 @@ Examples:
   psctl node drain ps-1 --no-wait      # let the drain continue in the background
   psctl node drain ps-1 --partial      # before a restart, in a cluster without a spare server
 
-The server accepts no new replicas, and its replicas move to other servers while training continues. The moves use the capacity that training leaves free, or as much as --deadline requires. Use `psctl node uncordon` to cancel the drain.
+The server accepts no new replicas, and its replicas move to other servers while training \
+continues. The moves use the capacity that training leaves free, or as much as --deadline \
+requires. Use `psctl node uncordon` to cancel the drain.
 
-Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait or --deadline (with --dry-run: some replicas cannot be moved).")]
+Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait or --deadline (with \
+--dry-run: some replicas cannot be moved).")]
 pub(crate) struct Args {
     /// Server name
     name: String,

@@ -34,9 +34,13 @@ Examples:
   psctl table set ctr user 'C*' --expire-after 30d
   psctl table set ctr user --max-rows none               # remove the budget
 
-Settings that are not given keep their values, and `none` restores a default. A change is stored in checkpoints, and lasts until a worker starts with a different value for the same setting than the worker before it.
+Settings that are not given keep their values, and `none` restores a default. A change is stored \
+in checkpoints, and lasts until a worker starts with a different value for the same setting than \
+the worker before it.
 
-Rows are removed in the background. Their age counts from when the table first had --expire-after in the same unit. A new --precision, or a change to or from lfu, rewrites the table while its shards wait.
+Rows are removed in the background. Their age counts from when the table first had --expire-after \
+in the same unit. A new --precision, or a change to or from lfu, rewrites the table while its \
+shards wait.
 
 Exit status: 0 success or no change, 1 failure, 2 usage error.")]
 pub(crate) struct SetArgs {
