@@ -1,7 +1,7 @@
 //! Checkpoints a job during training, kills every process, and restores the job on a new cluster
 //! with a different number of servers.
 
-#[path = "../../checkpoint/tests/support/mod.rs"]
+#[path = "../../crates/checkpoint/tests/support/mod.rs"]
 mod support;
 
 use std::path::{Path, PathBuf};

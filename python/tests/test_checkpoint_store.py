@@ -19,7 +19,7 @@ from downpour.optim import SGD
 
 pytestmark = pytest.mark.full
 
-FIXTURE = Path(__file__).resolve().parents[2] / "psctl/tests/fixtures/format-1/checkpoints"
+FIXTURE = Path(__file__).resolve().parents[2] / "crates/psctl/tests/fixtures/format-1/checkpoints"
 MODEL = Path(__file__).parent / "tiny-model"
 KEY, SECRET = "downpour", "not-a-real-secret"
 

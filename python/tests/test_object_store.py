@@ -17,7 +17,7 @@ from downpour.optim import SGD
 
 pytestmark = pytest.mark.full
 
-CASES = Path(__file__).resolve().parents[2] / "data" / "tests" / "cases"
+CASES = Path(__file__).resolve().parents[2] / "crates/data/tests/cases"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Tests `downpour.load` and `psctl predict` on tiny-model, an export of predict/src/testing.rs.
+"""Tests `downpour.load` and `psctl predict` on tiny-model, an export of crates/predict/src/testing.rs.
 
 Its prediction is `sigmoid(user + mean(tags) + price / 10)`, where unseen keys count as 0.
 """

@@ -1,4 +1,4 @@
-"""Tests downpour-serve with a real job and real clients. serve/tests covers the protocol."""
+"""Tests downpour-serve with a real job and real clients. crates/serve/tests covers the protocol."""
 
 import json
 import os

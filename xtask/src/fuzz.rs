@@ -1,4 +1,4 @@
-//! Runs the fuzz targets in `fuzz/`, and the tests of `unsafe` code under AddressSanitizer.
+//! Runs the fuzz targets in `chaos-tests/fuzz/`, and tests `unsafe` code with AddressSanitizer.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,15 +26,17 @@ pub(crate) fn run(root: &Path, target: Option<&str>, minutes: u32) -> Result<()>
     })?;
     let cargo_fuzz = install(root)?;
     // The targets use the versions of the dependencies that Downpour ships with.
-    fs::copy(root.join("Cargo.lock"), root.join("fuzz/Cargo.lock"))
-        .map_err(|error| format!("cannot copy Cargo.lock into fuzz/: {error}"))?;
+    fs::copy(root.join("Cargo.lock"), root.join("chaos-tests/fuzz/Cargo.lock"))
+        .map_err(|error| format!("cannot copy Cargo.lock into chaos-tests/fuzz/: {error}"))?;
     for name in TARGETS.into_iter().filter(|name| target.is_none_or(|target| target == *name)) {
         eprintln!("Fuzzing {name} for {minutes} minutes");
         let mut fuzz = nightly();
-        fuzz.arg(&cargo_fuzz).args(["run", "--dev", name, "--"]).args(LIMITS);
+        fuzz.arg(&cargo_fuzz).args(["run", "--dev", "--fuzz-dir=chaos-tests/fuzz"]);
+        fuzz.args([name, "--"]).args(LIMITS);
         fuzz.arg(format!("-max_total_time={}", u64::from(minutes) * 60));
-        fuzz.arg("-print_final_stats=1").env("RUSTC_WRAPPER", root.join("fuzz/rustc-fuzz.sh"));
-        let dictionary = format!("fuzz/dictionaries/{name}.dict");
+        fuzz.arg("-print_final_stats=1")
+            .env("RUSTC_WRAPPER", root.join("chaos-tests/fuzz/rustc-fuzz.sh"));
+        let dictionary = format!("chaos-tests/fuzz/dictionaries/{name}.dict");
         if root.join(&dictionary).exists() {
             fuzz.arg(format!("-dict={dictionary}"));
         }
@@ -59,5 +61,5 @@ fn install(root: &Path) -> Result<PathBuf> {
 pub(crate) fn asan(root: &Path) -> Result<()> {
     let mut cargo = process::cargo(root);
     cargo.args(["test", "--locked", "--lib", "-p", "downpour-core", "-p", "downpour-ps"]);
-    process::run(cargo.env("RUSTC_WORKSPACE_WRAPPER", root.join("fuzz/rustc-asan.sh")))
+    process::run(cargo.env("RUSTC_WORKSPACE_WRAPPER", root.join("chaos-tests/fuzz/rustc-asan.sh")))
 }

@@ -41,7 +41,7 @@ const FORBIDDEN: [(&str, &str); 6] = [
 /// Code that runs in the simulation. It must use the network and threads through `downpour_proto`,
 /// which the simulation replaces; direct use would make runs nondeterministic.
 const SIMULATED: [&str; 5] =
-    ["checkpoint/src", "client/src", "coordinator/src", "proto/src", "ps/src"];
+    ["crates/checkpoint/src", "crates/client/src", "coordinator/src", "proto/src", "ps/src"];
 const UNSIMULATED: [(&str, &str); 5] = [
     (concat!("tokio::", "net"), "use downpour_proto::net"),
     (concat!("std::net::", "Tcp"), "use downpour_proto::net"),
@@ -300,8 +300,8 @@ mod tests {
 
     #[test]
     fn crate_root_must_start_with_an_overview() {
-        assert_eq!(problems("core/src/lib.rs", "pub mod id;\n").len(), 1);
-        assert_eq!(problems("core/src/lib.rs", "//! The domain.\n"), [""; 0]);
-        assert_eq!(problems("core/src/id.rs", "pub struct Id;\n"), [""; 0]);
+        assert_eq!(problems("crates/core/src/lib.rs", "pub mod id;\n").len(), 1);
+        assert_eq!(problems("crates/core/src/lib.rs", "//! The domain.\n"), [""; 0]);
+        assert_eq!(problems("crates/core/src/id.rs", "pub struct Id;\n"), [""; 0]);
     }
 }

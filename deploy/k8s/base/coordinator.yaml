@@ -119,7 +119,7 @@ spec:
                 name: downpour-environment
             # AWS_* variables for checkpoints in a bucket. Coordinators write the manifests.
             - secretRef:
-                name: downpour-bucket
+                name: downpour-store
                 optional: true
           ports:
             - name: grpc

@@ -130,7 +130,7 @@ spec:
                 name: downpour-environment
             # AWS_* variables for checkpoints in a bucket.
             - secretRef:
-                name: downpour-bucket
+                name: downpour-store
                 optional: true
           ports:
             - name: data

@@ -64,7 +64,7 @@ spec:
                 name: downpour-environment
             # AWS_* variables for checkpoints and exports in a bucket.
             - secretRef:
-                name: downpour-bucket
+                name: downpour-store
                 optional: true
           # The limit applies to the commands that you run here, such as `psctl export`.
           resources:

@@ -91,7 +91,7 @@ spec:
           envFrom:
             # AWS_* variables for exports and checkpoints in a bucket.
             - secretRef:
-                name: downpour-bucket
+                name: downpour-store
                 optional: true
           ports:
             - name: inference

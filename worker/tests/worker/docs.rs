@@ -134,7 +134,7 @@ fn run(script: &str, number: usize, rows: usize) -> Result<(), String> {
         fs::create_dir(at(name)).unwrap();
     }
     symlink(binaries, at("target/demo")).unwrap();
-    for name in ["python", "worker", "data/tests"] {
+    for name in ["python", "worker", "crates/data/tests"] {
         symlink(Path::new(ROOT).join(name), at(name)).unwrap();
     }
     copy_samples(&Path::new(ROOT).join("data/datasets"), &at("data/datasets"), rows);

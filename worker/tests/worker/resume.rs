@@ -416,7 +416,7 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
 
 /// Commits a version of the Delta table `table` that adds and removes files of 120 rows.
 fn commit(table: &Path, version: u64, add: Range<u64>, remove: Range<u64>) {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/tests/cases");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/data/tests/cases");
     let mut lines = Vec::new();
     if version == 0 {
         std::fs::create_dir_all(table.join("_delta_log")).unwrap();

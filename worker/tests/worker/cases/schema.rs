@@ -173,7 +173,7 @@ fn checkpoint_from_an_older_version_is_checked_and_upgraded() {
 #[test]
 fn old_job_and_its_warm_start_keep_encoding_1() {
     let case = Case::start("common");
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../psctl/tests/fixtures/format-1");
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/psctl/tests/fixtures/format-1");
     let schema = "dim = 2\n[[key]]\ncolumns = ['education', 'occupation']\n[[number]]\n\
         column = 'age'\nmean = 38.6\nstd = 13.7\n[[label]]\ncolumn = 'income'";
     case.write("old.toml", schema);

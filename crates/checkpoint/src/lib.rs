@@ -1,0 +1,161 @@
+//! Writes checkpoints of a running job and reads them back for a restore
+//! (docs/internals/protocol.md 8).
+//!
+//! To write a checkpoint, a [`write::ShardWriter`] turns each shard into one safetensors file.
+//! [`store::Store`] saves the file in a directory or bucket, under a [`name`] unique to the
+//! attempt. The [`manifest`] lists all files with their sizes and checksums and is written last. A
+//! checkpoint does not exist until it has a manifest.
+//!
+//! To restore, [`catalog::Catalog`] finds the manifest and its chain of base checkpoints.
+//! A [`read::ShardReader`] streams the rows of each file, validates every tensor, and fails at the
+//! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
+//!
+//! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
+//! and from which snapshot.
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod catalog;
+mod checksum;
+pub mod export;
+pub mod head;
+pub mod layout;
+pub mod manifest;
+pub mod name;
+mod progress;
+pub mod read;
+mod sort;
+pub mod store;
+pub mod write;
+
+use std::io;
+
+use downpour_core::model::spec::InvalidSpec;
+use downpour_proto::Invalid;
+use downpour_proto::transport::threads;
+use thiserror::Error;
+
+/// An error in a checkpoint or its store. Every variant names the affected object.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The store URI is invalid.
+    #[error("{uri}: {problem}; expected file:///directory or s3://bucket/prefix")]
+    Uri {
+        /// The URI as given.
+        uri: String,
+        /// The reason it is invalid.
+        problem: String,
+    },
+    /// The checkpoint or object does not exist.
+    #[error("{0}: not found")]
+    Missing(String),
+    /// The object already exists and was left unchanged.
+    #[error("{0}: already exists; checkpoint files are never overwritten")]
+    Exists(String),
+    /// The file's size does not match the manifest.
+    #[error("{object}: size is {bytes} bytes, but the manifest says {expected}")]
+    Size {
+        /// The file's name.
+        object: String,
+        /// The actual size in bytes.
+        bytes: u64,
+        /// The expected size in bytes.
+        expected: u64,
+    },
+    /// The file's checksum does not match the manifest.
+    #[error("{object}: file is corrupt: checksum is {crc32:08x}, expected {expected:08x}")]
+    Checksum {
+        /// The file's name.
+        object: String,
+        /// The actual checksum.
+        crc32: u32,
+        /// The expected checksum.
+        expected: u32,
+    },
+    /// The file is malformed.
+    #[error("{object}: {field}: {problem}")]
+    Structure {
+        /// The file's name.
+        object: String,
+        /// The invalid field.
+        field: String,
+        /// The reason it is invalid.
+        problem: String,
+    },
+    /// The checkpoint cannot be deleted because another one is based on it.
+    #[error("{object} is needed by {by}; delete that checkpoint first")]
+    Needed {
+        /// The checkpoint that was to be deleted.
+        object: String,
+        /// The checkpoint that is based on it.
+        by: String,
+    },
+    /// An operation on the directory or bucket failed.
+    #[error("{object}: {problem}")]
+    Store {
+        /// The requested object, or the store if the problem concerns all of its objects.
+        object: String,
+        /// The cause and the fix.
+        problem: downpour_store::Problem,
+    },
+    /// An operation on a local file failed.
+    #[error("{object}: {source}")]
+    Io {
+        /// The file that was being read or written.
+        object: String,
+        /// The underlying error.
+        source: io::Error,
+    },
+}
+
+impl Error {
+    /// Returns true if the store refuses this process, so that retrying will not help.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Error::Store { problem, .. } if problem.is_permanent())
+    }
+}
+
+/// Runs `work` on a blocking thread. A panic becomes an error about `object`.
+async fn blocking<T: Send + 'static>(
+    object: String,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let done = threads::blocking(work).await;
+    done.map_err(|error| Error::Io { object, source: io::Error::other(error) })?
+}
+
+/// An invalid field in a file. [`Malformed::in_object`] adds the file's name.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[error("{field}: {problem}")]
+pub struct Malformed {
+    /// The invalid field.
+    pub field: String,
+    /// The reason it is invalid.
+    pub problem: String,
+}
+
+impl Malformed {
+    /// Creates an error for `field`.
+    pub fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        Malformed { field: field.into(), problem: problem.into() }
+    }
+
+    /// Converts this into an [`Error::Structure`] for the file `object`.
+    pub fn in_object(self, object: impl Into<String>) -> Error {
+        Error::Structure { object: object.into(), field: self.field, problem: self.problem }
+    }
+}
+
+impl From<Invalid> for Malformed {
+    fn from(invalid: Invalid) -> Self {
+        Malformed::new(invalid.field, invalid.problem)
+    }
+}
+
+impl From<InvalidSpec> for Malformed {
+    fn from(invalid: InvalidSpec) -> Self {
+        Malformed::new(invalid.field, invalid.problem)
+    }
+}

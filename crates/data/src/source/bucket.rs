@@ -1,0 +1,313 @@
+//! Blocking access to S3, Google Cloud Storage and Azure Blob Storage, with a download cache.
+//!
+//! Files are read in blocks. Adjacent blocks are fetched with one ranged request on a background
+//! thread, so a reader that announces its ranges rarely waits.
+
+use std::collections::HashMap;
+use std::io;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use downpour_store::{Kind, Problem};
+use futures::future::{BoxFuture, Shared};
+use futures::{FutureExt as _, StreamExt as _};
+use lru::LruCache;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::path::Path;
+use object_store::{
+    Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
+};
+use parking_lot::Mutex;
+use tokio::runtime::{self, Runtime};
+use tokio::sync::Semaphore;
+
+use crate::source::storage::{CHANGED, Entry, Object, join};
+use crate::{Error, Result};
+
+const BLOCK_BYTES: u64 = 64 << 10;
+/// The size of the download cache of one dataset.
+pub(crate) const CACHE_BYTES: u64 = 256 << 20;
+const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((CACHE_BYTES / BLOCK_BYTES) as usize).unwrap();
+const REQUEST_BYTES_MAX: u64 = 4 << 20;
+const REQUESTS_MAX: usize = 16;
+/// How long any request is retried. It is short, so that a wrong address is reported soon.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the read of a listed file is retried, so that training outlasts a restart of the store.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same for "not found" and "forbidden", which some stores answer while they start.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Splits a URL into its bucket (`s3://name`) and its key. Returns `None` for a local path.
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    let (scheme, rest) = path.split_once("://")?;
+    let key = rest.split_once('/').map_or("", |(_, key)| key);
+    let bucket = path[..path.len() - key.len()].trim_end_matches('/');
+    scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()).then_some((bucket, key))
+}
+
+/// Creates a client for the bucket of `url`. Its credentials come from the environment.
+pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
+    fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
+        Arc::new(store)
+    }
+    // This fails if the process already has a default provider, which is fine.
+    _ = rustls::crypto::ring::default_provider().install_default();
+    let bucket = split(url).map_or(url, |(bucket, _)| bucket);
+    let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
+    let store = match url.split("://").next().unwrap_or_default() {
+        "s3" | "s3a" => {
+            let name = bucket.split_once("://").map_or(bucket, |(_, name)| name);
+            let store = downpour_store::s3(name, retry);
+            return store.map(shared).map_err(|problem| Error::file(url, problem));
+        }
+        "gs" => {
+            let builder = GoogleCloudStorageBuilder::from_env();
+            builder.with_url(bucket).with_retry(retry).build().map(shared)
+        }
+        "az" | "abfs" | "abfss" => {
+            MicrosoftAzureBuilder::from_env().with_url(bucket).with_retry(retry).build().map(shared)
+        }
+        scheme => {
+            let fix = "use a local path, s3://, gs:// or az://";
+            return Err(Error::file(url, format!("cannot read from {scheme}://; {fix}")));
+        }
+    };
+    store.map_err(|error| inaccessible(url, &error))
+}
+
+fn inaccessible(url: &str, error: &StoreError) -> Error {
+    let problem = Problem::of(error);
+    if url.starts_with("s3") && problem.kind != Kind::Other {
+        return Error::file(url, problem);
+    }
+    let settings = match url.as_bytes().first() {
+        Some(b's') => {
+            "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another store than \
+             Amazon's, AWS_ENDPOINT and AWS_ALLOW_HTTP"
+        }
+        Some(b'g') => "GOOGLE_APPLICATION_CREDENTIALS",
+        _ => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
+    };
+    let cause = describe(error);
+    Error::file(url, format!("cannot access the bucket ({cause}); check its name, {settings}"))
+}
+
+/// Returns the error's message and its root cause on one line.
+fn describe(error: &dyn std::error::Error) -> String {
+    let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
+    let (text, root) = (error.to_string(), root.to_string());
+    let text = if text.contains(&root) { text } else { format!("{text}: {root}") };
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Waits for `future`, even inside a runtime, whose task budget would never be renewed meanwhile.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    futures::executor::block_on(tokio::task::unconstrained(future))
+}
+
+/// A running or finished request.
+type Download = Shared<BoxFuture<'static, std::result::Result<Bytes, String>>>;
+
+/// For each block, by file and offset, the request that holds it and that request's offset.
+type Blocks = LruCache<(Arc<str>, u64), (Download, u64)>;
+
+/// The connections and the download cache of one dataset.
+#[derive(Default)]
+pub(crate) struct Buckets(Mutex<Option<Connected>>);
+
+struct Connected {
+    /// `None` only while dropping.
+    runtime: Option<Runtime>,
+    requests: Arc<Semaphore>,
+    stores: HashMap<String, Arc<dyn ObjectStore>>,
+    blocks: Arc<Mutex<Blocks>>,
+}
+
+impl Drop for Connected {
+    fn drop(&mut self) {
+        // An ordinary drop waits for the requests, and panics inside another runtime.
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Buckets {
+    pub(crate) fn open(&self, object: &Object) -> Result<Remote> {
+        let url = &object.path;
+        let (bucket, key) = split(url).unwrap_or_default();
+        let key = Path::parse(key).map_err(|error| Error::file(url, error))?;
+        let mut connected = self.0.lock();
+        let connected = connected.get_or_insert_with(|| Connected {
+            runtime: None,
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            stores: HashMap::new(),
+            blocks: Arc::new(LruCache::new(CACHE_BLOCKS).into()),
+        });
+        let runtime = match &mut connected.runtime {
+            Some(runtime) => runtime,
+            none => {
+                let mut builder = runtime::Builder::new_multi_thread();
+                let built = builder.worker_threads(1).thread_name("downpour-fetch").enable_all();
+                none.insert(built.build().map_err(|error| Error::file(url, error))?)
+            }
+        };
+        if !connected.stores.contains_key(bucket) {
+            connected.stores.insert(bucket.into(), connect(url)?);
+        }
+        Ok(Remote {
+            object: object.clone(),
+            name: url.as_str().into(),
+            key,
+            store: connected.stores[bucket].clone(),
+            runtime: runtime.handle().clone(),
+            requests: connected.requests.clone(),
+            blocks: connected.blocks.clone(),
+        })
+    }
+
+    /// Sends one request for `url`, and waits for the response.
+    fn request<T: Send + 'static, F: Future<Output = object_store::Result<T>> + Send + 'static>(
+        &self,
+        url: &str,
+        send: impl FnOnce(Arc<dyn ObjectStore>, Path) -> F,
+    ) -> Result<T> {
+        let Remote { runtime, store, key, .. } =
+            self.open(&Object { path: url.into(), ..Object::default() })?;
+        let response = block_on(runtime.spawn(send(store, key)));
+        response.map_err(|error| Error::file(url, error))?.map_err(|it| inaccessible(url, &it))
+    }
+
+    pub(crate) fn find(&self, url: &str) -> Result<Option<Entry>> {
+        let path = url.to_owned();
+        self.request(url, |store, key| async move {
+            let head = match path.ends_with('/') || key.is_root() {
+                true => None,
+                false => match store.head(&key).await {
+                    Err(StoreError::NotFound { .. } | StoreError::PermissionDenied { .. }) => None,
+                    head => Some(head?),
+                },
+            };
+            // Some stores and writers represent a folder as an empty object.
+            if head.as_ref().is_none_or(|head| head.size == 0)
+                && store.list(Some(&key)).next().await.transpose()?.is_some()
+            {
+                return Ok(Some(Entry::Folder(path)));
+            }
+            Ok(head.map(|head| file(path, head)))
+        })
+    }
+
+    pub(crate) fn list(&self, folder: &str) -> Result<Vec<Entry>> {
+        let (key, listed) = self.request(folder, |store, key| async move {
+            store.list_with_delimiter(Some(&key)).await.map(|listed| (key, listed))
+        })?;
+        let path = |child: &Path| join(folder, child.filename().unwrap_or_default());
+        let files = listed.objects.into_iter().filter(|it| it.location != key);
+        let folders = listed.common_prefixes.iter().map(|it| Entry::Folder(path(it)));
+        Ok(files.map(|it| file(path(&it.location), it)).chain(folders).collect())
+    }
+}
+
+fn file(path: String, listed: ObjectMeta) -> Entry {
+    Entry::File(Object { path, size: listed.size, modified: None, e_tag: listed.e_tag })
+}
+
+/// An open file in a bucket.
+#[derive(Clone)]
+pub(crate) struct Remote {
+    pub(crate) object: Object,
+    name: Arc<str>,
+    key: Path,
+    store: Arc<dyn ObjectStore>,
+    pub(crate) runtime: runtime::Handle,
+    requests: Arc<Semaphore>,
+    blocks: Arc<Mutex<Blocks>>,
+}
+
+impl Remote {
+    /// Starts requests for the blocks of `range` that are not in the cache. Returns the request
+    /// that holds the first block, and that request's offset.
+    pub(crate) fn prefetch(&self, range: Range<u64>) -> Option<(Download, u64)> {
+        let (first, end) =
+            (range.start / BLOCK_BYTES * BLOCK_BYTES, range.end.min(self.object.size));
+        let block = |offset| (self.name.clone(), offset);
+        let (mut blocks, mut start) = (self.blocks.lock(), first);
+        while start < end {
+            let offsets = (start..end.min(start + REQUEST_BYTES_MAX)).step_by(BLOCK_BYTES as usize);
+            let missing =
+                Vec::from_iter(offsets.take_while(|&it| blocks.get(&block(it)).is_none()));
+            let next = missing.last().unwrap_or(&start) + BLOCK_BYTES;
+            if !missing.is_empty() {
+                let task =
+                    self.runtime.spawn(self.clone().fetch(start..next.min(self.object.size)));
+                let download =
+                    task.map(|it| it.map_err(|error| error.to_string())?).boxed().shared();
+                for offset in missing {
+                    blocks.put(block(offset), (download.clone(), start));
+                }
+            }
+            start = next;
+        }
+        blocks.get(&block(first)).cloned()
+    }
+
+    /// Reads from `position` to at most the end of the request that holds it.
+    pub(crate) fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        if position >= self.object.size || buffer.is_empty() {
+            return Ok(0);
+        }
+        let (download, start) =
+            self.prefetch(position..position + 1).ok_or(io::ErrorKind::Other)?;
+        // A failure must not outlive this read.
+        let bytes = block_on(download).inspect_err(|_| self.blocks.lock().clear());
+        io::Read::read(
+            &mut &bytes.map_err(io::Error::other)?[(position - start) as usize..],
+            buffer,
+        )
+    }
+
+    async fn fetch(self, range: Range<u64>) -> std::result::Result<Bytes, String> {
+        let _permit = self.requests.acquire().await;
+        let (started, mut warned) = (Instant::now(), false);
+        loop {
+            let error = match self.fetch_once(range.clone()).await {
+                Ok(Some(bytes)) => return Ok(bytes),
+                Ok(None) => return Err(CHANGED.into()),
+                Err(error) => error,
+            };
+            let timeout = match error {
+                StoreError::NotFound { .. }
+                | StoreError::PermissionDenied { .. }
+                | StoreError::Unauthenticated { .. } => REFUSAL_TIMEOUT,
+                _ => OUTAGE_TIMEOUT,
+            };
+            let (cause, seconds) = (describe(&error), timeout.as_secs());
+            if started.elapsed() >= timeout {
+                return Err(format!(
+                    "reading failed for {seconds} s ({cause}); check that the store is running and \
+                     that the file still exists"
+                ));
+            }
+            if !std::mem::replace(&mut warned, true) {
+                tracing::warn!("cannot read {} ({cause}); retrying for {seconds} s", self.name);
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Returns `None` if the file has changed since it was listed.
+    async fn fetch_once(&self, range: Range<u64>) -> object_store::Result<Option<Bytes>> {
+        let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
+        let response = self.store.get_opts(&self.key, options).await?;
+        // Azure quotes the tag in a response, but not in a listing.
+        let tags = [&self.object.e_tag, &response.meta.e_tag];
+        let [then, now] = tags.map(|tag| tag.as_deref().map(|tag| tag.trim_matches('"')));
+        if response.meta.size != self.object.size || then.zip(now).is_some_and(|(a, b)| a != b) {
+            return Ok(None);
+        }
+        Ok(Some(response.bytes().await?).filter(|it| it.len() as u64 == range.end - range.start))
+    }
+}

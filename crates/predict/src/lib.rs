@@ -1,0 +1,110 @@
+//! Exports a model from a checkpoint, and scores rows with it. This needs neither a cluster nor
+//! LibTorch.
+//!
+//! [`export`] writes a self-contained model (`docs/reference/export-format.md`). A [`Predictor`]
+//! loads it, hashes and pools raw columns with the same code as training, and runs the dense
+//! network on ONNX Runtime. A [`Follower`] turns the checkpoints of a running job into new
+//! versions, and a [`Tally`] of scored rows yields a drift [`Report`].
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use arrow_array::{ArrayRef, Float64Array, RecordBatch, StringArray};
+//!
+//! let model = downpour_predict::Predictor::load("models/ctr")?;
+//! let rows = RecordBatch::try_from_iter([
+//!     ("user", Arc::new(StringArray::from(vec!["ada", "alan"])) as ArrayRef),
+//!     ("price", Arc::new(Float64Array::from(vec![Some(4.5), None]))),
+//! ])?;
+//! println!("{:?}", model.predict(&rows)?.values[0]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![warn(missing_docs)]
+
+pub mod builtin;
+mod drift;
+pub mod export;
+mod features;
+mod feed;
+mod follow;
+mod location;
+pub mod onnx;
+mod predictor;
+pub mod recommend;
+mod runtime;
+mod table;
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+
+pub use downpour_data::Encoded;
+pub use drift::{Drift, Report, Tally};
+pub use features::{Column, ColumnKind, Unseen};
+pub use follow::Follower;
+pub use location::{Interruptible, Location};
+pub use onnx::{Graph, Output, probe};
+pub use predictor::{Predictions, Predictor};
+pub use table::RowType;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/predict.md")]
+struct Guide;
+
+/// An error from exporting, loading or scoring.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The rows to score are invalid. The message names the column and the row.
+    #[error(transparent)]
+    Data(#[from] downpour_data::Error),
+    /// A checkpoint or a bucket cannot be read or written.
+    #[error(transparent)]
+    Checkpoint(#[from] downpour_checkpoint::Error),
+    /// The model is damaged, incomplete or of a kind that cannot score raw rows.
+    #[error("{object}: {problem}")]
+    Model {
+        /// The export, checkpoint or file.
+        object: String,
+        /// What is wrong, and how to fix it.
+        problem: String,
+    },
+    /// ONNX Runtime is missing or failed.
+    #[error("ONNX Runtime: {0}")]
+    Runtime(String),
+    /// An operation on a local file failed.
+    #[error("{path}: {source}")]
+    Io {
+        /// The file or directory.
+        path: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+}
+
+/// The result type of this crate.
+pub type Result<T> = std::result::Result<T, Error>;
+
+impl Error {
+    /// Returns true if the rows are at fault rather than the model or the machine.
+    #[must_use]
+    pub fn is_bad_input(&self) -> bool {
+        matches!(self, Self::Data(_))
+    }
+
+    fn model(object: impl Display, problem: impl Display) -> Self {
+        Self::Model { object: object.to_string(), problem: problem.to_string() }
+    }
+
+    fn io(path: impl AsRef<std::path::Path>) -> impl Fn(std::io::Error) -> Self {
+        move |source| Self::Io { path: path.as_ref().display().to_string(), source }
+    }
+}
+
+/// Runs CPU-heavy work outside of the async runtime.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Error::model("a background task", error))?
+}
