@@ -119,7 +119,8 @@ mod tests {
         let listed = async || catalog.list("ctr").await.expect("readable").len();
         let (mut machine, _) = Machine::with_job(1, 1);
         let mut manifests = Vec::new();
-        for name in ["a", "b"] {
+        let [older, newer] = [1, 2].map(|unix_ms| CheckpointName::at(unix_ms, 0));
+        for name in [older.as_str(), newer.as_str()] {
             for command in [start_in(&uri, name), saved(name, 1, 9)] {
                 machine.apply(command).expect("allowed");
             }
@@ -132,7 +133,7 @@ mod tests {
         let pending_deletions = pending_deletions(machine.state.cluster());
         let names: Vec<&str> =
             pending_deletions.values().flatten().map(CheckpointName::as_str).collect();
-        assert_eq!(names, ["b", "a"], "newest first");
+        assert_eq!(names, [newer.as_str(), older.as_str()], "newest first");
         for ((uri, job_name), names) in &pending_deletions {
             delete(uri, job_name, names, false).await.expect("deleted");
         }

@@ -37,6 +37,14 @@ impl SnapshotRecord {
     }
 }
 
+/// Returns true if [`write`] can create a file with this name.
+fn is_snapshot_file(name: &str) -> bool {
+    let numbers = name.strip_suffix(".tmp").unwrap_or(name).strip_prefix(PREFIX);
+    let is_number = |digits: &str| digits.len() == 20 && digits.parse::<u64>().is_ok();
+    let numbers = numbers.and_then(|numbers| numbers.split_once('-'));
+    numbers.is_some_and(|(index, term)| is_number(index) && is_number(term))
+}
+
 /// Writes the snapshot file durably and returns its record.
 pub(super) fn write(directory: &Path, snapshot: &Snapshot) -> Result<SnapshotRecord, Error> {
     let metadata = snapshot.get_metadata();
@@ -88,8 +96,9 @@ pub(super) fn remove_others(directory: &Path, kept: &SnapshotRecord) -> Result<(
         for file in fs::read_dir(directory)? {
             let file = file?;
             let name = file.file_name();
-            if name.to_string_lossy().starts_with(PREFIX) && name.to_string_lossy() != kept {
+            if name.to_str().is_some_and(|name| is_snapshot_file(name) && name != kept) {
                 fs::remove_file(file.path())?;
+                tracing::info!(file = %file.path().display(), "deleted old Raft snapshot");
             }
         }
         Ok(())
@@ -101,4 +110,24 @@ pub(super) fn remove_others(directory: &Path, kept: &SnapshotRecord) -> Result<(
 pub(super) fn sync_directory(directory: &Path) -> Result<(), Error> {
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(|error| Error::disk(format!("cannot sync {}", directory.display()), error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_old_snapshots_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let foreign = directory.path().join("snapshot-before-upgrade.tar");
+        fs::write(&foreign, "mine").unwrap();
+        let [old, kept] = [1, 2].map(|index| {
+            let mut snapshot = Snapshot::default();
+            snapshot.mut_metadata().index = index;
+            write(directory.path(), &snapshot).unwrap()
+        });
+        remove_others(directory.path(), &kept).unwrap();
+        let exists = |record: &SnapshotRecord| directory.path().join(record.file_name()).exists();
+        assert!(foreign.exists() && exists(&kept) && !exists(&old));
+    }
 }

@@ -1,4 +1,7 @@
 //! Lists, verifies and deletes the checkpoints in a store.
+//!
+//! A store may be a folder that the user also keeps other things in. A file is deleted only if both
+//! its directory and the file itself have names that Downpour generates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,7 +11,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 
 use crate::manifest::{Manifest, ShardEntry};
-use crate::name::{CheckpointName, DELETED, MANIFEST, job_dir_name, job_from_dir_name};
+use crate::name::{
+    CheckpointName, DELETED, MANIFEST, is_shard_object, job_dir_name, job_from_dir_name,
+};
 use crate::progress::Tracker;
 use crate::read::ShardReader;
 use crate::store::{Store, Stored};
@@ -90,13 +95,15 @@ impl Catalog {
     }
 
     /// Returns the names of a job's checkpoint directories, oldest first. This includes unfinished
-    /// checkpoints, which have no manifest.
+    /// checkpoints, which have no manifest. A directory counts only if [`CheckpointName::at`] can
+    /// generate its name: all others belong to the user.
     ///
     /// # Errors
     /// Fails if the store cannot be listed.
     pub async fn names(&self, job: &str) -> Result<Vec<CheckpointName>, Error> {
         let dirs = self.store.list_dirs(&self.job_dir(job)?).await?;
-        Ok(dirs.into_iter().filter_map(|name| CheckpointName::new(name).ok()).collect())
+        let names = dirs.into_iter().filter_map(|name| CheckpointName::new(name).ok());
+        Ok(names.filter(|name| name.unix_ms().is_some()).collect())
     }
 
     /// Returns a job's complete checkpoints, oldest first. A damaged manifest appears as an error
@@ -583,7 +590,9 @@ impl Catalog {
             // Remove the manifest first and the marker last, so that an interrupted sweep leaves
             // nothing that looks like a complete checkpoint.
             self.erase(job, name).await?;
-            self.store.delete_dir(&self.checkpoint_dir(job, name)?, None).await?;
+            self.store
+                .delete_files(&self.checkpoint_dir(job, name)?, |file| file == DELETED)
+                .await?;
         }
         Ok(())
     }
@@ -598,10 +607,12 @@ impl Catalog {
     }
 
     /// Deletes a marked checkpoint except for its marker. The manifest is removed first, so the
-    /// checkpoint is never listed without its files.
+    /// checkpoint is never listed without its files. Files with other names are the user's.
     async fn erase(&self, job: &str, name: &CheckpointName) -> Result<(), Error> {
         self.store.delete(&self.object(job, name, MANIFEST)?).await?;
-        self.store.delete_dir(&self.checkpoint_dir(job, name)?, Some(DELETED)).await
+        // The manifest's name matches the staging file of a writer that was killed.
+        let is_own = |file: &str| file == MANIFEST || is_shard_object(file);
+        self.store.delete_files(&self.checkpoint_dir(job, name)?, is_own).await
     }
 
     /// Returns the object name and size of a shard file.

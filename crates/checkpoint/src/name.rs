@@ -132,6 +132,17 @@ pub fn shard_object(shard: ShardId, lsn: Lsn, attempt: u32) -> String {
     format!("shard-{:05}.e{epoch}.n{count}.a{attempt}.safetensors", shard.0)
 }
 
+/// Returns true if [`shard_object`] can return `name`.
+#[must_use]
+pub fn is_shard_object(name: &str) -> bool {
+    let mut parts = name.split('.');
+    let has_numbers = ["shard-", "e", "n", "a"].into_iter().all(|prefix| {
+        let digits = parts.next().and_then(|part| part.strip_prefix(prefix)).unwrap_or_default();
+        !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
+    });
+    has_numbers && parts.eq(["safetensors"])
+}
+
 #[cfg(test)]
 mod tests {
     use downpour_core::id::PrimaryEpoch;
@@ -163,6 +174,11 @@ mod tests {
     fn file_name_has_shard_epoch_position_and_attempt() {
         let name = shard_object(ShardId(3), Lsn::new(PrimaryEpoch(2), 157), 1);
         assert_eq!(name, "shard-00003.e2.n157.a1.safetensors");
+        assert!(is_shard_object(&name));
+        for other in ["shard-00003.safetensors", "shard-.e.n.a.safetensors", &format!("{name}.bak")]
+        {
+            assert!(!is_shard_object(other), "{other}");
+        }
     }
 
     proptest! {

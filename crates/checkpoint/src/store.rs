@@ -17,13 +17,13 @@ use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
-use downpour_proto::transport::threads;
 use downpour_store::{Kind, Problem};
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
+use tracing::info;
 
 pub(crate) use self::download::Download;
 pub use self::upload::{Extent, Upload};
@@ -216,11 +216,19 @@ impl Store {
             .collect())
     }
 
-    /// Deletes an object if it exists.
+    /// Deletes an object if it exists, and logs the deletion.
     ///
     /// # Errors
     /// Fails if the store fails. A missing object is not an error.
     pub async fn delete(&self, object: &str) -> Result<(), Error> {
+        if self.exists(object).await? {
+            self.delete_quietly(object).await?;
+            info!(file = %self.full_name(object), "deleted file");
+        }
+        Ok(())
+    }
+
+    async fn delete_quietly(&self, object: &str) -> Result<(), Error> {
         match self.objects.delete(&self.path(object)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(self.map_error(object, source)),
@@ -239,29 +247,39 @@ impl Store {
         }
     }
 
-    /// Deletes everything in a directory except the object named `kept`.
+    /// Deletes the files directly in `dir` whose names `is_own` accepts, and the staging files of
+    /// such names. Other files and all subdirectories stay. Logs the deletion.
     ///
     /// # Errors
     /// Fails if a store operation fails.
-    pub async fn delete_dir(&self, dir: &str, kept: Option<&str>) -> Result<(), Error> {
-        if let Backend::Directory(files) = &self.backend {
-            let path = files.path_to_filesystem(&self.path(dir));
-            let path = path.map_err(|source| self.map_error(dir, source))?;
-            let broken = |source| Error::Io { object: self.full_name(dir), source };
-            let deleted = threads::blocking(move || delete_staged(&path)).await;
-            deleted.map_err(|error| broken(io::Error::other(error)))?.map_err(broken)?;
+    pub async fn delete_files(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<(), Error> {
+        let files = match &self.backend {
+            Backend::Directory(files) => {
+                let path = files.path_to_filesystem(&self.path(dir));
+                let path = path.map_err(|source| self.map_error(dir, source))?;
+                self.on_disk(dir, move || delete_local_files(&path, is_own)).await?
+            }
+            Backend::Bucket(_) => self.delete_objects(dir, is_own).await?,
+        };
+        if files > 0 {
+            info!(directory = %self.full_name(dir), files, "deleted files");
         }
-        let kept = kept.map(|kept| self.path(&format!("{dir}/{kept}")));
-        let all = self.objects.list(Some(&self.path(dir))).map_ok(|meta| meta.location);
-        let all = all.try_filter(move |path| std::future::ready(Some(path) != kept.as_ref()));
-        let mut deleted = self.objects.delete_stream(all.boxed());
-        while let Some(one) = deleted.next().await {
-            match one {
+        Ok(())
+    }
+
+    /// Returns the number of deleted objects.
+    async fn delete_objects(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<usize, Error> {
+        let names = self.list_sizes(dir).await?.into_keys().filter(|name| is_own(name));
+        let paths: Vec<_> = names.map(|name| Ok(self.path(&format!("{dir}/{name}")))).collect();
+        let count = paths.len();
+        let mut results = self.objects.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(source) => return Err(self.map_error(dir, source)),
             }
         }
-        Ok(())
+        Ok(count)
     }
 
     /// Returns the path of `object`. Validated names contain no characters with a special meaning
@@ -309,24 +327,28 @@ fn trimmed(uri: &str) -> String {
     uri.trim_end_matches('/').to_owned()
 }
 
-/// Deletes the staging files that a killed writer left in a directory, and the directory itself if
-/// it is then empty. [`LocalFileSystem`] neither lists nor deletes such files.
-fn delete_staged(dir: &std::path::Path) -> io::Result<()> {
-    // Another process may delete or finish the file concurrently.
-    let unless_gone = |deleted: io::Result<()>| match deleted {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    };
+/// Implements [`Store::delete_files`] for a directory, and removes it if it is then empty. Returns
+/// the number of deleted files. [`LocalFileSystem`] neither lists nor deletes staging files.
+fn delete_local_files(dir: &std::path::Path, is_own: fn(&str) -> bool) -> io::Result<usize> {
     let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) => return unless_gone(Err(error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        entries => entries?,
     };
+    let mut count = 0;
     for entry in entries {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().contains('#') {
-            unless_gone(fs::remove_file(entry.path()))?;
+        let name = entry.file_name();
+        if !name.to_str().map(upload::final_name).is_some_and(is_own) || entry.path().is_dir() {
+            continue;
+        }
+        match fs::remove_file(entry.path()) {
+            Ok(()) => count += 1,
+            // Another process deleted or finished the file in the meantime.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
+    // This fails if anything is left, which then belongs to the user.
     _ = fs::remove_dir(dir);
-    Ok(())
+    Ok(count)
 }

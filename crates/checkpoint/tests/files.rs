@@ -292,7 +292,7 @@ async fn staging_files_of_a_killed_writer_are_deleted() {
     for name in [&alone, &marked, &complete.checkpoint] {
         let dir = dir.path().join(JOB).join(name.as_str());
         fs::create_dir_all(&dir).unwrap();
-        fs::write(dir.join("shard-00000.e1.n1.a1.safetensors.part#1"), "half").unwrap();
+        fs::write(dir.join("shard-00000.e1.n1.a1.safetensors#1"), "half").unwrap();
     }
     let deleted = [marked.clone(), complete.checkpoint];
     assert_eq!(catalog.delete_all(JOB, &deleted).await.unwrap(), []);
@@ -303,6 +303,26 @@ async fn staging_files_of_a_killed_writer_are_deleted() {
     }
     catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
     assert!(catalog.names(JOB).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn foreign_files_survive_every_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    support::check_foreign_files_survive(&Catalog::new(store_in(dir.path()))).await;
+}
+
+#[tokio::test]
+async fn foreign_files_that_resemble_staging_files_survive() {
+    let dir = tempfile::tempdir().unwrap();
+    let catalog = Catalog::new(store_in(dir.path()));
+    let name = checkpoint(&catalog, 1, &[], 40).await.checkpoint;
+    let folder = dir.path().join(JOB).join(name.as_str());
+    let files = ["notes#1", "#notes.txt#", "manifest.json#old"].map(|file| folder.join(file));
+    files.iter().for_each(|file| fs::write(file, "mine").unwrap());
+    catalog.delete(JOB, &name).await.unwrap();
+    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    assert!(files.iter().all(|file| file.exists()));
+    assert_eq!(fs::read_dir(folder).unwrap().count(), files.len());
 }
 
 #[tokio::test]

@@ -32,6 +32,8 @@ async fn in_a_bucket() {
     }
     let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));
     assert_eq!(store.list_sizes("files").await.unwrap(), sizes.into());
+    let shared = Store::open("s3://models/project", Access::Write).unwrap();
+    support::check_foreign_files_survive(&Catalog::new(shared)).await;
     let catalog = Catalog::new(store);
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;

@@ -308,6 +308,9 @@ fn move_files(staged: &Path, directory: &Path, names: Vec<&str>) -> io::Result<(
         let flags = rustix::fs::RenameFlags::NOREPLACE;
         let moved = match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
             // Some network file systems do not support the flag.
+            Err(rustix::io::Errno::INVAL) if to.symlink_metadata().is_ok() => {
+                Err(io::ErrorKind::AlreadyExists.into())
+            }
             Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
             renamed => renamed.map_err(Into::into),
         };

@@ -29,12 +29,16 @@ fn delete_fails_if_missing_and_resumes_if_marked() {
     );
     assert_eq!(dir.path().read_dir().expect("list").count(), 0, "nothing is written");
 
-    let half = dir.path().join("ctr/half");
+    let name = "20261122T201500-123-0badcafe";
+    let half = dir.path().join("ctr").join(name);
     fs::create_dir_all(&half).expect("directory");
     for file in ["deleted", "shard-00000.e1.n1.a1.safetensors"] {
         fs::write(half.join(file), "").expect("write");
     }
-    assert_eq!(psctl(dir.path(), &format!("{delete} half")), (Some(0), "deleted half\n".into()));
+    assert_eq!(
+        psctl(dir.path(), &format!("{delete} {name}")),
+        (Some(0), format!("deleted {name}\n"))
+    );
     assert_eq!(half.read_dir().expect("list").count(), 1, "only the deletion marker remains");
 }
 

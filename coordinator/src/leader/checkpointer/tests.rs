@@ -70,7 +70,8 @@ async fn manifest_is_not_written_while_shard_files_are_missing() {
     let uri = format!("file://{}", directory.path().display());
     let catalog = Catalog::new(open(&uri, Access::Write).await.expect("open store"));
     let (mut machine, _) = Machine::with_job(1, 1);
-    for command in [start_in(&uri, "a"), saved("a", 1, 9)] {
+    let name = CheckpointName::at(1, 0);
+    for command in [start_in(&uri, name.as_str()), saved(name.as_str(), 1, 9)] {
         machine.apply(command).expect("allowed");
     }
     let manifest = machine.state.cluster().job(JobId(1)).and_then(Job::manifest);
@@ -79,7 +80,7 @@ async fn manifest_is_not_written_while_shard_files_are_missing() {
     let missing = commit_manifest(&catalog, &manifest).await;
     assert!(matches!(missing, Err(StoreError::Missing(_))), "{missing:?}");
     assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
-    let file = format!("ctr/a/{}", manifest.files[0].object(ShardId(0)));
+    let file = format!("ctr/{name}/{}", manifest.files[0].object(ShardId(0)));
     let content = std::io::Cursor::new(vec![0u8; 7]);
     let mounted = catalog.store().create(&file, 7, content);
     mounted.await.expect("create shard file");

@@ -80,7 +80,7 @@ impl Store {
         let fix = "check that the location is not read-only";
         written.map_err(|error| self.failed("cannot write a test file", error, fix))?;
         let output = work(name.clone()).await;
-        if let Err(error) = self.in_time(self.delete(&name)).await {
+        if let Err(error) = self.in_time(self.delete_quietly(&name)).await {
             warn!(%error, "cannot delete a test file; old checkpoints cannot be deleted either");
         }
         Ok(output)

@@ -251,6 +251,14 @@ impl StagedFile {
     }
 }
 
+/// Returns the name that a staging file would have been given, or `name` for any other file.
+pub(super) fn final_name(name: &str) -> &str {
+    match name.rsplit_once('#') {
+        Some((stem, nonce)) if nonce.parse::<u64>().is_ok() => stem,
+        _ => name,
+    }
+}
+
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }

@@ -243,3 +243,42 @@ pub fn python() -> Option<String> {
     }
     path
 }
+
+/// Puts the user's files next to checkpoints and into them, deletes checkpoints in every way, and
+/// checks that exactly the user's files remain. The catalog must be empty.
+pub(crate) async fn check_foreign_files_survive(catalog: &Catalog) {
+    let store = catalog.store();
+    let mut names = Vec::new();
+    for number in 1..=3 {
+        names.push(checkpoint(catalog, number, &[], 40).await.checkpoint);
+    }
+    let shard = "shard-00000.e1.n1.a1.safetensors";
+    let mut foreign = vec![
+        "2024-01-15/hour=3/part-0.csv".to_owned(),
+        "1/model.onnx".to_owned(),
+        "001-first/manifest.json".to_owned(),
+        "001-first/deleted".to_owned(),
+        format!("0-copy/{shard}"),
+    ];
+    let unfinished = CheckpointName::at(4, 0);
+    for name in names.iter().chain([&unfinished]) {
+        foreign.extend([format!("{name}/notes.txt"), format!("{name}/export/{shard}")]);
+    }
+    for file in &foreign {
+        store.create(&format!("{JOB}/{file}"), 4, &b"mine"[..]).await.unwrap();
+    }
+    assert_eq!(catalog.list(JOB).await.unwrap().len(), 3, "a foreign manifest is no checkpoint");
+
+    assert!(catalog.delete(JOB, &CheckpointName::new("2024-01-15").unwrap()).await.is_err());
+    assert_eq!(catalog.prune(JOB, 1, &[]).await.unwrap().deleted.len(), 2);
+    catalog.delete(JOB, &names[2]).await.unwrap();
+    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+
+    for file in &foreign {
+        assert!(store.exists(&format!("{JOB}/{file}")).await.unwrap(), "{file} was deleted");
+    }
+    for name in &names {
+        let left = store.list_sizes(&format!("{JOB}/{name}")).await.unwrap();
+        assert_eq!(Vec::from_iter(left.keys()), ["notes.txt"]);
+    }
+}

@@ -1,6 +1,6 @@
 //! Generates synthetic training data. Prints progress to stderr and a summary to stdout.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,6 +19,9 @@ struct Cli {
     /// Format of the summary
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Text)]
     output: Output,
+    /// Replace existing files
+    #[arg(long, global = true)]
+    force: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -129,10 +132,32 @@ fn main() -> ExitCode {
     }
 }
 
+fn check_replaceable(path: &Path, force: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        force || !path.is_file(),
+        "{} already exists; choose another --out, or pass --force to replace it",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Returns true if [`write_clicks`] may write a file with this name.
+fn is_clicks_file(name: &str) -> bool {
+    ["schema.toml", "test.parquet"].contains(&name)
+        || (name.starts_with("train-") && name.ends_with(".parquet"))
+}
+
 fn run(cli: &Cli) -> anyhow::Result<()> {
     let summary = match &cli.command {
-        Command::Clicks(args) => clicks(args)?,
+        Command::Clicks(args) => {
+            let files = args.out.read_dir().into_iter().flatten().flatten();
+            for file in files.filter(|file| is_clicks_file(&file.file_name().to_string_lossy())) {
+                check_replaceable(&file.path(), cli.force)?;
+            }
+            clicks(args)?
+        }
         Command::Criteo { rows, seed, out } => {
+            check_replaceable(out, cli.force)?;
             write_criteo(*rows, *seed, out)?;
             serde_json::json!({ "files": [out], "train_rows": rows })
         }

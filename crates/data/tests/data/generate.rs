@@ -91,3 +91,19 @@ fn row_numbers_are_consecutive_across_files() {
         first += rows;
     }
 }
+
+#[test]
+fn generator_replaces_files_only_with_force() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("schema.toml");
+    let clicks = ["clicks", "--rows=1", "--test-rows=1", "--ids-per-field=2", "--out=."];
+    for args in [&clicks[..], &["criteo", "--rows=1", "--out=schema.toml"]] {
+        std::fs::write(&file, "mine").expect("written");
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_downpour-gen"));
+        let refused = command.args(args).current_dir(&dir).output().expect("started");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("--force"), "{refused:?}");
+        assert_eq!(std::fs::read(&file).expect("read"), b"mine");
+        assert!(command.arg("--force").output().expect("started").status.success());
+        assert_ne!(std::fs::read(&file).expect("read"), b"mine");
+    }
+}

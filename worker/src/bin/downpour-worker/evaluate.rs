@@ -22,6 +22,14 @@ pub(crate) fn run(
         ([], None) => bail!(Usage("--data is required: specify the files to evaluate on".into())),
         (data, _) => &data.to_vec(),
     };
+    for (flag, output) in [("--scores", scores), ("--report", report)] {
+        let Some(output) = output.and_then(|path| path.canonicalize().ok()) else { continue };
+        if data.iter().any(|input| Path::new(input).canonicalize().is_ok_and(|path| path == output))
+        {
+            let name = output.display();
+            bail!(Usage(format!("{flag} {name}: this file is an input; choose another name")));
+        }
+    }
     let data = &Paths::new(data);
     let inputs =
         Data { test: Some(data.clone()), only_scores: scores.is_some(), ..Data::default() };

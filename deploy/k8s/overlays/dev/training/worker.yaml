@@ -10,7 +10,7 @@ spec:
         - name: data
           image: downpour
           command: [downpour-gen]
-          args: [clicks, --rows=50000, --test-rows=1000, --ids-per-field=1000, --out=/data]
+          args: [clicks, --rows=50000, --test-rows=1000, --ids-per-field=1000, --out=/data, --force]
           resources:
             requests:
               cpu: 100m
