@@ -293,6 +293,7 @@ pub(crate) mod tests {
 
     /// Pins the generated IDs, so that results stay comparable across implementations.
     #[test]
+    #[ignore = "slow"]
     fn standard_ids_match_reference_digests() {
         for (worker, target) in [(0, "74673d0d14eea279"), (1, "7617ba565c8b95a1")] {
             let ids = Sparse::standard(16, 2).ids(worker).expect("generated");

@@ -178,6 +178,7 @@ fn only_barrier_checkpoints_contain_no_partial_push() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn workers_resume_after_barrier_timeout_or_crash() -> Result<()> {
     let coordinator_args = vec!["--session-timeout-ms".into(), "10000".into()];
     let mut cluster =

@@ -1,7 +1,7 @@
 //! Checkpoints a job during training, kills every process, and restores the job on a new cluster
 //! with a different number of servers.
 
-#[path = "../../crates/checkpoint/tests/support/mod.rs"]
+#[path = "../../crates/checkpoint/tests/checkpoint/support/mod.rs"]
 mod support;
 
 use std::path::{Path, PathBuf};
@@ -78,6 +78,7 @@ async fn values(coordinators: &Coordinators, name: &str, serials: u64) -> Result
 }
 
 #[test]
+#[ignore = "slow"]
 fn job_saved_under_load_restores_on_a_resized_cluster() -> Result<()> {
     let dir = std::env::temp_dir().join(format!("downpour-checkpoints-{}", std::process::id()));
     let dir = ScratchDir(dir);
@@ -178,8 +179,9 @@ fn check_base_is_retained(uri: &str, chain: [&str; 2]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_cluster_restores_from_a_bucket() {
-    with_bucket("checkpoints::new_cluster_restores_from_a_bucket", || {
+    with_bucket(|| {
         through_a_bucket().expect("servers, coordinators and psctl can reach the bucket");
     });
 }
@@ -329,6 +331,7 @@ async fn take(
 }
 
 #[test]
+#[ignore = "slow"]
 fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
     let dir = std::env::temp_dir().join(format!("downpour-schedule-{}", std::process::id()));
     let dir = ScratchDir(dir);

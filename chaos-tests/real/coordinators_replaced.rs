@@ -12,6 +12,7 @@ const JOB: &str = "probed";
 const SHARDS: u32 = 8;
 
 #[test]
+#[ignore = "slow"]
 fn all_coordinators_are_replaced_under_load() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, SHARDS, 2);

@@ -18,6 +18,7 @@ const PUSHES: u64 = 1_000;
 const BUSY: Duration = Duration::from_millis(7_500);
 
 #[test]
+#[ignore = "slow"]
 fn cpu_starved_servers_are_not_marked_dead() -> Result<()> {
     let cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, 8, 2);

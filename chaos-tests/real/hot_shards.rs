@@ -8,6 +8,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
+#[ignore = "slow"]
 fn hot_shards_are_spread_in_at_most_12_moves_under_load() -> Result<()> {
     // `cargo xtask chaos --scenario hot` watches for further moves for five minutes.
     let options = Options { quiet: Duration::from_secs(15), ..Options::default() };

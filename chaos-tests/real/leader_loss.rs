@@ -14,6 +14,7 @@ const LEASE: Duration = Duration::from_secs(3);
 const PUSHES: u64 = 500;
 
 #[test]
+#[ignore = "slow"]
 fn pushes_continue_while_leaders_are_killed() -> Result<()> {
     let options = Options { duration: Duration::from_secs(15), seed: 1, ..Options::default() };
     let report = run(Scenario::KillCoordinator, &options)?;
@@ -24,6 +25,7 @@ fn pushes_continue_while_leaders_are_killed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pushes_and_pulls_continue_without_a_quorum() -> Result<()> {
     let lease_ms = LEASE.as_millis().to_string();
     let mut cluster = TestCluster::launch(&Setup {

@@ -8,6 +8,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
+#[ignore = "slow"]
 fn no_acknowledged_push_is_lost_under_mixed_faults() -> Result<()> {
     let options = Options { duration: Duration::from_secs(60), seed: 3, ..Options::default() };
     let report = run(Scenario::Mixed, &options)?;
@@ -28,6 +29,7 @@ fn short_run_of_mixed_faults_loses_nothing() -> Result<()> {
 
 /// Runs in a process of its own, because a process has one TLS identity.
 #[test]
+#[ignore = "slow"]
 fn mixed_faults_with_expiring_certificates_lose_nothing() -> Result<()> {
     let mut chaos = std::process::Command::new(env!("CARGO_BIN_EXE_downpour-chaos"));
     let output = chaos.args("--tls --seconds 70 --seed 3 -o json".split(' ')).output()?;

@@ -117,6 +117,7 @@ fn every_primary_moves_under_load() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn moves_finish_despite_leader_and_server_crashes() -> Result<()> {
     let mut cluster = TestCluster::start(4)?;
     under_load(&mut cluster, 2, |cluster| {

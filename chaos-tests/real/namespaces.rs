@@ -116,6 +116,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_push_is_lost_to_link_failures_or_one_way_partitions() -> Result<()> {
     let hosts = match Hosts::new(COORDINATORS + SERVERS) {
         Ok(hosts) => hosts,

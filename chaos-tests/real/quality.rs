@@ -226,6 +226,7 @@ fn disturb(cluster: &mut TestCluster, name: &str, progress: &Progress) -> Result
 }
 
 #[test]
+#[ignore = "slow"]
 fn faults_during_training_do_not_reduce_model_quality() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     let (loss, auc) = train_and_score(&mut cluster, "peace", u64::MAX, |_, _| Ok(()))?;

@@ -10,6 +10,7 @@ const JOB: &str = "replaced";
 const SHARDS: u32 = 8;
 
 #[test]
+#[ignore = "slow"]
 fn lost_backup_is_replaced_under_load() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, SHARDS, 2);

@@ -8,6 +8,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
+#[ignore = "slow"]
 fn no_push_is_lost_while_scaling_under_mixed_faults() -> Result<()> {
     let options = Options {
         duration: Duration::from_secs(5),

@@ -7,6 +7,7 @@ use downpour_psctl::local::{Interrupt, binary};
 
 /// Skipped if `downpour-worker`, which needs LibTorch, has not been built.
 #[test]
+#[ignore = "slow"]
 fn every_sample_is_trained_when_a_worker_is_replaced() -> Result<()> {
     if let Err(missing) = binary("downpour-bench-worker", None) {
         eprintln!("skipped: {missing}");

@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const PAGE: &str = "docs/internals/protocol.md";
-/// Names the slow tests, which run only with `--full`.
-const NEXTEST_CONFIG: &str = include_str!("../../.config/nextest.toml");
+/// Marks a test that runs only with `--full`. It directly precedes the function.
+const SLOW: &str = r#"#[ignore = "slow"]"#;
 /// The title of the section that contains the table.
 const TABLE: &str = "Tests";
 
 /// The names that the table may list: test functions and invariant files of the simulation.
 #[derive(Default)]
-pub(crate) struct Tests(BTreeSet<String>);
+pub(crate) struct Tests {
+    all: BTreeSet<String>,
+    slow: BTreeSet<String>,
+}
 
 impl Tests {
     pub(crate) fn collect(&mut self, path: &Path, text: &str) {
@@ -20,9 +23,15 @@ impl Tests {
             return;
         }
         if path.parent().is_some_and(|directory| directory.ends_with("invariants")) {
-            self.0.extend(path.file_name().map(|name| name.to_string_lossy().into_owned()));
+            self.all.extend(path.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
-        self.0.extend(test_names(text).map(|(_, name)| name.to_owned()));
+        let lines = Vec::from_iter(text.lines().map(str::trim));
+        for (number, name) in test_names(text) {
+            self.all.insert(name.to_owned());
+            if lines[..number - 1].last() == Some(&SLOW) {
+                self.slow.insert(name.to_owned());
+            }
+        }
     }
 }
 
@@ -43,7 +52,7 @@ pub(crate) fn test_names(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// Reports rules without a test in the default tier, and listed tests that do not exist.
 pub(crate) fn problems<'a>(page: &str, tests: &'a Tests) -> impl Iterator<Item = String> + use<'a> {
     let (rules, listed) = parse(page);
-    let is_slow = |name: &String| NEXTEST_CONFIG.contains(&format!("test({name})"));
+    let is_slow = |name: &String| tests.slow.contains(name);
     let untested = rules.into_iter().filter({
         let listed = listed.clone();
         move |rule| listed.get(rule).is_none_or(|names| names.iter().all(is_slow))
@@ -51,7 +60,7 @@ pub(crate) fn problems<'a>(page: &str, tests: &'a Tests) -> impl Iterator<Item =
     let missing = listed
         .into_iter()
         .flat_map(|(rule, names)| names.into_iter().map(move |name| (rule.clone(), name)));
-    let missing = missing.filter(|(_, name)| !tests.0.contains(name));
+    let missing = missing.filter(|(_, name)| !tests.all.contains(name));
     untested
         .map(|rule| format!("rule {rule} lists no default-tier test under \"{TABLE}\""))
         .chain(missing.map(|(rule, name)| format!("rule {rule}: test `{name}` does not exist")))
@@ -60,8 +69,10 @@ pub(crate) fn problems<'a>(page: &str, tests: &'a Tests) -> impl Iterator<Item =
 /// Returns all rule numbers and the tests listed for each. A section without numbered rules counts
 /// as a single rule.
 fn parse(page: &str) -> (BTreeSet<String>, BTreeMap<String, Vec<String>>) {
-    let (mut rules, mut listed) = (BTreeSet::new(), BTreeMap::new());
-    let (mut section, mut in_table) = (String::new(), false);
+    let mut rules = BTreeSet::new();
+    let mut listed = BTreeMap::new();
+    let mut section = String::new();
+    let mut in_table = false;
     for line in page.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             let (number, title) = heading.split_once(' ').unwrap_or((heading, ""));
@@ -98,6 +109,7 @@ mod tests {
     fn problems_of(table: &str) -> Vec<String> {
         let mut tests = Tests::default();
         tests.collect(Path::new("a/b.rs"), SOURCE);
+        tests.collect(Path::new("a/c.rs"), &format!("#[test]\n{SLOW}\nfn long() {{}}\n"));
         tests.collect(Path::new("sim/invariants/epochs.rs"), "");
         let page = format!(
             "## 1 Push\n\n1. First.\n2. Second.\n\n## 2 Lease\n\nText.\n\n## 3 Tests\n\n| rule | test |\n|---|---|\n{table}"
@@ -115,5 +127,11 @@ mod tests {
             "{found:?}"
         );
         assert_eq!(problems_of("").len(), 3);
+    }
+
+    #[test]
+    fn slow_test_alone_does_not_cover_a_rule() {
+        let found = problems_of("| 1.1 | `long`, `one` |\n| 1.2 | `long` |\n| 2 | `one` |\n");
+        assert!(matches!(&found[..], [only] if only.contains("1.2")), "{found:?}");
     }
 }

@@ -171,27 +171,17 @@ pub(crate) fn build(root: &Path) -> Result<Command> {
 fn test(root: &Path, tier: Tier) -> Result<()> {
     let mut build = build(root)?;
     let python = python::ensure(root)?;
-    let (profile, wrapper) = match tier {
-        Tier::Default => ("--profile=ci", Some(process::CLIPPY_WRAPPER)),
-        Tier::Full => {
-            // Clippy's driver omits the compiler's run-time checks for misaligned pointers.
-            process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?;
-            ("--profile=full", None)
-        }
-    };
-    let nextest = |action| -> Result<Command> {
-        let mut nextest = tool(root, "nextest")?;
-        nextest.args([action, "--locked", "--workspace", profile]).envs(wrapper);
-        Ok(nextest)
-    };
+    let mut nextest = tool(root, "nextest")?;
+    nextest.args(["run", "--locked", "--workspace", "--profile=ci"]);
     // Tests that need Python packages are skipped unless this variable is set.
-    process::run(nextest("run")?.env("DOWNPOUR_TEST_PYTHONPATH", python))?;
-    if tier == Tier::Default {
-        let mut list = nextest("list")?;
-        list.args(["--ignore-default-filter", "--filterset=not default()"]);
-        let slow = process::stdout(list.args(["--message-format=oneline", "--cargo-quiet"]))?;
-        eprintln!("{} slow tests were left for `cargo xtask test --full`", slow.lines().count());
+    nextest.env("DOWNPOUR_TEST_PYTHONPATH", python);
+    if tier == Tier::Full {
+        // Clippy's driver omits the compiler's run-time checks for misaligned pointers.
+        process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?;
+        return process::run(nextest.arg("--run-ignored=all"));
     }
+    process::run(nextest.envs([process::CLIPPY_WRAPPER]))?;
+    eprintln!("The tests that nextest counts as skipped run with `cargo xtask test --full`");
     Ok(())
 }
 

@@ -316,6 +316,7 @@ fn flipped_bit_is_detected_or_harmless() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compacted_log_has_bounded_size() {
     const BATCH: u64 = 1000;
     const ENTRY_BYTES: u64 = 1000;

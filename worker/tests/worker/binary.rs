@@ -62,6 +62,7 @@ fn error_line(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn evaluate_matches_final_training_report_for_every_model() {
     let cluster = TestCluster::with_clicks();
     for (model, more) in [
@@ -97,6 +98,7 @@ fn evaluate_matches_final_training_report_for_every_model() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn torchscript_jobs_point_to_python_and_still_export() {
     let cluster = TestCluster::with_clicks();
     let to = format!("file://{}", cluster.path("checkpoints").display());
@@ -151,6 +153,7 @@ fn l2_penalty_applies_to_unpooled_rows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
     let cluster = TestCluster::with_clicks();
     let schema = "dim = 1\n[[key]]\ncolumn = \"user\"\n[[label]]\ncolumn = \"click\"\n";
@@ -171,6 +174,7 @@ fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn evaluation_defaults_to_training_objective() {
     let cluster = TestCluster::with_clicks();
     let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
@@ -183,6 +187,7 @@ fn evaluation_defaults_to_training_objective() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mf_bpr_learns_user_preferences() {
     let cluster = TestCluster::start();
     cluster
@@ -287,6 +292,7 @@ fn stopped_evaluation_exits_with_failure() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resumed_training_appends_to_evaluation_log() {
     let cluster = TestCluster::with_clicks();
     let lines = |epochs: u32| {
@@ -338,6 +344,7 @@ fn stop_after_some_steps(more: &str) -> Result<(), Error> {
 const FRESH: &str = "train --coordinators @cluster --job long --model lr --schema @schema.toml --train @train.csv --shards 4 --fresh";
 
 #[test]
+#[ignore = "slow"]
 fn fresh_is_rejected_while_another_chief_trains() {
     let cluster = TestCluster::with_clicks();
     let mut worker = start_long_training(&cluster, "");
@@ -347,6 +354,7 @@ fn fresh_is_rejected_while_another_chief_trains() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fresh_succeeds_despite_stale_session_of_killed_chief() {
     let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "600000"]);
     cluster.write_clicks();
@@ -356,6 +364,7 @@ fn fresh_succeeds_despite_stale_session_of_killed_chief() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn errors_name_the_flag_file_and_column() {
     let cluster = TestCluster::with_clicks();
     cluster.file("nan.csv", "user,items,x,click\n1,2,0.5,1\n1,2,0.5,nan\n");
@@ -405,6 +414,7 @@ fn errors_name_the_flag_file_and_column() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changed_schema_is_rejected_and_changes_nothing() {
     let cluster = TestCluster::with_clicks();
     let job = "--coordinators @cluster --job skew --model lr";
@@ -424,6 +434,7 @@ fn changed_schema_is_rejected_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn training_after_the_schedule_has_ended_is_rejected() {
     let cluster = TestCluster::with_clicks();
     let train = "train --coordinators @cluster --job ended --model lr --schema @schema.toml \
@@ -436,6 +447,7 @@ fn training_after_the_schedule_has_ended_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn custom_loop_example_learns() {
     let cluster = TestCluster::start();
     let example = std::path::Path::new(env!("CARGO_BIN_EXE_downpour-worker"))
@@ -452,6 +464,7 @@ fn custom_loop_example_learns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn early_stopping_ends_training() {
     let cluster = TestCluster::with_clicks();
     cluster.file(

@@ -36,6 +36,7 @@ fn write_data(cluster: &TestCluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bench_worker_follows_protocol_and_learns() {
     let cluster = TestCluster::start();
     write_data(&cluster);
@@ -83,6 +84,7 @@ fn bench_worker_exits_if_stdin_is_closed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bench_worker_exits_mid_step_if_stdin_closes() {
     let cluster = TestCluster::start();
     write_data(&cluster);

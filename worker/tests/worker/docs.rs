@@ -208,6 +208,7 @@ fn commands_of_the_quick_pages_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_of_the_slow_pages_work() {
     run_pages(true);
 }

@@ -202,13 +202,13 @@ fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_sample_is_trained_despite_worker_churn() {
     killed_and_joined(Data { files: 300, rows_per_file: 40 }, 2, 7);
 }
 
-/// `cargo test -p downpour --test worker -- --ignored`
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "slow"]
 fn every_sample_is_trained_despite_churn_in_long_epochs() {
     for seed in 0..10 {
         killed_and_joined(Data { files: 600, rows_per_file: 200 }, 3, seed);
@@ -291,6 +291,7 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
     let data = Data { files: 300, rows_per_file: 40 };
     let mut cluster = cluster();
@@ -331,6 +332,7 @@ fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn barrier_checkpoint_contains_exactly_the_done_tasks() {
     for mode in ["async", "sync"] {
         let data = Data { files: 120, rows_per_file: 40 };

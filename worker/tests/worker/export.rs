@@ -256,6 +256,7 @@ fn exported_model_scores_match_the_worker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_model_options_score_as_in_the_worker() {
     let models = [
         ("lr", "keys", ""),
@@ -270,6 +271,7 @@ fn other_model_options_score_as_in_the_worker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_export_options_score_as_in_python() {
     let models = [("deepfm", "binary", "--hidden 8")];
     let flags = ["--rows fp16", "--rows int8 --min-count 3", "--unseen zero"];
@@ -364,6 +366,7 @@ default = 3
 "#;
 
 #[test]
+#[ignore = "slow"]
 fn every_type_scores_as_in_the_worker_in_both_encodings() {
     let Some(python) = Python::find() else { return };
     let cluster = TestCluster::start();

@@ -53,6 +53,7 @@ fn train(
 }
 
 #[test]
+#[ignore = "slow"]
 fn steps_overlap_on_slow_network_unless_in_order() {
     let proxy = Proxy::start("127.0.0.1:0", Duration::from_millis(2)).unwrap();
     let cluster = TestCluster::start_with(1, &["--advertise", &proxy.address().to_string()]);

@@ -199,6 +199,7 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_command_resumes_from_latest_checkpoint() {
     let workspace = Workspace::new();
     let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
@@ -243,6 +244,7 @@ fn same_command_resumes_from_latest_checkpoint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_latest_checkpoint_falls_back_to_previous() {
     let workspace = Workspace::new();
     let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
@@ -268,6 +270,7 @@ fn corrupt_latest_checkpoint_falls_back_to_previous() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_workers_resume_after_servers_restart_empty() {
     let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
@@ -299,6 +302,7 @@ fn two_workers_resume_after_servers_restart_empty() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn running_worker_resumes_after_job_is_rolled_back() {
     let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
@@ -319,6 +323,7 @@ fn running_worker_resumes_after_job_is_rolled_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn running_worker_resumes_when_another_restores_the_job() {
     let workspace = Workspace::new();
     // The lease is long enough that no shard is rolled back during the test.
@@ -373,6 +378,7 @@ fn worker_stops_on_signal_while_resuming_after_rollback() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarted_worker_resumes_and_other_data_is_rejected() {
     let workspace = Workspace::new();
     let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "3000"]);
@@ -437,6 +443,7 @@ fn commit(table: &Path, version: u64, add: Range<u64>, remove: Range<u64>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn delta_version_is_pinned_until_the_run_ends() {
     const FILES: u64 = ROWS / 120;
     let workspace = Workspace(tempfile::tempdir().unwrap());

@@ -18,6 +18,7 @@ fn run(binary: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shard_rows_equal_distinct_keys_and_are_balanced() {
     let cluster = TestCluster::start();
     let coordinators = cluster.processes.coordinator_addresses();

@@ -115,6 +115,7 @@ fn batches_resume_after_tasks_run_out() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn default_task_size_gives_many_but_not_tiny_tasks() {
     let dir = TestDir::new();
     for (lines, tasks) in [(2, 1), (200_000, 7), (6_000_000, 128)] {

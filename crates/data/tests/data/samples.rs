@@ -16,6 +16,7 @@ fn positives(set: &str, split: &str) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn datasets_match_published_counts() {
     assert_eq!(positives("adult", "train"), (39_073, 9_311));
     assert_eq!(positives("adult", "test"), (9_769, 2_376));

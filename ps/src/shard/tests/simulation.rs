@@ -840,6 +840,7 @@ impl Simulation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn move_completes_or_aborts_if_any_party_dies_at_any_step() {
     for from in [server(1), server(2)] {
         // Moving a backup involves no promotion.

@@ -5,6 +5,7 @@ use super::{Case, assert_contains};
 const TRAIN: &str = "downpour-worker train --config run.toml --train train.ffm --test train.ffm";
 
 #[test]
+#[ignore = "slow"]
 fn large_values_are_named_once_and_the_fix_works() {
     let case = Case::start("large-values");
     let trained = case.ok(TRAIN);
@@ -23,6 +24,7 @@ fn large_values_are_named_once_and_the_fix_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unsuitable_data_is_refused_before_the_job_is_deleted() {
     let case = Case::start("large-values");
     case.write("schema.toml", "weight='w'\nkey=[{column='a', dim=1}]\nlabel=[{column='y'}]");
@@ -42,6 +44,7 @@ fn unsuitable_data_is_refused_before_the_job_is_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rows_beyond_the_sample_decide_the_exit_status() {
     let case = Case::without_cluster("large-values");
     case.write("schema.toml", "key=[{column='a', dim=1}]\nlabel=[{column='y'}]");

@@ -66,6 +66,7 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn early_stop_ends_every_worker() {
     let case = Case::without_cluster("early-stop");
     let run = case.ok(&format!("{LOCAL} --workers 2 -o json -- train {FLAGS}"));
@@ -78,6 +79,7 @@ fn early_stop_ends_every_worker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn early_stop_survives_a_new_cluster_and_retention() {
     let case = Case::without_cluster("early-stop");
     let train = format!(
@@ -95,6 +97,7 @@ fn early_stop_survives_a_new_cluster_and_retention() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stop_inside_tasks_restores_the_model_that_was_scored() {
     let case = Case::without_cluster("early-stop");
     let day = case.read("day1.csv");
@@ -110,6 +113,7 @@ fn stop_inside_tasks_restores_the_model_that_was_scored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn plateau_lowers_the_rate_from_the_next_epoch() {
     let case = Case::start("early-stop");
     case.ok(&format!(

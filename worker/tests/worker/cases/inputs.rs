@@ -17,6 +17,7 @@ fn delimiter_may_have_several_characters() {
 
 /// The label follows from the newest item of a history, which is the last one.
 #[test]
+#[ignore = "slow"]
 fn history_can_keep_its_newest_items() {
     let case = Case::start("history-keeps-oldest");
     let train = "downpour-worker train --config run.toml --train train.txt --test test.txt";

@@ -77,6 +77,7 @@ fn inspect_reports_samples_and_keeps_existing_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn starting_schemas_of_the_bundled_data_learn() {
     let case = Case::start("common");
     for (set, auc_min) in [("adult", 0.89), ("census-income", 0.93)] {
@@ -94,6 +95,7 @@ fn starting_schemas_of_the_bundled_data_learn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_estimate_holds_for_the_demo() {
     let case = Case::start("common");
     let data = format!("{DATASETS}/census-income/train.parquet");
@@ -108,6 +110,7 @@ fn memory_estimate_holds_for_the_demo() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_estimate_holds_for_20_million_keys() {
     let case = Case::start("common");
     case.write(

@@ -35,6 +35,7 @@ fn multi_task_masks_missing_labels() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn multi_task_has_an_objective_per_label() {
     let case = Case::start("multi-task");
     let error = case.refused(&format!("{TRAIN} --schema mixed.toml"));

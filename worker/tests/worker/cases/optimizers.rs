@@ -51,6 +51,7 @@ fn change_rate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rate_zero_next_day() {
     let case = Case::start("rate-zero-next-day");
     let day1 = case.ok(&format!("{TRAIN} --train day1.csv"));
@@ -71,6 +72,7 @@ fn rate_zero_next_day() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn schedule_restarts_once_per_run_and_can_count_epochs() {
     let case = Case::start("rate-zero-next-day");
     case.ok(&format!("{TRAIN} --train day1.csv"));
@@ -104,6 +106,7 @@ fn frozen_variables_stay_unchanged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changes_survive_an_incremental_checkpoint() {
     let case = Case::start("change-rate");
     let train = format!("{TRAIN} --train day1.csv --checkpoint-to file://$PWD/saved");

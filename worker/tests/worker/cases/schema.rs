@@ -42,6 +42,7 @@ fn schema_skew_is_refused_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn add_feature_is_refused_and_changes_nothing() {
     let case = Case::start("add-feature");
     case.ok(&format!("{TRAIN} --train day1.csv"));
@@ -88,6 +89,7 @@ fn only_one_of_two_racing_schemas_starts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn checkpoint_is_evaluated_without_touching_the_job() {
     let case = Case::start("schema-skew");
     let train = format!(
@@ -171,6 +173,7 @@ fn checkpoint_from_an_older_version_is_checked_and_upgraded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_job_and_its_warm_start_keep_encoding_1() {
     let case = Case::start("common");
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/psctl/tests/fixtures/format-1");

@@ -34,6 +34,7 @@ fn jobs(case: &Case) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn add_feature_takes_rows_bit_for_bit_from_every_source() {
     let case = Case::start("add-feature");
     // The last checkpoint is incremental, and has only some of the rows.
@@ -79,6 +80,7 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refused_warm_start_creates_no_job() {
     let case = Case::start("add-feature");
     case.ok(&format!("{TRAIN} --train day1.csv"));
@@ -105,6 +107,7 @@ fn refused_warm_start_creates_no_job() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn warm_start_under_the_same_name_happens_once() {
     let case = Case::start("add-feature");
     let saved = "--checkpoint-to file://$PWD/ckpt";
@@ -122,6 +125,7 @@ fn warm_start_under_the_same_name_happens_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_warm_start_is_redone_while_others_wait() {
     let test = TestCluster::start();
     let keys: Vec<u64> = (0..40_000).collect();

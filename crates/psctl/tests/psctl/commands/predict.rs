@@ -17,7 +17,7 @@ impl Folder {
     }
 
     fn predict(&self, flags: &str) -> Output {
-        let mut psctl = crate::psctl(&format!("predict --model model --data in.csv {flags}"));
+        let mut psctl = super::psctl(&format!("predict --model model --data in.csv {flags}"));
         psctl.current_dir(self.0.path()).output().expect("psctl starts")
     }
 

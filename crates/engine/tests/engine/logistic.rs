@@ -1,6 +1,5 @@
 //! Trains a logistic model with hand-written gradients through the buffer API, on a real cluster.
 
-#[path = "logistic/traces.rs"]
 mod traces;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
 //! Tests of shard files and checkpoints in a local directory.
 
-mod support;
-
+use crate::support::{JOB, checkpoint, normalize, owner, pieces, store_in, write};
 use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::export::{DENSE_FILE, export};
@@ -16,7 +15,6 @@ use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
-use support::{JOB, checkpoint, normalize, owner, pieces, store_in, write};
 
 #[test]
 fn shard_file_round_trips() {
@@ -308,7 +306,7 @@ async fn staging_files_of_a_killed_writer_are_deleted() {
 #[tokio::test]
 async fn foreign_files_survive_every_deletion() {
     let dir = tempfile::tempdir().unwrap();
-    support::check_foreign_files_survive(&Catalog::new(store_in(dir.path()))).await;
+    crate::support::check_foreign_files_survive(&Catalog::new(store_in(dir.path()))).await;
 }
 
 #[tokio::test]
@@ -474,7 +472,7 @@ async fn export_has_the_newest_version_of_each_row_in_key_order() {
                 let value = (version as f32).to_le_bytes();
                 rows.floats = value.repeat(rows.floats.len() / 4).into();
                 for key in rows.keys.as_chunks().0.iter().filter(|_| rows.variable == 1) {
-                    expected.insert(u64::from_le_bytes(*key), value.repeat(support::DIM));
+                    expected.insert(u64::from_le_bytes(*key), value.repeat(crate::support::DIM));
                 }
             }
             let file = write(shard, &pieces);

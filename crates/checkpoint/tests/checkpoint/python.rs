@@ -1,11 +1,9 @@
 //! Checks that Python can read a shard file.
 
-mod support;
-
 use std::process::Command;
 
+use crate::support::{DIM, pieces, python, write};
 use downpour_core::id::{Lsn, ShardId};
-use support::{DIM, pieces, python, write};
 
 const READ: &str = r#"
 import json, struct, sys

@@ -1,13 +1,9 @@
 //! Runs each operator command against a live cluster. Dry runs must change nothing, changes must be
 //! idempotent, and unknown names must be rejected.
 
-#[path = "commands/nonfinite.rs"]
 mod nonfinite;
-#[path = "commands/predict.rs"]
 mod predict;
-#[path = "commands/stores.rs"]
 mod stores;
-#[path = "commands/tls.rs"]
 mod tls;
 
 use std::io::{Read as _, Write as _};

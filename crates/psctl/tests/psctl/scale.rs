@@ -150,6 +150,7 @@ fn moves(planned: &Value) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
@@ -345,6 +346,7 @@ fn partial_drain_moves_what_it_can_and_hands_over_the_rest() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_survives_server_exit_only_after_a_drain() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
@@ -367,6 +369,7 @@ fn cluster_survives_server_exit_only_after_a_drain() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_sparse_bench_deletes_its_job() {
     let root = tempfile::tempdir().expect("directory");
     let local = Local::start(1, &root.path().join("cluster"));

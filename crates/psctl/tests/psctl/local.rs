@@ -96,7 +96,7 @@ impl Fixture {
         for name in ["downpour-coordinator", "downpour-ps", "downpour-worker"] {
             let this = this.display();
             let script = format!(
-                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact stand_in --ignored --nocapture\n"
+                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact local::stand_in --ignored --nocapture\n"
             );
             let path = fixture.bin.path().join(name);
             fs::write(&path, script).expect("write");
@@ -244,6 +244,7 @@ fn interrupt_stops_every_process() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn children_die_when_psctl_is_killed() {
     let fixture = Fixture::new();
     let mut child = fixture.psctl(HANG, "-- train --model lr");

@@ -74,6 +74,7 @@ fn dense_bench_verifies_and_reports_throughput() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn baseline_is_correct_with_one_worker() {
     let reports = json("-o json bench baseline S-16 --repeats 1");
     assert_eq!(reports[0]["workload"], "S-16");
@@ -81,6 +82,7 @@ fn baseline_is_correct_with_one_worker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bench_all_reports_ratio_to_baseline() {
     let all = json("-o json bench all --local --workload D --repeats 1");
     for system in ["floor", "ours"] {
@@ -132,6 +134,7 @@ fn binaries(worker: &str) -> TempDir {
 
 /// The fake worker implements the interface that `downpour_bench::train` documents.
 #[test]
+#[ignore = "slow"]
 fn training_is_timed_from_first_start_to_last_end() {
     let script = r#"#!/bin/sh
         [ "$1 $6 $7 $9" = "bench-click --data $7 $9" ] && [ "$8" = --worker ] && [ -f "$7/e_emb_init.f32" ] || exit 9
@@ -236,6 +239,7 @@ fn signal_stops_all_processes_and_removes_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn children_die_when_psctl_is_killed() {
     let temporary = tempfile::tempdir().expect("directory");
     let line = format!("bench sparse --local {SMALL}").replace("2 --shards", "1000000 --shards");
@@ -295,6 +299,7 @@ fn interrupted_consistency_bench_deletes_its_job() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn workers_stay_within_the_bounds_of_each_mode() {
     let reports = json(
         "-o json bench consistency --local --servers 2 --shards 4 --replicas 2 --workers 3 --stalls one \

@@ -1,13 +1,11 @@
 //! Tests of servers over real gRPC, with a scripted coordinator.
 
-#[path = "servers/memory.rs"]
 mod memory;
-#[path = "servers/rounds.rs"]
 mod rounds;
-mod support;
 
 use std::time::Duration;
 
+use crate::support::{Script, Server, wait_for};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_node::metrics::render;
 use downpour_proto::access::Role;
@@ -19,7 +17,6 @@ use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::v1::push_part_response::Result as PushResult;
 use downpour_proto::v1::replica_client::ReplicaClient;
 use prost::Message;
-use support::{Script, Server, wait_for};
 use tonic::Code;
 
 const SHARDS: u32 = 2;

@@ -39,8 +39,8 @@ fn start(path: &str) -> Server {
 }
 
 /// Runs `test` with the environment configured for an empty bucket named `models`. A test cannot
-/// safely change its own environment, so the calling test, `name`, is rerun in a child process.
-pub fn with_bucket(name: &str, test: impl FnOnce()) {
+/// safely change its own environment, so the calling test is rerun in a child process.
+pub fn with_bucket(test: impl FnOnce()) {
     if std::env::var_os(CHILD).is_some() {
         return test();
     }
@@ -56,7 +56,9 @@ boto3.client("s3", endpoint_url=sys.argv[1], region_name="us-east-1").create_buc
     create.args(["-c", bucket, &endpoint]).env("PYTHONPATH", &path).envs(environment);
     assert!(create.status().unwrap().success());
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", name, "--nocapture"]);
+    let thread = std::thread::current();
+    let name = thread.name().expect("the test harness names a thread after its test");
+    child.args(["--exact", name, "--include-ignored", "--nocapture"]);
     child.envs(environment).env("AWS_REGION", "us-east-1").env("AWS_ENDPOINT", &endpoint);
     child.env("AWS_ALLOW_HTTP", "true").env(CHILD, "1");
     let output = child.output().unwrap();

@@ -1,18 +1,16 @@
 //! Tests of the store and the catalog against an S3 bucket.
 
-mod support;
-
 use std::io::Cursor;
 
+use crate::support::bucket::with_bucket;
+use crate::support::{JOB, checkpoint};
 use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
-use support::bucket::with_bucket;
-use support::{JOB, checkpoint};
 
 #[test]
 fn store_and_catalog_work_in_a_bucket() {
-    with_bucket("store_and_catalog_work_in_a_bucket", || {
+    with_bucket(|| {
         tokio::runtime::Runtime::new().unwrap().block_on(in_a_bucket());
     });
 }
@@ -33,7 +31,7 @@ async fn in_a_bucket() {
     let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));
     assert_eq!(store.list_sizes("files").await.unwrap(), sizes.into());
     let shared = Store::open("s3://models/project", Access::Write).unwrap();
-    support::check_foreign_files_survive(&Catalog::new(shared)).await;
+    crate::support::check_foreign_files_survive(&Catalog::new(shared)).await;
     let catalog = Catalog::new(store);
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;

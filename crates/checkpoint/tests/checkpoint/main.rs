@@ -1,0 +1,6 @@
+//! Tests of checkpoints in directories and buckets.
+
+mod files;
+mod python;
+mod s3;
+mod support;

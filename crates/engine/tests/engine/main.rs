@@ -1,0 +1,3 @@
+//! Tests of the engine on real clusters, without LibTorch.
+
+mod logistic;
