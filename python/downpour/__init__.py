@@ -27,18 +27,18 @@ from downpour.errors import (
 
 if TYPE_CHECKING:
     from downpour import init, metrics, nn, optim, ray, spark
-    from downpour._batch import Batch
     from downpour._cluster import Cluster, connect
-    from downpour._dataset import Dataset
     from downpour._environment import worker_count, worker_index
     from downpour._job import Job
-    from downpour._keys import hash_ids
-    from downpour._loader import Loader, Validation
-    from downpour._optimizer import Optimizer
     from downpour._predict import Model, load
-    from downpour._schema import Schema
     from downpour._storage import Storage
     from downpour._table import Table
+    from downpour.data._batch import Batch
+    from downpour.data._dataset import Dataset
+    from downpour.data._keys import hash_ids
+    from downpour.data._loader import Loader, Validation
+    from downpour.data._schema import Schema
+    from downpour.optim._optimizer import Optimizer
 
 __all__ = [
     "PADDING",
@@ -83,19 +83,19 @@ __all__ = [
 # PyTorch is optional, and psctl, the servers and `load` must not wait seconds for it.
 _SUBMODULES = {"init", "metrics", "nn", "optim", "ray", "spark"}
 _DEFINED_IN = {
-    "Batch": "_batch",
+    "Batch": "data._batch",
     "Cluster": "_cluster",
-    "Dataset": "_dataset",
+    "Dataset": "data._dataset",
     "Job": "_job",
-    "Loader": "_loader",
+    "Loader": "data._loader",
     "Model": "_predict",
-    "Optimizer": "_optimizer",
-    "Schema": "_schema",
+    "Optimizer": "optim._optimizer",
+    "Schema": "data._schema",
     "Storage": "_storage",
     "Table": "_table",
-    "Validation": "_loader",
+    "Validation": "data._loader",
     "connect": "_cluster",
-    "hash_ids": "_keys",
+    "hash_ids": "data._keys",
     "load": "_predict",
     "worker_count": "_environment",
     "worker_index": "_environment",

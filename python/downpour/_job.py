@@ -10,15 +10,15 @@ from typing import Any, Literal, SupportsFloat
 import torch
 
 from downpour import _check, _export, _native
-from downpour._batch import Batch
-from downpour._keys import KeyKinds, default_encoding
-from downpour._loader import Loader, Validation
 from downpour._model import AttachedModel
-from downpour._optimizer import Optimizer
-from downpour._schema import Schema, SchemaSource
 from downpour._table import Table
+from downpour.data._batch import Batch
+from downpour.data._keys import KeyKinds, default_encoding
+from downpour.data._loader import Loader, Validation
+from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam, Rule
+from downpour.optim._optimizer import Optimizer
 
 _Paths = _check.Path | Iterable[_check.Path]
 

@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from downpour import _check, _native
-from downpour._batch import Batch
-from downpour._rows import EmbeddingModule, TableRows
-from downpour._schema import Schema
+from downpour.data._batch import Batch
+from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn._rows import EmbeddingModule, TableRows
 
 if TYPE_CHECKING:
     from downpour._job import Job

@@ -5,7 +5,8 @@ import os
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from downpour import _frames, _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour.data import _frames
 from downpour.errors import ModelError, UsageError
 
 Frame = TypeVar("Frame")

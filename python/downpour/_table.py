@@ -7,7 +7,7 @@ import torch
 from numpy.typing import NDArray
 
 from downpour import _native
-from downpour._keys import Ids, Keys, to_keys
+from downpour.data._keys import Ids, Keys, to_keys
 
 if TYPE_CHECKING:
     from downpour._job import Job

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from downpour import _native
-from downpour._keys import Ids, to_keys
+from downpour.data._keys import Ids, to_keys
 
 __all__ = ["accuracy", "auc", "log_loss", "rmse"]
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import downpour
-from downpour._keys import default_encoding
+from downpour.data._keys import default_encoding
 
 _numbers = itertools.count()
 

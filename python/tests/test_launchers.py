@@ -11,7 +11,7 @@ import textwrap
 import pytest
 
 import downpour
-from downpour import _launch
+from downpour.integrations import _launch
 
 HEADER = """
 import json, os, signal, sys, time

@@ -361,7 +361,9 @@ def test_a_loader_that_keeps_the_best_model_refuses_an_outer_loop(job, clicks, t
 
 
 def test_loader_and_dataset_keep_their_delta_version(job, tmp_path):
-    table = shutil.copytree(Path(__file__).parents[2] / "crates/data/tests/cases/delta", tmp_path / "t")
+    table = shutil.copytree(
+        Path(__file__).parents[2] / "crates/data/tests/cases/delta", tmp_path / "t"
+    )
     schema = {"dim": DIM, "key": [{"column": "item", "table": "t"}], "label": [{"column": "label"}]}
     job.optimizer(Net())
 

@@ -1,4 +1,4 @@
-"""Tests `downpour.load` and `psctl predict` on tiny-model, an export of crates/predict/src/testing.rs.
+"""Tests `downpour.load` and `psctl predict` on tiny-model, from crates/predict/src/testing.rs.
 
 Its prediction is `sigmoid(user + mean(tags) + price / 10)`, where unseen keys count as 0.
 """
@@ -23,8 +23,8 @@ import pytest
 from test_guides import blocks
 
 import downpour
-from downpour import _frames
 from downpour._programs import LAUNCHER
+from downpour.data import _frames
 
 MODEL = Path(__file__).parent / "tiny-model"
 BIG = 2**53 + 1

@@ -23,12 +23,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
 from downpour import _native, nn
-from downpour._batch import Bags, Batch, SparseFeatures
-from downpour._columns import Ids, Input
-from downpour._jagged import Jagged
+from downpour._export._columns import Ids, Input
 from downpour._model import AttachedModel
-from downpour._schema import Schema
+from downpour.data._batch import Bags, Batch, SparseFeatures
+from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn._jagged import Jagged
 
 Json = dict[str, Any]
 

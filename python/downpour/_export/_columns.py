@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from downpour._keys import _array, _is_integer
+from downpour.data._keys import _array, _is_integer
 
 Json = dict[str, Any]
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from downpour import _native
-from downpour._schema import Schema
+from downpour.data._schema import Schema
 
 
 class Bags(NamedTuple):

@@ -22,14 +22,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _check, _native
-from downpour._batch import SparseFeatures
-from downpour._jagged import Jagged, KeyedTensor, check_offsets, check_weights
-from downpour._keys import Ids, to_keys
-from downpour._pool import pool
-from downpour._rows import EmbeddingModule, Found, Request, TableDefinition
-from downpour._schema import Schema, SchemaSource
 from downpour._storage import Storage
+from downpour.data._batch import SparseFeatures
+from downpour.data._keys import Ids, to_keys
+from downpour.data._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
+from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
+from downpour.nn._pool import pool
+from downpour.nn._rows import EmbeddingModule, Found, Request, TableDefinition
 
 __all__ = [
     "Embedding",

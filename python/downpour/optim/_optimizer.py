@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from downpour import _check
 from downpour._model import AttachedModel, Definition, Variable, floats
-from downpour._rows import TableRows
 from downpour.errors import UsageError
+from downpour.nn._rows import TableRows
 from downpour.optim import Rule
 
 _log = logging.getLogger("downpour")

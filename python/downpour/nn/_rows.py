@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from downpour import _check, _native
-from downpour._keys import Keys
 from downpour._storage import Storage
+from downpour.data._keys import Keys
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
 

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from downpour import _graph
+from downpour._export import _graph
 from downpour._programs import LAUNCHER
 from downpour.errors import CheckpointError, DownpourError, UsageError
 

@@ -15,8 +15,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from downpour import _check, _onnx
-from downpour._columns import derive_schema
+from downpour import _check
+from downpour._export import _onnx
+from downpour._export._columns import derive_schema
 from downpour._model import AttachedModel
 from downpour.errors import DownpourError, UsageError
 

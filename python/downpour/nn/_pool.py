@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _native
-from downpour._rows import Found
+from downpour.nn._rows import Found
 
 
 class _Sum(torch.autograd.Function):

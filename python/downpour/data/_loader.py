@@ -15,9 +15,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from tqdm.auto import tqdm
 
 from downpour import _check, _native
-from downpour._batch import Batch
 from downpour._model import AttachedModel
-from downpour._schema import Schema
+from downpour.data._batch import Batch
+from downpour.data._schema import Schema
 from downpour.errors import DownpourError
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from typing import Any
 import torch.utils.data
 
 from downpour import _check, _native
-from downpour._batch import Batch
 from downpour._environment import worker_count, worker_index
-from downpour._keys import default_encoding
-from downpour._schema import Schema, SchemaSource
+from downpour.data._batch import Batch
+from downpour.data._keys import default_encoding
+from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import DataError
 
 

@@ -8,8 +8,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from downpour._keys import Keys, to_keys
-from downpour._rows import Found
+from downpour.data._keys import Keys, to_keys
+from downpour.nn._rows import Found
 
 
 class KeyedTensor:
