@@ -399,23 +399,23 @@ class Job:
             name of each prediction to a sentence that says how it is computed.
 
         Raises:
-            UsageError: The model cannot be converted to ONNX.
+            UsageError: The model cannot be converted to ONNX, or `register` or `alias` is invalid.
             CheckpointError: The checkpoint cannot be read, or the export cannot be written.
         """
-        flags = [
-            ("rows", _check.choice("rows", rows, ("f32", "fp16", "int8"))),
-            ("unseen", _check.choice("unseen", unseen, ("initial", "zero"))),
-            ("min-count", str(_check.integer("min_count", min_count, 0, 65535))),
-        ]
-        flags += [("data", it) for it in (() if data is None else _check.paths("data", data))]
+        options = {
+            "rows": _check.choice("rows", rows, ("f32", "fp16", "int8")),
+            "unseen": _check.choice("unseen", unseen, ("initial", "zero")),
+            "min_count": _check.integer("min_count", min_count, 0, 65535),
+            "data": None if data is None else _check.paths("data", data),
+            "register": None if register is None else _check.instance("register", register, str),
+            "alias": None if alias is None else _check.instance("alias", alias, str),
+        }
         if alias is not None and register is None:
             raise ValueError("alias names a registered version, so it requires `register`")
         if register is not None:
             # After a short training, the run that the version links to may not exist yet.
             self._native.run_id()
-        for name, value in (("register", register), ("alias", alias)):
-            flags += [] if value is None else [(name, _check.instance(name, value, str))]
-        return _export.export(self, _check.path("path", path), (example, predict, outputs), flags)
+        return _export.export(self, _check.path("path", path), (example, predict, outputs), options)
 
     def wait_for_workers(self, timeout: float | None = None) -> None:
         """Waits until all other workers have left the job, then loads the final dense weights.

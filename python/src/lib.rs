@@ -13,6 +13,7 @@ mod arrays;
 mod cluster;
 mod data;
 mod error;
+mod export;
 mod job;
 mod loader;
 mod logging;
@@ -63,6 +64,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
+    module.add_function(wrap_pyfunction!(export::export, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_optimizer, module)?)?;

@@ -39,6 +39,16 @@ pub(crate) fn wait<T: Send + 'static>(
     py: Python<'_>,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> PyResult<T> {
+    wait_polling(py, call, || Ok(()))
+}
+
+/// Like [`wait`], but also runs `poll` on this thread while the call lasts. An exception from
+/// `poll` abandons the call.
+pub(crate) fn wait_polling<T: Send + 'static>(
+    py: Python<'_>,
+    call: impl FnOnce() -> Result<T> + Send + 'static,
+    poll: impl Fn() -> PyResult<()>,
+) -> PyResult<T> {
     logging::flush(py)?;
     let helper = raise(py, HELPER.take().filter(Local::is_own).map_or_else(start_helper, Ok))?;
     let (sender, mut receiver) = mpsc::sync_channel(1);
@@ -53,6 +63,7 @@ pub(crate) fn wait<T: Send + 'static>(
             Err(RecvTimeoutError::Disconnected) => break Err(Box::new("a thread has exited")),
             Err(RecvTimeoutError::Timeout) => {
                 py.check_signals().and_then(|()| logging::flush(py))?;
+                poll()?;
             }
         }
     };

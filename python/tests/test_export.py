@@ -1,6 +1,8 @@
 """`Job.export`. The tests score raw rows with `downpour.load`, and compare with the live model."""
 
 import json
+import logging
+import signal
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -394,3 +396,26 @@ def test_model_that_cannot_be_exported_is_refused(job, tmp_path, case):
     assert "len" not in globals()
     model(*example).sum().backward()
     optimizer.step()
+
+
+def test_ctrl_c_stops_an_export_and_removes_its_files(job, tmp_path, caplog):
+    # With this many rows, the export lasts for several progress reports.
+    job.optimizer(Embedding("item", 32))
+    job.table("item").write(np.arange(100_000), np.ones((100_000, 32), np.float32))
+
+    def interrupt_at_progress(record):
+        if record.getMessage().startswith("export: "):
+            signal.raise_signal(signal.SIGINT)
+        return True
+
+    caplog.handler.addFilter(interrupt_at_progress)
+    # A shell starts background jobs with this signal ignored.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with caplog.at_level(logging.INFO, "downpour"), pytest.raises(KeyboardInterrupt):
+            job.export(tmp_path / "model", rows="int8")
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        caplog.handler.removeFilter(interrupt_at_progress)
+    assert not list(tmp_path.iterdir())
+    assert job.export(tmp_path / "model")["rows"] == 100_000

@@ -11,7 +11,6 @@
 //! - `spec`: definitions of tables, optimizers, features and data sources.
 //! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
 //! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
-//! - [`mlflow`]: a client for MLflow's REST API.
 //! - `job`: the cluster connection, variables, task leasing, checkpoints and resume.
 //! - `train`: the reader thread, the pull and push pipeline, and the training and evaluation loops.
 //!
@@ -61,7 +60,6 @@ mod error;
 mod job;
 mod loss;
 pub mod metrics;
-pub mod mlflow;
 mod spec;
 mod train;
 

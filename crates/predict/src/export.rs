@@ -1,5 +1,6 @@
 //! Writes a self-contained model from a checkpoint (docs/reference/export-format.md).
 
+mod exporter;
 mod sample;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use downpour_core::model::spec::Shape;
 use safetensors::SafeTensors;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use tokio_util::sync::CancellationToken;
 
 use crate::features::{
     FEATURES_FILE, Features, FileInfo, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns,
@@ -26,6 +28,7 @@ use crate::location::{Files, seal};
 use crate::onnx::proto::{FLOAT, TensorProto};
 use crate::table::Table;
 use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin};
+pub use exporter::{Exported, Exporter};
 
 /// Memory limit for sorting a table's rows. Larger tables spill to disk.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
@@ -52,6 +55,8 @@ pub struct Options {
     pub graph: Option<Graph>,
     /// Called as the export advances.
     pub progress: Option<Progress>,
+    /// Interrupts the export when it is canceled.
+    pub stop: CancellationToken,
 }
 
 /// What an export contains, and how it was checked.
@@ -82,8 +87,16 @@ pub struct Summary {
 }
 
 impl Options {
-    fn advance(&self, stage: &'static str, done: u64, total: u64, unit: &'static str) {
+    /// Reports progress. Fails after a stop, which nothing else would tell a blocking thread of.
+    fn advance(
+        &self,
+        stage: &'static str,
+        done: u64,
+        total: u64,
+        unit: &'static str,
+    ) -> Result<()> {
         self.progress.iter().for_each(|progress| progress(stage, done, total, unit));
+        if self.stop.is_cancelled() { Err(Error::Interrupted) } else { Ok(()) }
     }
 }
 
@@ -279,7 +292,7 @@ impl Staged {
     fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
         let (files, total) = (self.files(), self.summary.tables.len() as u64);
         for (done, written) in (0..).zip(&mut self.summary.tables) {
-            self.options.advance("converted", done, total, "tables");
+            self.options.advance("converted", done, total, "tables")?;
             let table = Table::open(&written.name, &files.file(&written.file)?, &files.features)?;
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;

@@ -72,6 +72,9 @@ pub enum Error {
     /// ONNX Runtime is missing or failed.
     #[error("ONNX Runtime: {0}")]
     Runtime(String),
+    /// An export was [stopped](export::Options::stop).
+    #[error("the export was interrupted")]
+    Interrupted,
     /// An operation on a local file failed.
     #[error("{path}: {source}")]
     Io {

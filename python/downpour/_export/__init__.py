@@ -1,15 +1,17 @@
-"""Exports a job's model through `psctl export`."""
+"""Exports a job's model from a new checkpoint."""
 
 import json
 import logging
 import os
-import subprocess
 import tempfile
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from tqdm.auto import tqdm
+
+from downpour import _native
 from downpour._export import _graph
-from downpour._programs import LAUNCHER
 from downpour.errors import CheckpointError, DownpourError, UsageError
 
 if TYPE_CHECKING:
@@ -22,9 +24,9 @@ _LABEL_BYTES_MAX = 448 << 10
 
 
 def export(
-    job: "Job", path: str, given: tuple[Any, ...], flags: list[tuple[str, str]]
+    job: "Job", path: str, given: tuple[Any, ...], options: dict[str, Any]
 ) -> dict[str, Any]:
-    """`given` holds the `example`, `predict` and `outputs` of `Job.export`."""
+    """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
     if os.path.exists(path) and (not os.path.isdir(path) or os.listdir(path)):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
     if job.checkpoints is None and not job._cluster._is_on_this_machine():
@@ -40,22 +42,47 @@ def export(
         None if "://" in path else next(it for it in Path(path).resolve().parents if it.exists())
     )
     with tempfile.TemporaryDirectory(prefix=".downpour-export-", dir=parent) as scratch:
-        if network is not None:
-            text = json.dumps(network, separators=(",", ":"))
-            Path(scratch, "graph.json").write_text(text)
-            flags = [*flags, ("graph", f"{scratch}/graph.json")]
-            _store(job, text)
+        graph = None if network is None else json.dumps(network, separators=(",", ":"))
+        if graph is not None:
+            _store(job, graph)
         location = job.checkpoints or f"file://{scratch}/checkpoints"
-        flags = [*flags, ("from", location), ("checkpoint", job.save(location)), ("to", path)]
-        command = [*LAUNCHER, "psctl", "export", *(f"--{name}={it}" for name, it in flags)]
-        command += ["-o", "json", "--", job._native.name()]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-    if result.returncode != 0:
-        raise CheckpointError(f"cannot export job {job.name!r}: {result.stderr.strip()}")
-    for line in filter(None, result.stderr.splitlines()):
-        _log.warning("%s", line.removeprefix("warning: "))
-    exported: dict[str, Any] = json.loads(result.stdout)
+        source = {"location": location, "job": job._native.name(), "checkpoint": job.save(location)}
+        with closing(_Progress()) as progress:
+            try:
+                result = _native.export(options | source | {"path": path, "graph": graph}, progress)
+            except CheckpointError as error:
+                raise CheckpointError(f"cannot export job {job.name!r}: {error}") from None
+    exported: dict[str, Any] = json.loads(result)
+    for warning in exported["warnings"]:
+        _log.warning("%s", warning)
     return exported if network is None else exported | {"predictions": notes}
+
+
+class _Progress:
+    """Logs each stage of an export, and draws its bar on a terminal or in a notebook."""
+
+    def __init__(self) -> None:
+        self._stage: str | None = None
+        self._bar: Any = None
+
+    def __call__(self, stage: str, done: int, total: int, unit: str) -> None:
+        if stage != self._stage:
+            self.close()
+            _log.info("export: %s %d of %d %s", stage, done, total, unit)
+            self._stage = stage
+            self._bar = tqdm(
+                desc=f"export: {stage}",
+                total=total,
+                unit="B" if unit == "bytes" else f" {unit}",
+                unit_scale=unit == "bytes",
+                leave=False,
+                disable=None,
+            )
+        self._bar.update(done - self._bar.n)
+
+    def close(self) -> None:
+        if self._bar is not None:
+            self._bar.close()
 
 
 def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None, dict[str, str]]:

@@ -1,4 +1,4 @@
-"""Builds and verifies the network that `psctl export --graph` takes.
+"""Builds and verifies the network of an export.
 
 docs/reference/export-format.md describes its fields.
 """

@@ -13,13 +13,13 @@ use downpour_client::{Session, SessionKind};
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::Shape;
 use downpour_data::Schema;
+use downpour_mlflow::batch::{Buffer, Metric, numbers, valid_name};
+use downpour_mlflow::{Client, now_ms};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Cluster, Job};
-use crate::mlflow::batch::{Buffer, Metric, numbers, valid_name};
-use crate::mlflow::{Client, now_ms};
 
 /// The longest wait for a server that has not answered yet, or whose last request failed.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -189,12 +189,12 @@ impl Tracker {
     }
 }
 
-fn metrics<N: Into<String>>(
-    values: impl IntoIterator<Item = (N, f64)>,
-    step: u64,
-) -> impl Iterator<Item = Metric> {
+fn metrics<N: Into<String>>(values: impl IntoIterator<Item = (N, f64)>, step: u64) -> Vec<Metric> {
     let time_ms = now_ms();
-    values.into_iter().map(move |(name, value)| Metric { name: name.into(), value, step, time_ms })
+    values
+        .into_iter()
+        .map(move |(name, value)| Metric { name: name.into(), value, step, time_ms })
+        .collect()
 }
 
 impl Job {

@@ -57,7 +57,7 @@ impl Data {
         };
         let (read, mut drawn, mut sample) = (rows.min(READ_ROWS_MAX), 0, Vec::new());
         for (done, task) in (0..).zip(prefetching(files.clone(), tasks)) {
-            options.advance("sampled", done, count as u64, "tasks");
+            options.advance("sampled", done, count as u64, "tasks")?;
             let (mut left, task) = (limit(&task), Arc::new(task));
             for chunk in files.open(&task)? {
                 let Chunk { batch, rows } = chunk?;
@@ -92,7 +92,7 @@ impl Data {
         let (total, uses) = (tasks.len() as u64, model.shared.feed.lookups());
         let mut counts = BTreeMap::<_, Vec<u16>>::new();
         for (done, task) in (0..).zip(prefetching(self.files.clone(), tasks).map(Arc::new)) {
-            options.advance("counted the keys of", done, total, "tasks");
+            options.advance("counted the keys of", done, total, "tasks")?;
             for chunk in self.files.open(&task)? {
                 let batch = encoder.encode(&task, &chunk?)?;
                 for &(feature, table) in &uses {

@@ -1,28 +1,24 @@
 //! `psctl export`
 
-mod register;
-
-use std::cell::Cell;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use downpour_checkpoint::catalog::Latest;
+use downpour_checkpoint::catalog::{Catalog, Latest};
+use downpour_checkpoint::manifest::Manifest;
 use downpour_core::id::JobId;
-use downpour_predict::export::{self, BYTES, Destination, Options, Summary};
-use downpour_predict::{Graph, RowType, Unseen};
+use downpour_mlflow::Registry;
+use downpour_predict::export::{Exported, Exporter, Options};
+use downpour_predict::{RowType, Unseen};
+use futures::FutureExt as _;
 use indicatif::HumanBytes;
-use serde::Serialize;
 
 use super::checkpoint::find;
 use super::job;
 use crate::cli::{Connection, Exit};
-use crate::local::Interrupt;
 use crate::output::{self, Format, count};
 use crate::progress::Progress;
 use crate::signals::Signals;
-use register::{Registered, Registry};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -57,10 +53,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH", required_unless_present = "register")]
     to: Option<String>,
     /// Add the export as a new version of this model to the MLflow server at MLFLOW_TRACKING_URI
-    #[arg(long, value_name = "NAME", value_parser = register::parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = downpour_mlflow::parse_name)]
     register: Option<String>,
     /// Point this alias at the registered version
-    #[arg(long, value_name = "ALIAS", requires = "register", value_parser = register::parse_alias)]
+    #[arg(long, value_name = "ALIAS", requires = "register", value_parser = downpour_mlflow::parse_alias)]
     alias: Option<String>,
     /// Type of the stored embedding rows
     #[arg(long, value_name = "TYPE", value_enum, default_value_t)]
@@ -74,114 +70,75 @@ pub(crate) struct Args {
     /// Data for the drift profile and for --min-count [default: the job's latest training data]
     #[arg(long, value_name = "PATH", num_args = 1..)]
     data: Option<Vec<String>>,
-    /// The dense network, which `job.export` passes for a Python model
-    #[arg(long, value_name = "FILE", hide = true)]
-    graph: Option<PathBuf>,
     #[command(flatten)]
     connection: Connection,
 }
 
-#[derive(Serialize)]
-struct ExportResult {
-    job: String,
-    checkpoint: String,
-    directory: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    registered: Option<Registered>,
-    #[serde(flatten)]
-    summary: Summary,
-}
-
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (mut signals, interrupt, publishing) =
-        (Signals::new()?, Interrupt::default(), Cell::new(false));
-    let mut writing = Box::pin(write(&args, format, &publishing, interrupt.clone()));
+    let mut signals = Signals::new()?;
+    let bar = Arc::new(Progress::new(format));
+    let shown = Arc::clone(&bar);
+    let options = Options {
+        rows: args.rows,
+        unseen: args.unseen,
+        min_count: args.min_count,
+        data: args.data.clone(),
+        progress: Some(Arc::new(move |verb, done, total, unit| shown.set(verb, done, total, unit))),
+        ..Options::default()
+    };
+    let stop = options.stop.clone();
+    let (exporter, catalog, manifest) = tokio::select! {
+        prepared = Box::pin(prepare(&args, options, &bar)) => prepared?,
+        what = signals.recv() => bail!("the export was {what}"),
+    };
+    let mut exporting = Box::pin(exporter.run(&catalog, manifest));
     let exported = loop {
-        tokio::select! {
-            exported = &mut writing => break exported?,
-            what = signals.recv() => {
-                // Dropping the export removes its local files, but an upload must delete its own.
-                ensure!(publishing.get() && !interrupt.is_set(), "the export was {what}");
-                print_status!("deleting the uploaded files; signal again to exit immediately");
-                interrupt.set();
-            }
+        let what = tokio::select! {
+            exported = &mut exporting => break exported?,
+            what = signals.recv() => what,
+        };
+        ensure!(!stop.is_cancelled(), "the export was {what}");
+        stop.cancel();
+        // Only an upload does not end at once, because it must delete its files.
+        match (&mut exporting).now_or_never() {
+            Some(Err(downpour_predict::Error::Interrupted)) => bail!("the export was {what}"),
+            Some(exported) => break exported?,
+            None => print_status!("deleting the uploaded files; signal again to exit immediately"),
         }
     };
+    bar.clear();
     for warning in &exported.summary.warnings {
         print_status!("warning: {warning}");
     }
     output::properties(format, &exported, properties)
 }
 
-async fn write(
+/// Checks the destinations, and only then takes or finds the checkpoint.
+async fn prepare(
     args: &Args,
-    format: Format,
-    publishing: &Cell<bool>,
-    interrupt: Interrupt,
-) -> anyhow::Result<ExportResult> {
-    let registry = match &args.register {
-        Some(name) => Some(Registry::connect(name, args.alias.clone()).await?),
-        None => None,
-    };
-    let scratch;
-    let to = match &args.to {
-        Some(to) => to.clone(),
-        None => {
-            scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
-            scratch.path().display().to_string()
-        }
-    };
-    let destination = Destination::new(&to).await.map_err(|error| match error {
+    options: Options,
+    bar: &Progress,
+) -> anyhow::Result<(Exporter, Catalog, Manifest)> {
+    let registry = args.register.as_ref().map(|name| Registry::new(name, args.alias.clone()));
+    let registry =
+        registry.transpose().map_err(|error| Exit::Usage(format!("--register: {error}")))?;
+    if let Some(registry) = &registry {
+        registry.check().await.context("--register")?;
+    }
+    let exporter = Exporter::new(args.to.as_deref(), registry, options).await;
+    let exporter = exporter.map_err(|error| match error {
         downpour_predict::Error::Model { .. } => Exit::Usage(format!("--to {error}")).into(),
         _ => anyhow::anyhow!("--to {error}"),
     })?;
-    let bar = Arc::new(Progress::new(format));
-    let [uploading, exporting] = [(); 2].map(|()| Arc::clone(&bar));
-    let destination =
-        destination.with_progress(move |done, total| uploading.set("uploaded", done, total, BYTES));
-    let read_graph = |path: &PathBuf| -> anyhow::Result<Graph> {
-        Ok(serde_json::from_slice(&std::fs::read(path)?)?)
-    };
-    let graph = args.graph.as_ref().map(read_graph).transpose().context("--graph")?;
     let (uri, checkpoint) = match args.take {
-        true => take(args, &bar).await?,
+        true => take(args, bar).await?,
         false => (args.from.clone().unwrap_or_default(), args.checkpoint.clone()),
     };
     let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
-    let checkpoint = manifest.checkpoint.to_string();
-    let origin = match &registry {
-        Some(registry) => Some(registry.origin(&manifest).await.context("--register")?),
-        None => None,
-    };
-    let progress = Arc::new(move |verb, done, total, unit| exporting.set(verb, done, total, unit));
-    let options = Options {
-        rows: args.rows,
-        unseen: args.unseen,
-        min_count: args.min_count,
-        data: args.data.clone(),
-        graph,
-        progress: Some(progress),
-    };
-    let summary = export::write(&catalog, manifest, &destination.staging(), options).await?;
-    publishing.set(true);
-    let files = destination.publish(move || interrupt.is_set()).await?;
-    publishing.set(false);
-    bar.clear();
-    let registered = match registry.zip(origin) {
-        Some((registry, origin)) => {
-            Some(registry.add(origin, &files).await.with_context(|| {
-                let kept =
-                    args.to.as_ref().map(|to| format!("the export in {to} is complete, but "));
-                format!("{}--register failed", kept.unwrap_or_default())
-            })?)
-        }
-        None => None,
-    };
-    let (job, directory) = (args.job.clone(), args.to.clone());
-    Ok(ExportResult { job, checkpoint, directory, registered, summary })
+    Ok((exporter, catalog, manifest))
 }
 
-fn properties(exported: &ExportResult) -> Vec<(&str, String)> {
+fn properties(exported: &Exported) -> Vec<(&str, String)> {
     let summary = &exported.summary;
     let check = match summary.check_difference {
         Some(difference) => format!("matches the training model within {difference:.1e}"),
@@ -218,7 +175,8 @@ async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(String, Option<Str
     let coordinators = args.connection.coordinators()?;
     let cluster = args.connection.cluster().await?;
     let job = job::find(&cluster, &args.job)?;
-    let (job, shards) = (JobId(job.job), job.shards);
+    let shards = job.shards;
+    let job = JobId(job.job);
     let uri = match &args.from {
         Some(uri) => uri.clone(),
         None => match coordinators.checkpoints(job).await?.0.schedule {

@@ -5,19 +5,18 @@
 //! interleave. A label holds a worker's name, so a restarted worker has its roles again at once.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
 use std::sync::Once;
 use std::time::Duration;
 
 use downpour_checkpoint::manifest::RUN_LABEL;
 use downpour_client::{Coordinators, SessionKind};
+use downpour_mlflow::batch::{Buffer, Metric, ParamUpdate};
+use downpour_mlflow::{Client, JOB_TAG, KEY_LABEL, KEY_TAG, Run, now_ms};
 use downpour_proto::v1::{JobStatus, SessionView, TaskQueueView};
 use serde_json::{Value, json};
 
 use super::{Shared, State, THROUGHPUT};
 use crate::job::{Cluster, resume};
-use crate::mlflow::batch::{Buffer, Metric, ParamUpdate};
-use crate::mlflow::{self, Client, JOB_TAG, KEY_LABEL, KEY_TAG, Run, now_ms};
 
 const OWNER_LABEL: &str = "mlflow-owner";
 const WRITER_LABEL: &str = "mlflow-writer";
@@ -33,7 +32,7 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
-    Mlflow(#[from] mlflow::Error),
+    Mlflow(#[from] downpour_mlflow::Error),
     #[error(transparent)]
     Cluster(#[from] downpour_client::Error),
     #[error("{0}")]
@@ -266,7 +265,7 @@ impl Sender<'_> {
                 std::mem::swap(&mut it.params, &mut it.job_params);
             });
         }
-        if self.state(|it| it.curves.len() == 0) {
+        if self.state(|it| it.curves.is_empty()) {
             return Ok(());
         }
         if !self.has_role(status, WRITER_LABEL).await? {
@@ -295,9 +294,7 @@ impl Sender<'_> {
         }
         self.state(|it| it.params.retain(|name, value| wanted.get(name) != Some(value)));
         for (name, text) in update.artifacts {
-            let upload =
-                self.client.upload(&artifacts, &name, text.len() as u64, Cursor::new(text));
-            if let Err(error) = upload.await {
+            if let Err(error) = self.client.upload_text(&artifacts, &name, text).await {
                 tracing::warn!("MLflow run {run} lacks the artifact {name}: {error}");
             }
         }

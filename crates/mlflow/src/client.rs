@@ -1,11 +1,12 @@
 //! The HTTP client: authentication, errors, experiments, runs and artifacts.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, Cursor, Read};
 use std::time::Duration;
 
 use downpour_checkpoint::manifest::RUN_LABEL;
 use downpour_checkpoint::store::{Access, Store};
+use futures::future::BoxFuture;
 use reqwest::{Body, Certificate, Method, RequestBuilder, StatusCode, Url};
 use serde_json::{Value, json};
 
@@ -13,9 +14,9 @@ use serde_json::{Value, json};
 /// it exists while the server is down, so every checkpoint leads to the run.
 pub const KEY_LABEL: &str = "mlflow-key";
 /// The run tag that holds the value of [`KEY_LABEL`].
-pub(crate) const KEY_TAG: &str = "downpour.key";
+pub const KEY_TAG: &str = "downpour.key";
 /// The run tag that holds the job's name.
-pub(crate) const JOB_TAG: &str = "downpour.job";
+pub const JOB_TAG: &str = "downpour.job";
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// An upload gets one more second for each of this many bytes.
@@ -34,12 +35,12 @@ pub struct Error {
 }
 
 impl Error {
-    fn new(message: String) -> Self {
+    pub(crate) fn new(message: String) -> Self {
         Self { code: String::new(), message }
     }
 }
 
-type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// A run that is not deleted.
 #[derive(Clone, Debug)]
@@ -48,19 +49,25 @@ pub struct Run {
     pub id: String,
     /// The ID of the run's experiment.
     pub experiment: String,
-    pub(crate) artifacts: String,
-    pub(crate) params: BTreeMap<String, String>,
-    pub(crate) tags: BTreeMap<String, String>,
+    /// The run's artifact location.
+    pub artifacts: String,
+    /// The parameters, by name.
+    pub params: BTreeMap<String, String>,
+    /// The tags, by name.
+    pub tags: BTreeMap<String, String>,
     /// The highest step of each metric.
-    pub(crate) steps: BTreeMap<String, u64>,
+    pub steps: BTreeMap<String, u64>,
 }
 
 impl Run {
-    pub(crate) fn parse(run: &Value) -> Option<Self> {
+    /// Parses the `run` of a response. Returns `None` if there is none, or if it is deleted.
+    #[must_use]
+    pub fn parse(run: &Value) -> Option<Self> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let list = |name: &str| run["data"][name].as_array().into_iter().flatten();
-        let pairs = |name| list(name).map(|it| (text(&it["key"]), text(&it["value"]))).collect();
-        let step = |it: &Value| (text(&it["key"]), it["step"].as_u64().unwrap_or(0));
+        let pairs =
+            |name| list(name).map(|pair| (text(&pair["key"]), text(&pair["value"]))).collect();
+        let step = |metric: &Value| (text(&metric["key"]), metric["step"].as_u64().unwrap_or(0));
         let info = &run["info"];
         (info["lifecycle_stage"] == "active").then(|| Self {
             id: text(&info["run_id"]),
@@ -88,7 +95,10 @@ impl Client {
     #[must_use]
     pub fn environment() -> Option<BTreeMap<String, String>> {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok().filter(|it| !it.is_empty())?))
+            Some((
+                name.into_string().ok()?,
+                value.into_string().ok().filter(|text| !text.is_empty())?,
+            ))
         };
         let env: BTreeMap<_, _> = std::env::vars_os().filter_map(text).collect();
         env.contains_key("MLFLOW_TRACKING_URI").then_some(env)
@@ -109,7 +119,8 @@ impl Client {
                     .into(),
             ));
         };
-        let decode = |it| percent_encoding::percent_decode_str(it).decode_utf8_lossy().into_owned();
+        let decode =
+            |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
         let in_url = url.password().map(|password| (decode(url.username()), decode(password)));
         let login = get("USERNAME").zip(get("PASSWORD")).or(in_url);
         _ = (url.set_username(""), url.set_password(None));
@@ -129,7 +140,7 @@ impl Client {
             http = http.tls_certs_only([]);
         }
         let insecure =
-            get("INSECURE_TLS").is_some_and(|it| it == "1" || it.to_lowercase() == "true");
+            get("INSECURE_TLS").is_some_and(|value| value == "1" || value.to_lowercase() == "true");
         let http = http.tls_danger_accept_invalid_certs(insecure).build();
         let http = http.map_err(|error| Error::new(format!("{url}: {}", causes(error))))?;
         Ok(Self { http, url, login, env })
@@ -151,7 +162,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server is unreachable or rejects the request.
-    pub async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<Value> {
+    pub(crate) async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<Value> {
         let mut url = self.endpoint(&["mlflow", path]);
         url.query_pairs_mut().extend_pairs(query);
         match self.send(self.request(Method::GET, url)).await {
@@ -164,17 +175,17 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server is unreachable or rejects the request.
-    pub async fn call(&self, method: Method, path: &str, body: Value) -> Result<Value> {
+    pub(crate) async fn call(&self, method: Method, path: &str, body: Value) -> Result<Value> {
         let request = self.request(method, self.endpoint(&["mlflow", path]));
         self.send(request.header("content-type", "application/json").body(body.to_string())).await
     }
 
-    /// Like [`Client::call`], with the method `POST`.
+    /// Sends `POST /api/2.0/mlflow/PATH`.
     ///
     /// # Errors
-    /// Fails as [`Client::call`] does.
-    pub async fn post(&self, path: &str, body: Value) -> Result<Value> {
-        self.call(Method::POST, path, body).await
+    /// Fails if the server is unreachable or rejects the request.
+    pub fn post<'a>(&'a self, path: &'a str, body: Value) -> BoxFuture<'a, Result<Value>> {
+        Box::pin(async move { self.call(Method::POST, path, body).await })
     }
 
     /// Returns the ID of the experiment that `MLFLOW_EXPERIMENT_ID` or `MLFLOW_EXPERIMENT_NAME`
@@ -182,36 +193,44 @@ impl Client {
     ///
     /// # Errors
     /// Fails if a request fails, or if the experiment is deleted or its ID is unknown.
-    pub async fn experiment(&self) -> Result<String> {
-        let id = self.setting("MLFLOW_EXPERIMENT_ID");
-        let name = self.setting("MLFLOW_EXPERIMENT_NAME").filter(|_| id.is_none());
-        let (path, query) = match name {
-            Some(name) => ("experiments/get-by-name", [("experiment_name", name)]),
-            None => ("experiments/get", [("experiment_id", id.unwrap_or("0"))]),
-        };
-        let mut found = self.get(path, &query).await?;
-        if let (Value::Null, Some(name)) = (&found, name) {
-            let created = self.post("experiments/create", json!({"name": name})).await;
-            // Another worker may have created it in the meantime.
-            found = self.get(path, &query).await?;
-            if found.is_null() {
-                created?;
+    pub fn experiment(&self) -> BoxFuture<'_, Result<String>> {
+        Box::pin(async move {
+            let id = self.setting("MLFLOW_EXPERIMENT_ID");
+            let name = self.setting("MLFLOW_EXPERIMENT_NAME").filter(|_| id.is_none());
+            let (path, query) = match name {
+                Some(name) => ("experiments/get-by-name", [("experiment_name", name)]),
+                None => ("experiments/get", [("experiment_id", id.unwrap_or("0"))]),
+            };
+            let mut found = self.get(path, &query).await?;
+            if let (Value::Null, Some(name)) = (&found, name) {
+                let created = self.post("experiments/create", json!({"name": name})).await;
+                // Another worker may have created it in the meantime.
+                found = self.get(path, &query).await?;
+                if found.is_null() {
+                    created?;
+                }
             }
-        }
-        let (found, shown) = (&found["experiment"], query[0].1);
-        let problem = match found["experiment_id"].as_str() {
-            Some(id) if found["lifecycle_stage"] != "deleted" => return Ok(id.into()),
-            Some(_) => {
-                "is deleted; restore it with `mlflow experiments restore`, or choose another"
-            }
-            None => "does not exist; check MLFLOW_EXPERIMENT_ID",
-        };
-        Err(Error::new(format!("experiment {shown:?} at {} {problem}", self.url())))
+            let found = &found["experiment"];
+            let shown = query[0].1;
+            let problem = match found["experiment_id"].as_str() {
+                Some(id) if found["lifecycle_stage"] != "deleted" => return Ok(id.into()),
+                Some(_) => {
+                    "is deleted; restore it with `mlflow experiments restore`, or choose another"
+                }
+                None => "does not exist; check MLFLOW_EXPERIMENT_ID",
+            };
+            Err(Error::new(format!("experiment {shown:?} at {} {problem}", self.url())))
+        })
     }
 
     /// Returns the run with this ID, unless it does not exist or is deleted.
-    pub(crate) async fn run(&self, id: &str) -> Result<Option<Run>> {
-        Ok(Run::parse(&self.get("runs/get", &[("run_id", id)]).await?["run"]))
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable or rejects the request.
+    pub fn run<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Run>>> {
+        Box::pin(
+            async move { Ok(Run::parse(&self.get("runs/get", &[("run_id", id)]).await?["run"])) },
+        )
     }
 
     /// Returns the run of the job with this name and these labels, if it has one on this server.
@@ -219,38 +238,55 @@ impl Client {
     ///
     /// # Errors
     /// Fails as [`Client::experiment`] does.
-    pub async fn run_of_job(
-        &self,
-        job: &str,
-        labels: &BTreeMap<String, String>,
-    ) -> Result<Option<Run>> {
-        let is_own = |run: &Run| run.tags.get(JOB_TAG).is_none_or(|name| name == job);
-        if let Some(id) = labels.get(RUN_LABEL)
-            && let Some(run) = self.run(id).await?.filter(is_own)
-        {
-            return Ok(Some(run));
-        }
-        let Some(key) = labels.get(KEY_LABEL) else { return Ok(None) };
-        let search = json!({
-            "experiment_ids": [self.experiment().await?],
-            "filter": format!("tags.`{KEY_TAG}` = '{key}' and tags.`{JOB_TAG}` = '{job}'"),
-            "order_by": ["attributes.start_time"], "max_results": 1,
-        });
-        Ok(Run::parse(&self.post("runs/search", search).await?["runs"][0]))
+    pub fn run_of_job<'a>(
+        &'a self,
+        job: &'a str,
+        labels: &'a BTreeMap<String, String>,
+    ) -> BoxFuture<'a, Result<Option<Run>>> {
+        Box::pin(async move {
+            let is_own = |run: &Run| run.tags.get(JOB_TAG).is_none_or(|name| name == job);
+            if let Some(id) = labels.get(RUN_LABEL)
+                && let Some(run) = self.run(id).await?.filter(is_own)
+            {
+                return Ok(Some(run));
+            }
+            let Some(key) = labels.get(KEY_LABEL) else { return Ok(None) };
+            let search = json!({
+                "experiment_ids": [self.experiment().await?],
+                "filter": format!("tags.`{KEY_TAG}` = '{key}' and tags.`{JOB_TAG}` = '{job}'"),
+                "order_by": ["attributes.start_time"], "max_results": 1,
+            });
+            Ok(Run::parse(&self.post("runs/search", search).await?["runs"][0]))
+        })
     }
 
     /// Checks that [`Client::upload`] supports the artifact location `root`.
     ///
     /// # Errors
     /// Fails with a message that names the supported locations.
-    pub fn check_artifact_root(&self, root: &str) -> Result<()> {
+    pub(crate) fn check_artifact_root(&self, root: &str) -> Result<()> {
         self.destination(root).map(drop)
     }
 
     /// Returns true if the artifact location `root` is a directory.
     #[must_use]
-    pub fn is_local(root: &str) -> bool {
+    pub(crate) fn is_local(root: &str) -> bool {
         root.starts_with('/') || root.starts_with("file:")
+    }
+
+    /// Writes `text` to the file `name` in the artifact location `root`.
+    ///
+    /// # Errors
+    /// Fails if the location is not supported or the upload fails.
+    pub fn upload_text<'a>(
+        &'a self,
+        root: &'a str,
+        name: &'a str,
+        text: String,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.upload(root, name, text.len() as u64, Box::new(Cursor::new(text))).await
+        })
     }
 
     /// Streams `content`, which has `bytes` bytes, to the file `name` in the artifact location
@@ -258,12 +294,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the location is not supported or the upload fails.
-    pub async fn upload(
+    pub(crate) async fn upload(
         &self,
         root: &str,
         name: &str,
         bytes: u64,
-        mut content: impl Read + Send + 'static,
+        mut content: Box<dyn Read + Send>,
     ) -> Result<()> {
         let mut url = match self.destination(root)? {
             Destination::Http(url) => url,
@@ -312,8 +348,8 @@ impl Client {
         found.ok_or_else(|| {
             Error::new(format!(
                 "cannot write artifacts to {root}: only mlflow-artifacts:, s3:// and absolute \
-                 directories are supported; start the server with --artifacts-destination, so \
-                 that it stores them, and use a new experiment"
+                 directories are supported; run `mlflow server --artifacts-destination URI`, so \
+                 that the server stores them, and use a new experiment"
             ))
         })
     }
@@ -358,7 +394,7 @@ fn append(url: &mut Url, paths: &[&str]) {
 }
 
 fn causes(error: reqwest::Error) -> String {
-    let all = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
+    let all = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     Vec::from_iter(all.map(ToString::to_string)).join(": ")
 }
 
@@ -369,7 +405,7 @@ fn parse_response(server: &str, status: StatusCode, body: &str) -> Result<Value>
     }
     let hint = match status {
         _ if body.contains("Invalid Host header") => {
-            "; add this host, with its port, to the server's --allowed-hosts"
+            "; add this host, with its port, to `mlflow server --allowed-hosts`"
         }
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             "; check MLFLOW_TRACKING_TOKEN, or MLFLOW_TRACKING_USERNAME and \

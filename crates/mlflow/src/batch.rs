@@ -26,15 +26,20 @@ pub fn now_ms() -> u64 {
 
 /// One point of a curve. It keeps its timestamp, so MLflow stores it once even if it is resent.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Metric {
-    pub(crate) name: String,
-    pub(crate) value: f64,
-    pub(crate) step: u64,
-    pub(crate) time_ms: u64,
+pub struct Metric {
+    /// The name of the curve. It need not be [valid](valid_name).
+    pub name: String,
+    /// The value, which need not be finite.
+    pub value: f64,
+    /// The position on the curve.
+    pub step: u64,
+    /// See [`now_ms`].
+    pub time_ms: u64,
 }
 
 impl Metric {
-    pub(crate) fn to_json(&self) -> Value {
+    /// Returns an entry of `metrics` in a `runs/log-batch` request.
+    pub fn to_json(&self) -> Value {
         let value = match self.value {
             f64::INFINITY => json!("Infinity"),
             f64::NEG_INFINITY => json!("-Infinity"),
@@ -48,37 +53,44 @@ impl Metric {
 
 /// A bounded queue of metrics that drops the oldest ones when it is full.
 #[derive(Debug, Default)]
-pub(crate) struct Buffer(VecDeque<Metric>);
+pub struct Buffer(VecDeque<Metric>);
 
 impl Buffer {
-    pub(crate) fn len(&self) -> usize {
+    /// Returns the number of metrics.
+    pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub(crate) fn extend(&mut self, metrics: impl IntoIterator<Item = Metric>) {
+    /// Returns true if there are no metrics.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Appends metrics.
+    pub fn extend(&mut self, metrics: Vec<Metric>) {
         self.0.extend(metrics);
         self.0.drain(..self.0.len().saturating_sub(BUFFER_MAX));
     }
 
     /// Moves the timestamps that are before `time_ms` up to it.
-    pub(crate) fn postpone(&mut self, time_ms: u64) {
+    pub fn postpone(&mut self, time_ms: u64) {
         self.0.iter_mut().for_each(|metric| metric.time_ms = metric.time_ms.max(time_ms));
     }
 
     /// Removes the oldest metrics, as many as fit into one request.
-    pub(crate) fn take(&mut self) -> Vec<Metric> {
+    pub fn take(&mut self) -> Vec<Metric> {
         self.0.drain(..self.0.len().min(METRICS_MAX)).collect()
     }
 
     /// Undoes [`Buffer::take`].
-    pub(crate) fn put_back(&mut self, metrics: Vec<Metric>) {
+    pub fn put_back(&mut self, metrics: Vec<Metric>) {
         metrics.into_iter().rev().for_each(|metric| self.0.push_front(metric));
-        self.extend([]);
+        self.extend(Vec::new());
     }
 }
 
 /// Rewrites a name to one that MLflow accepts, such as `ndcg@10` to `ndcg_at_10`.
-pub(crate) fn valid_name(name: &str) -> String {
+pub fn valid_name(name: &str) -> String {
     let allowed = |c: char| if c.is_alphanumeric() || "_-. :/".contains(c) { c } else { '_' };
     let name: String = name.replace('@', "_at_").chars().map(allowed).take(NAME_MAX).collect();
     // A name must also be a normalized relative path.
@@ -88,7 +100,7 @@ pub(crate) fn valid_name(name: &str) -> String {
 }
 
 /// Returns the numbers in an evaluation report, named by their path under `prefix`.
-pub(crate) fn numbers(prefix: &str, report: &Value) -> Vec<(String, f64)> {
+pub fn numbers(prefix: &str, report: &Value) -> Vec<(String, f64)> {
     match report {
         Value::Object(fields) => (fields.iter())
             .filter(|(name, value)| !(*name == "coverage" && value.is_object()))
@@ -100,26 +112,29 @@ pub(crate) fn numbers(prefix: &str, report: &Value) -> Vec<(String, f64)> {
 
 /// What must be sent to record a set of parameters in a run.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct ParamUpdate {
+pub struct ParamUpdate {
     /// The bodies of `runs/log-batch` requests, without the run ID.
-    pub(crate) batches: Vec<Value>,
+    pub batches: Vec<Value>,
     /// The names and contents of the artifacts for values that are too long.
-    pub(crate) artifacts: Vec<(String, String)>,
+    pub artifacts: Vec<(String, String)>,
 }
 
 impl ParamUpdate {
     /// Compares `wanted`, whose names are valid, with a run's `params` and `tags`. A parameter
     /// cannot change, so a later value becomes the tag `changed.NAME`.
-    pub(crate) fn new(
+    pub fn new(
         wanted: &BTreeMap<String, String>,
         params: &BTreeMap<String, String>,
         tags: &BTreeMap<String, String>,
     ) -> Self {
-        let (mut update, mut new, mut changed) = (Self::default(), Vec::new(), Vec::new());
+        let mut update = Self::default();
+        let mut new = Vec::new();
+        let mut changed = Vec::new();
         for (name, text) in wanted {
             let file = (text.chars().count() > VALUE_MAX)
                 .then(|| format!("params/{}-{:016x}.txt", name.replace('/', "_"), salt(text)));
-            let value = file.as_ref().map_or_else(|| text.clone(), |it| format!("artifact {it}"));
+            let value =
+                file.as_ref().map_or_else(|| text.clone(), |file| format!("artifact {file}"));
             let tag = valid_name(&format!("changed.{name}"));
             match tags.get(&tag).or_else(|| params.get(name)) {
                 Some(current) if *current == value => continue,
@@ -165,17 +180,18 @@ mod tests {
     fn values_that_are_not_finite_are_sent_as_strings() {
         let sent = metric(0.5, 3).to_json();
         assert_eq!(sent, json!({"key": "a_at_1", "value": 0.5, "step": 3, "timestamp": 7}));
-        let sent = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY].map(|it| metric(it, 0).to_json());
-        assert_eq!(sent.map(|it| it["value"].clone()), ["NaN", "Infinity", "-Infinity"]);
+        let sent =
+            [f64::NAN, f64::INFINITY, f64::NEG_INFINITY].map(|value| metric(value, 0).to_json());
+        assert_eq!(sent.map(|metric| metric["value"].clone()), ["NaN", "Infinity", "-Infinity"]);
     }
 
     #[test]
     fn a_buffer_is_bounded_and_keeps_its_order() {
         let mut buffer = Buffer::default();
-        buffer.extend((0..BUFFER_MAX as u64 + 5).map(|step| metric(0.0, step)));
+        buffer.extend((0..BUFFER_MAX as u64 + 5).map(|step| metric(0.0, step)).collect());
         let first = buffer.take();
         assert_eq!((first.len(), first[0].step), (METRICS_MAX, 5));
-        buffer.extend([metric(0.0, 0)]);
+        buffer.extend(vec![metric(0.0, 0)]);
         buffer.put_back(first.clone());
         assert_eq!(buffer.len(), BUFFER_MAX);
         assert_eq!(buffer.take()[..METRICS_MAX - 1], first[1..]);

@@ -1,0 +1,129 @@
+//! Exports a checkpoint, for `Job.export`.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_engine::{CancellationToken, Error};
+use downpour_mlflow::Registry;
+use downpour_predict::export::{Exported, Exporter, Options};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use serde_json::{from_str, from_value, json};
+
+use crate::error::{exception, raise, usage};
+use crate::wait::{wait, wait_polling};
+
+/// Time allowed for the threads of an interrupted export to stop before its files are removed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The checkpoint to export, and the arguments of `Job.export`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct Request {
+    location: String,
+    job: String,
+    checkpoint: String,
+    path: String,
+    rows: String,
+    unseen: String,
+    min_count: u16,
+    data: Option<Vec<String>>,
+    /// The dense network, as JSON.
+    graph: Option<String>,
+    register: Option<String>,
+    alias: Option<String>,
+}
+
+/// Returns the result as JSON. Calls `progress` on this thread, with the arguments of a
+/// [`Progress`](downpour_predict::export::Progress).
+#[pyfunction]
+pub(crate) fn export(
+    py: Python<'_>,
+    request: Request,
+    progress: &Bound<'_, PyAny>,
+) -> PyResult<String> {
+    let registry = raise(py, request.registry())?;
+    let stop = CancellationToken::new();
+    let latest = Arc::new(Mutex::new(None));
+    let reported = latest.clone();
+    let options = Options {
+        stop: stop.clone(),
+        progress: Some(Arc::new(move |verb, done, total, unit| {
+            *reported.lock() = Some((verb, done, total, unit));
+        })),
+        ..raise(py, request.options().map_err(usage))?
+    };
+    let (running, ended) = mpsc::channel::<()>();
+    let run = move || {
+        let _running = running;
+        request.run(registry, options)
+    };
+    let show = || {
+        let state = latest.lock().take();
+        state.map_or(Ok(()), |state| progress.call1(state).map(drop))
+    };
+    match wait_polling(py, run, show) {
+        Ok(Ok(exported)) => Ok(json!(exported).to_string()),
+        Ok(Err(message)) => Err(exception(py, "CheckpointError", message)),
+        Err(interruption) => {
+            // The export must remove its files first. Another Ctrl-C ends this wait too.
+            stop.cancel();
+            wait(py, move || Ok(ended.recv().ok()))?;
+            Err(interruption)
+        }
+    }
+}
+
+impl Request {
+    fn registry(&self) -> Result<Option<Registry>, Error> {
+        let registry = self.register.as_ref().map(|name| Registry::new(name, self.alias.clone()));
+        registry.transpose().map_err(|error| usage(format!("register: {error}")))
+    }
+
+    fn options(&self) -> serde_json::Result<Options> {
+        Ok(Options {
+            rows: from_value(json!(self.rows))?,
+            unseen: from_value(json!(self.unseen))?,
+            min_count: self.min_count,
+            data: self.data.clone(),
+            graph: self.graph.as_deref().map(from_str).transpose()?,
+            ..Options::default()
+        })
+    }
+
+    /// Returns the export, or the message of its failure.
+    fn run(
+        &self,
+        registry: Option<Registry>,
+        options: Options,
+    ) -> Result<Result<Exported, String>, Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(Error::Runtime)?;
+        let stop = options.stop.clone();
+        let mut exporter = None;
+        let exported: Result<Exported, Failure> = runtime.block_on(Box::pin(async {
+            let preparing = async {
+                if let Some(registry) = &registry {
+                    registry.check().await?;
+                }
+                let exporter = Exporter::new(Some(&self.path), registry, options).await?;
+                let catalog = Catalog::new(Store::connect(&self.location, Access::Read).await?);
+                let checkpoint = CheckpointName::new(&self.checkpoint)?;
+                let manifest = catalog.manifest(&self.job, &checkpoint).await?;
+                Ok::<_, Failure>((exporter, catalog, manifest))
+            };
+            let prepared = stop.run_until_cancelled(preparing).await;
+            let (prepared, catalog, manifest) = prepared.ok_or("interrupted")??;
+            Ok(exporter.insert(prepared).run(&catalog, manifest).await?)
+        }));
+        // A thread that still ran could create a file while the directory is being removed.
+        runtime.shutdown_timeout(STOP_TIMEOUT);
+        drop(exporter);
+        Ok(exported.map_err(|error| error.to_string()))
+    }
+}
