@@ -22,6 +22,7 @@ mod pool;
 mod predict;
 mod spec;
 mod wait;
+mod wording;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -49,6 +50,8 @@ fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> 
 #[pymodule]
 #[pyo3(name = "_native")]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    // The programs replace this wording with their own.
+    downpour_core::setting::set_wording(wording::argument);
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add("ENCODING_LATEST", downpour_data::schema::ENCODING_LATEST)?;
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;

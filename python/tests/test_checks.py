@@ -20,7 +20,7 @@ def test_data_without_a_positive_row_is_refused(job, tmp_path):
     schema = SCHEMA | {"label": [{"column": "click", "positive": ["yes"]}]}
     model = Net()
     optimizer = job.optimizer(model)
-    with pytest.raises(downpour.DataError, match='"Yes", "no"'):
+    with pytest.raises(downpour.DataError, match=r'"Yes", "no".*use allow_unlearnable=True$'):
         list(job.loader(data, schema))
     train(model, optimizer, job.loader(data, schema, allow_unlearnable=True))
     assert ["only one class" in it for it in job.warnings] == [True]

@@ -1,7 +1,9 @@
 """An invalid argument raises a `TypeError` or a `ValueError` that names it, and never a panic."""
 
+import logging
 import math
 import pickle
+import subprocess
 from types import SimpleNamespace
 
 import numpy as np
@@ -12,6 +14,7 @@ from torch import nn, tensor
 
 import downpour
 from downpour import init, metrics, optim
+from downpour._programs import LAUNCHER
 from downpour.nn import Embedding, EmbeddingBag, EmbeddingBagCollection, EmbeddingBagConfig
 
 IDS, OFFSETS = tensor([1, 2, 3]), tensor([0, 1])
@@ -215,3 +218,23 @@ def test_no_argument_causes_a_panic_or_an_obscure_exception(it):
             except BaseException as error:
                 unexpected.append((index, repr(value)[:20], repr(error)[:200]))
     assert unexpected == []
+
+
+def test_errors_of_the_engine_name_python_arguments(it):
+    with pytest.raises(downpour.UsageError, match=r"add fresh=True .* omit `warm_start` to"):
+        it.cluster.job("errors", warm_start="other", worker=1)
+
+
+def test_logged_messages_name_python_arguments(job, it, tmp_path, caplog):
+    job.optimizer(Net())
+    validation = downpour.Validation(lambda: {"auc": 0.5}, keep_best=True)
+    with caplog.at_level(logging.INFO, "downpour"):
+        next(iter(job.loader(it.path, SCHEMA, validation=validation, log_dir=tmp_path)))
+    assert "choose the location with `checkpoints` of cluster.job()" in caplog.text
+
+
+def test_psctl_of_the_package_names_its_flags(tmp_path):
+    (tmp_path / "a.csv").write_text("a,b\nx,u\ny,v\nz,w\n")
+    command = [*LAUNCHER, "psctl", "data", "inspect", "a.csv", "--write-schema", "s.toml"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "name it with --label" in result.stderr

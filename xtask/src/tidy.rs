@@ -51,6 +51,22 @@ const UNSIMULATED: [(&str, &str); 5] = [
 ];
 /// A comment with this marker and a reason exempts a file that the simulation skips or replaces.
 const UNSIMULATED_MARKER: &str = concat!("tidy: ", "not simulated: ");
+
+/// Libraries whose messages also reach users of Python and of the Rust SDK, who have no flags.
+const LIBRARIES: [&str; 9] = [
+    "crates/checkpoint/src",
+    "crates/client/src",
+    "crates/data/src",
+    "crates/engine/src",
+    "crates/mlflow/src",
+    "crates/model/src",
+    "crates/predict/src",
+    "crates/store/src",
+    "proto/src",
+];
+/// A library may quote a whole command of these programs, which every user can run.
+const QUOTED_COMMANDS: [&str; 2] = ["`psctl ", "`mlflow "];
+
 /// Code after this line is compiled only for tests.
 const CFG_TEST: &str = "#[cfg(test)]";
 
@@ -143,7 +159,10 @@ fn problems_of<'a>(path: &'a Path, content: &'a [u8]) -> impl Iterator<Item = St
         found.map(move |(word, advice)| format!(":{}: `{word}`: {advice}", index + 1))
     });
     let file = size.into_iter().chain(length).chain(overview);
-    file.chain(words).chain(unsimulated(path, text)).chain(too_long(path, text))
+    file.chain(words)
+        .chain(unsimulated(path, text))
+        .chain(flags(path, text))
+        .chain(too_long(path, text))
 }
 
 /// Reports comment lines, Markdown prose lines and test names that exceed their limits.
@@ -188,12 +207,8 @@ fn is_link(line: &str) -> bool {
 
 /// Reports production code that bypasses the simulated network or threads.
 fn unsimulated<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = String> + 'a {
-    let is_test = path.components().any(|part| {
-        let part = part.as_os_str().to_string_lossy();
-        part == "tests" || part == "tests.rs"
-    });
     let simulated = SIMULATED.iter().any(|directory| path.starts_with(directory));
-    let applies = simulated && !is_test && !text.contains(UNSIMULATED_MARKER);
+    let applies = simulated && !is_test(path) && !text.contains(UNSIMULATED_MARKER);
     let production = text.lines().take_while(|line| *line != CFG_TEST).filter(move |_| applies);
     production.enumerate().flat_map(|(index, line)| {
         let code = line.split("//").next().unwrap_or_default();
@@ -203,6 +218,36 @@ fn unsimulated<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = String> +
             format!(":{line}: `{api}` is not simulated; {advice} or add `{UNSIMULATED_MARKER}…`")
         })
     })
+}
+
+/// Reports command-line flags in the messages of libraries.
+fn flags(path: &Path, text: &str) -> Vec<String> {
+    let is_library = LIBRARIES.iter().any(|directory| path.starts_with(directory));
+    if !is_library || is_test(path) || path.iter().any(|part| part == "bin") {
+        return Vec::new();
+    }
+    let mut problems = Vec::new();
+    // A quoted command may continue on the next line.
+    let mut in_command = false;
+    let production = (1..).zip(text.lines()).take_while(|(_, line)| *line != "mod tests {");
+    for (number, line) in production.filter(|(_, line)| !line.trim_start().starts_with("//")) {
+        for (at, _) in line.match_indices(['`', '-']) {
+            let rest = &line[at..];
+            if rest.starts_with('`') {
+                in_command = QUOTED_COMMANDS.iter().any(|command| rest.starts_with(command));
+            } else if let Some(name) = rest.strip_prefix("--")
+                && name.starts_with(|first: char| first.is_ascii_lowercase() || first == '{')
+                && !in_command
+            {
+                problems.push(format!(":{number}: a library names a flag; use a `Setting`"));
+            }
+        }
+    }
+    problems
+}
+
+fn is_test(path: &Path) -> bool {
+    path.iter().any(|part| part == "tests" || part == "tests.rs")
 }
 
 /// Returns true if `line` contains `word` other than as the suffix of a longer word.
@@ -255,6 +300,16 @@ mod tests {
                 none
             );
             assert_eq!(problems("ps/src/a.rs", &format!("/// Not {api}.\n")), none);
+        }
+    }
+
+    #[test]
+    fn libraries_name_flags_only_in_quoted_commands() {
+        let text = "// --a\nf(\"run `psctl job \\\n set --b`, or pass --c\");\nf(\"`--{name}`\");";
+        let found = problems("crates/engine/src/a.rs", text);
+        assert!(matches!(&found[..], [a, b] if a.starts_with(":3:") && b.starts_with(":4:")));
+        for path in ["crates/psctl/src/a.rs", "crates/data/src/bin/a.rs", "proto/src/a/tests.rs"] {
+            assert_eq!(problems(path, text), [""; 0]);
         }
     }
 

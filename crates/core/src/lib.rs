@@ -11,7 +11,8 @@
 //!    rebalancing.
 //!
 //! The layers share [`id`] (identifiers and log positions), [`hash`], [`routing`] (key to shard)
-//! and [`sim_bugs`] (the planted bugs of the simulation).
+//! and [`sim_bugs`] (the planted bugs of the simulation). [`setting`] words the fixes in the
+//! messages of all libraries.
 
 // Only `find_bytes`, `instruction_set` and `prefetch` may use unsafe code, and each explains why.
 #![deny(unsafe_code)]
@@ -23,5 +24,6 @@ pub mod id;
 pub mod model;
 pub mod protocol;
 pub mod routing;
+pub mod setting;
 pub mod sim_bugs;
 pub mod simd;

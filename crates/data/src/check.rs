@@ -14,6 +14,7 @@ mod tests;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow_array::cast::AsArray as _;
+use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Scratch, show};
 use crate::encode::rules::Rules;
@@ -204,9 +205,9 @@ impl DataCheck {
             problems.extend(findings.describe(&present.unwrap_or_default()));
             if findings.is_fatal() {
                 let reason = format!(
-                    "the model cannot learn from this data: {}. To train anyway, pass \
-                     --allow-unlearnable, or `allow_unlearnable` in an SDK",
-                    problems.join(". ")
+                    "the model cannot learn from this data: {}. To train anyway, use {}",
+                    problems.join(". "),
+                    Setting::AllowUnlearnable
                 );
                 return Err(Error::NoData { path: self.name.clone(), reason });
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BinaryArray};
 use arrow_schema::{DataType, Field};
+use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Fault, Scratch};
 use crate::encode::narrow;
@@ -216,9 +217,12 @@ impl VectorFiles {
         self.id_column.as_deref().or_else(|| usual.or(only).copied()).ok_or_else(|| {
             let names: Vec<&str> = present.iter().take(10).map(|it| it.0).collect();
             let reason = format!(
-                "cannot tell which column has the IDs (columns: {}); pass --id-column, or --ids for \
-                 a safetensors file without IDs, or --keys for the table file of an export",
-                names.join(", ")
+                "cannot tell which column has the IDs (columns: {}); use {}, or {} for a \
+                 safetensors file without IDs, or {} for the table file of an export",
+                names.join(", "),
+                Setting::IdColumn,
+                Setting::IdFile,
+                Setting::ImportKeys
             );
             Error::file(file, reason)
         })
@@ -279,8 +283,9 @@ fn convert<'a, 'c>(
         if width != target.width {
             let reason = format!(
                 "the vector has {width} values, but the table takes {}; choose its columns with \
-                 --columns, or change `dim` in the schema",
-                target.width
+                 {}, or change `dim` in the schema",
+                target.width,
+                Setting::VectorColumns
             );
             return Err(Error::Row { file: file.into(), row, reason });
         }

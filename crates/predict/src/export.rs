@@ -15,6 +15,7 @@ use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
+use downpour_core::setting::Setting;
 use safetensors::SafeTensors;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -219,7 +220,7 @@ impl Staged {
             _ => {
                 let problem =
                     "rare rows cannot be counted, because the model cannot score raw rows";
-                return Err(Error::model("--min-count", problem));
+                return Err(Error::model(Setting::MinCount, problem));
             }
         };
         let is_lossy = self.options.rows != RowType::F32 || !counts.is_empty();

@@ -114,7 +114,7 @@ impl Files {
                 }
             }
         };
-        let absent = "not found; pass the location that `psctl export --to` wrote";
+        let absent = "not found; pass the location of an export";
         let features = serde_json::from_slice(&text.ok_or_else(|| Error::model(&name, absent))?);
         let features = features.map_err(|error| {
             Error::model(name, format!("{error}; export the model again with this version"))

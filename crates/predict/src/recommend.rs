@@ -18,6 +18,7 @@ use arrow_schema::{ArrowError, DataType, Field};
 use arrow_select::concat::concat;
 use arrow_select::filter::{filter, filter_record_batch};
 use arrow_select::take::take;
+use downpour_core::setting::Setting;
 use downpour_data::{
     Chunk, Columns, Encoder, FileSpec, KeySpec, Rows, Schema, Source, Spec, Unlabeled,
 };
@@ -254,8 +255,10 @@ impl IdHasher {
             _ => Err(Error::Data(downpour_data::Error::Column {
                 file: rows.task.file.clone(),
                 column: self.0.schema().features()[0].name.clone(),
-                reason: "it has lists; name a column of single IDs with --user-id or --item-id"
-                    .into(),
+                reason: format!(
+                    "it has lists; name a column of single IDs with {}",
+                    Setting::EntityIds
+                ),
             })),
         };
         (0..encoded.rows()).map(hash).collect()

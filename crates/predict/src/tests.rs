@@ -108,7 +108,7 @@ async fn export_scores_nulls_lists_and_unseen_keys() {
         let options = Options { rows, ..Options::default() };
         let (model, summary) = fixture.export(&format!("{rows:?}"), options).await.unwrap();
         assert_logits(&model, [1.575, 2.25, -0.1, 0.25], tolerance);
-        assert!(summary.warnings[0].contains("pass it as --data"), "{summary:?}");
+        assert!(summary.warnings[0].contains("pass it as `Options::data`"), "{summary:?}");
 
         let (encoded, mut tally) = (model.encode(&batch(SAMPLES)).unwrap(), model.tally());
         let twice = model.run_and_count(&[&encoded, &encoded], &mut tally).unwrap();
@@ -207,7 +207,12 @@ async fn rare_rows_are_dropped_and_count_as_unseen() {
     assert_logits(&model, [1.45, 0.25, -0.1, 0.0], 1e-6);
     let without_data = Options { min_count: 2, ..Options::default() };
     assert!(
-        fixture.export("other", without_data).await.unwrap_err().to_string().contains("--data")
+        fixture
+            .export("other", without_data)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("Options::data")
     );
 }
 

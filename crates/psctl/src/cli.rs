@@ -191,6 +191,7 @@ pub(crate) fn not_found(noun: &str, name: &str) -> String {
 /// Runs `psctl`. `args` starts with the program name. Exits the process for `--help`, `--version`
 /// and arguments that cannot be parsed.
 pub fn main(args: Vec<OsString>) -> ExitCode {
+    downpour_core::setting::set_wording(crate::wording::flag);
     exit_code("psctl", Cli::parse_from(args).run())
 }
 

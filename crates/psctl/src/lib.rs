@@ -42,5 +42,6 @@ pub mod plan;
 mod progress;
 mod signals;
 mod view;
+mod wording;
 
 pub use commands::bench;

@@ -33,7 +33,7 @@ const READ_BYTES: usize = 64 << 10;
 const HANDSHAKE_RECORD: u8 = 22;
 /// The reason that a client without TLS is given.
 const TLS_REQUIRED: &str = "the cluster requires mutual TLS, but no certificate was given; set \
-                            --tls-dir or DOWNPOUR_TLS_DIR";
+                            DOWNPOUR_TLS_DIR to a TLS directory";
 
 /// What is spoken on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -190,7 +190,7 @@ fn read(dir: &Path) -> Result<[Vec<u8>; 3], Refusal> {
     let [ca, certificate, key] = FILES.map(|name| {
         fs::read(dir.join(name)).map_err(|error| {
             Refusal(format!(
-                "cannot read {}: {error}; the TLS directory (--tls-dir, {DIR_VARIABLE}) must \
+                "cannot read {}: {error}; the TLS directory must \
                  contain {}, as DIR/ROLE does after `psctl certs init DIR`",
                 dir.join(name).display(),
                 FILES.join(", "),
@@ -402,7 +402,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
             refused("it has expired or is not valid yet; renew it, and check the clocks")
         }
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
-            format!("the peer does not use TLS; connect without --tls-dir and {DIR_VARIABLE}")
+            format!("the peer does not use TLS; pass no TLS directory, and unset {DIR_VARIABLE}")
         }
         other => format!("TLS failed: {other}"),
     };

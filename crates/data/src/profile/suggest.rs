@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use downpour_core::model::spec::{NAME_BYTES_MAX, check_name};
+use downpour_core::setting::Setting;
 
 use super::values::DAY_S;
 use super::{ColumnProfile, Kind, Profile, Quantiles, Shape, Values};
@@ -64,8 +65,11 @@ impl Profile {
         let mut labels = labels.iter().map(|name| self.label(name)).collect::<Result<Vec<_>>>()?;
         if labels.is_empty() {
             let label = self.guess_label()?;
-            notes
-                .push(format!("guessed that {:?} is the label; --label names another", label.name));
+            notes.push(format!(
+                "guessed that {:?} is the label; {} names another",
+                label.name,
+                Setting::Labels
+            ));
             labels.push(label);
         }
         let mut missing: BTreeSet<&String> = base.missing.iter().collect();
@@ -167,7 +171,9 @@ impl Profile {
             .filter_map(named)
             .chain(ends.filter(is_binary))
             .chain(binary.first().copied().filter(|_| binary.len() == 1));
-        guesses.next().ok_or_else(|| Error::schema("cannot guess the label; name it with --label"))
+        guesses.next().ok_or_else(|| {
+            Error::schema(format!("cannot guess the label; name it with {}", Setting::Labels))
+        })
     }
 
     /// Returns the column with the weights of a list of keys, as in libFM files.

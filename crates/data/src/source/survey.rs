@@ -91,8 +91,8 @@ impl Survey<'_> {
             None if !found.named || is_documentation(path) => return Ok(None),
             None => {
                 let reason = "cannot infer the format from the file name (.parquet, .csv, .tsv, \
-                     .libfm, .libsvm); set `format` under [file] in the schema, or pass --format to \
-                     `psctl data inspect`";
+                     .libfm, .libsvm); set `format` under [file] in the schema, or use \
+                     `psctl data inspect --format`";
                 return Err(Error::file(path, reason));
             }
         };

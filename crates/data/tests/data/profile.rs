@@ -174,7 +174,7 @@ fn labels_are_converted_or_refused() {
     assert!(refused("star").contains("did you mean \"stars\"?"));
     assert!(refused("one").contains("the same value in every row"));
     let profile = read(&[&dir.file("b.csv", "a,b\n1,2\n3,4\n5,6\n")], scan(1, None)).statistics;
-    assert!(message(profile.suggest(&[], &Spec::default())).contains("--label"));
+    assert!(message(profile.suggest(&[], &Spec::default())).contains("name it with `labels`"));
 }
 
 #[test]

@@ -89,7 +89,7 @@ fn invalid_vectors_are_reported_with_their_row() {
         ("item,a,b\nx,1,NaN\n", r#"row 2, column "b": a value is missing or NaN"#),
         ("item,a,b\nx,1,1e39\n", "is not a finite 32-bit float"),
         ("item,a\nx,1\n", "row 2: the vector has 1 values, but the table takes 2"),
-        ("a,b,c\n1,2,3\n", "pass --id-column"),
+        ("a,b,c\n1,2,3\n", "use `VectorFiles::id_column`"),
         ("item,a,b\n", "no rows"),
     ] {
         let error = message(read(&files(dir.file("v.csv", text))));

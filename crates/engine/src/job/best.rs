@@ -12,6 +12,7 @@ use downpour_checkpoint::manifest::{BEST_LABEL, validation_id};
 use downpour_client::{
     Coordinators, Error as ClientError, Job as ClientJob, RejectionKind, Session,
 };
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
 use tokio::time::sleep;
 
@@ -62,10 +63,11 @@ impl Cluster {
     /// Fails if the cluster is on other machines or the directory cannot be created.
     pub fn default_best_location(&self, out: Option<&Path>) -> Result<String> {
         let Some(dir) = default_dir(self.coordinators().addresses(), out) else {
-            return Err(Error::usage(
+            return Err(Error::usage(format!(
                 "keeping the best model requires a checkpoint location that the servers can \
-                 reach; pass --checkpoint-to (in the SDK, call `JobBuilder::checkpoints`)",
-            ));
+                 reach; set one with {}",
+                Setting::Checkpoints
+            )));
         };
         let created = std::fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
         let dir = created.map_err(|error| Error::write(&dir, error))?;
@@ -96,7 +98,8 @@ impl Job {
             return Ok(());
         }
         tracing::info!(
-            "saving the best model in {to}; pass --checkpoint-to to choose the location"
+            "saving the best model in {to}; choose the location with {}",
+            Setting::Checkpoints
         );
         self.set_schedule(&Checkpoints { to, every: Every::Epochs(NEVER_EPOCHS), keep: 1 })
     }

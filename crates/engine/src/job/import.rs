@@ -1,6 +1,7 @@
 //! Writes and lists the rows of a table outside of training.
 
 use downpour_client::{Assignment, Content};
+use downpour_core::setting::Setting;
 use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
 
 use super::{Job, ModelSpec, best, resume};
@@ -157,7 +158,11 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
         Error::usage(format!("cannot turn IDs into keys of table {table:?}: {problem}"))
     };
     let schema = model.schema.as_ref().ok_or_else(|| {
-        refuse("the job has no stored schema; run `downpour-worker init` with its schema, or import keys with --keys")
+        refuse(&format!(
+            "the job has no stored schema; train it or run `downpour-worker init` with its schema, \
+             or import keys with {}",
+            Setting::ImportKeys
+        ))
     })?;
     let features = schema
         .features()
@@ -170,7 +175,10 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
         })
         .unzip();
     match salts.first() {
-        None => Err(refuse("no such [[key]] feature uses it; import keys with --keys")),
+        None => Err(refuse(&format!(
+            "no such [[key]] feature uses it; import keys with {}",
+            Setting::ImportKeys
+        ))),
         Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
             salt: salt.clone(),
             encoding: Some(schema.encoding()),
@@ -178,7 +186,10 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
             id_columns,
             width: 0,
         }),
-        Some(_) => Err(refuse("its features hash IDs differently; choose one with --feature")),
+        Some(_) => Err(refuse(&format!(
+            "its features hash IDs differently; choose one with {}",
+            Setting::ImportFeature
+        ))),
     }
 }
 

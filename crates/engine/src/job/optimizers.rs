@@ -11,6 +11,7 @@ use downpour_core::model::pattern;
 use downpour_core::model::spec::{InvalidSpec, Shape, Variable};
 use downpour_core::model::storage::Storage;
 use downpour_core::protocol::task_queue::Plan;
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -377,11 +378,14 @@ pub fn why_untrainable(
         _ if unfrozen.iter().any(|it| it.base_rate() != 0.0) => return None,
         (false, true) => (
             "every variable is frozen",
-            format!("use --freeze for fewer variables, or run `psctl job set {job} --unfreeze`"),
+            format!(
+                "use {} for fewer variables, or run `psctl job set {job} --unfreeze`",
+                Setting::Freeze
+            ),
         ),
         (_, false) => (
             "the learning rate of every unfrozen variable is 0",
-            format!("set a rate with --lr-table, --lr-dense or `psctl job set {job} --lr RATE`"),
+            format!("set a rate with {} or `psctl job set {job} --lr RATE`", Setting::LearningRate),
         ),
     };
     Some(format!("{cause}, so training does not change the model; {fix}"))
@@ -396,10 +400,10 @@ fn is_about_to_end(variable: &Variable, now: ScheduleTime) -> bool {
 }
 
 fn restart_hint(job: &str) -> String {
-    format!(
-        "restart the schedule with --restart-schedule or `psctl job set {job} \
-         --restart-schedule`, or replace it, for example with --lr-schedule constant"
-    )
+    let restart = Setting::RestartSchedule.if_offered(|restart| format!("{restart} or "));
+    let replace = Setting::ConstantSchedule
+        .if_offered(|constant| format!(", or replace it, for example with {constant}"));
+    format!("restart the schedule with {restart}`psctl job set {job} --restart-schedule`{replace}")
 }
 
 /// Applies `change` to an optimizer. Running statistics can only be frozen and unfrozen.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::id::{JobId, SessionId};
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
 use tokio::time::sleep;
 
@@ -233,7 +234,8 @@ async fn wait_until_settled(
             let last = format!(
                 "shards {lost:?} of job {name:?} are lost, but others are not; run `psctl \
                  checkpoint restore {uri} {name} --replace` to roll back all shards to the latest \
-                 checkpoint, or use --fresh to start over"
+                 checkpoint, or use {} to start over",
+                Setting::Fresh
             );
             return Err(Error::Deadline { what: "join the job", timeout: SETTLE_TIMEOUT, last });
         }
@@ -325,7 +327,10 @@ pub(crate) async fn start_over(
                 if job.sessions.iter().any(|one| Some(&one.session.to_string()) == reset_session) {
                     return Ok(());
                 }
-                "the chief is training the existing job; omit --fresh to join it".into()
+                format!(
+                    "the chief is training the existing job; omit {} to join it",
+                    Setting::Fresh
+                )
             }
             (_, _) => "the chief has not started the job".into(),
         };
@@ -353,8 +358,10 @@ fn progress_of(job: &v1::JobStatus, name: &str) -> u64 {
 
 fn duplicate_chief_error(name: &str) -> Error {
     let message = format!(
-        "another {name} is training this job; stop it first, or join the job without --fresh and \
-         with a different --worker-index"
+        "another {name} is training this job; stop it first, or join the job without {} and \
+         with a different {}",
+        Setting::Fresh,
+        Setting::WorkerIndex
     );
     Error::Rejected { what: "reset the job", code: RejectionKind::FailedPrecondition, message }
 }

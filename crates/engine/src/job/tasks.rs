@@ -21,6 +21,7 @@ use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan};
+use downpour_core::setting::Setting;
 use downpour_data::Dataset;
 use downpour_proto::v1;
 use tokio::sync::Notify;
@@ -134,7 +135,8 @@ impl Tasks {
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
                 "cannot resume job {name:?}: {message}. Use the job's original data and options, \
-                 or pass --fresh to start over"
+                 or use {} to start over",
+                Setting::Fresh
             )),
             error => error.into(),
         });

@@ -6,6 +6,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Error as ClientError;
 use downpour_core::model::spec::NAME_BYTES_MAX;
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
 
 use super::{Cluster, Job, JobBuilder, resume};
@@ -99,14 +100,16 @@ async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
     match found.as_slice() {
         [one] => Ok(one.clone()),
         [] if job.is_empty() => Err(Error::usage(format!(
-            "found no checkpoint at {uri}; check it with `psctl checkpoint list`, or pass --job \
-             if only the servers can read the location"
+            "found no checkpoint at {uri}; check it with `psctl checkpoint list`, or pass {} \
+             if only the servers can read the location",
+            Setting::Job
         ))),
         // The coordinators may have access that this process lacks. If not, they report the cause.
         [] => Ok(v1::RestoreJobRequest { uri, job: job.into(), ..Default::default() }),
         several => Err(Error::usage(format!(
-            "{uri} has checkpoints of several jobs ({}); choose one with --job",
-            Vec::from_iter(several.iter().map(|one| one.job.as_str())).join(", ")
+            "{uri} has checkpoints of several jobs ({}); choose one with {}",
+            Vec::from_iter(several.iter().map(|one| one.job.as_str())).join(", "),
+            Setting::Job
         ))),
     }
 }
@@ -124,7 +127,8 @@ pub(super) async fn find(
         let [one] = found.as_mut_slice() else {
             return Err(Error::usage(format!(
                 "{uri} does not hold the checkpoints of exactly one job; check it with `psctl \
-                 checkpoint list`, and choose a job with --job"
+                 checkpoint list`, and choose a job with {}",
+                Setting::Job
             )));
         };
         let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;

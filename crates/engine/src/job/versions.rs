@@ -106,7 +106,7 @@ impl Job {
         let label = coordinators.label_job(job, DATA_LABEL, &text, None);
         if let (Err(error), false) = (self.cluster().block_on_interruptible(label), self.stopping())
         {
-            tracing::warn!("cannot record the training data, so exports need --data: {error}");
+            tracing::warn!("cannot record the training data, so exports must name it: {error}");
         }
     }
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use downpour_client::{Assignment, Content};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 
 use super::saved::{Piece, SavedModel, VariableShape, same_state};
@@ -71,8 +72,8 @@ impl Progress {
 
     fn unfinished(&self, job: &str) -> Error {
         Error::usage(format!(
-            "{job} has not finished its warm start; run `train` with `--warm-start {}` to finish it",
-            self.source
+            "{job} has not finished its warm start; train it with {} to finish it",
+            Setting::WarmStartFrom(&self.source)
         ))
     }
 }
@@ -114,8 +115,10 @@ impl WarmStart {
             resume::restored_from(status).map(|(uri, _)| format!(" (restored from {uri})"));
         Err(Error::usage(format!(
             "job {job:?}{} {origin}, and a warm start applies only to a new job; choose another \
-             --job, add --fresh to replace this one, or omit --warm-start to continue it",
-            restored.unwrap_or_default()
+             job name, add {} to replace this one, or omit {} to continue it",
+            restored.unwrap_or_default(),
+            Setting::Fresh,
+            Setting::WarmStart
         )))
     }
 }
@@ -153,8 +156,8 @@ impl JobBuilder {
         let source = self.cluster.saved_model(&warm_start.source)?;
         if source.is_job(&self.name) {
             return Err(Error::usage(format!(
-                "job {:?} cannot be warm-started from itself; choose another --job, or name one of \
-                 its checkpoints as the source",
+                "job {:?} cannot be warm-started from itself; choose another job name, or name one \
+                 of its checkpoints as the source",
                 self.name
             )));
         }

@@ -3,6 +3,7 @@
 
 use std::str::FromStr;
 
+use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -160,8 +161,8 @@ impl Monitor {
                 labels => format!("; prefix it with `mean.` or `LABEL.` for one of: {labels}"),
             };
             return Err(Error::usage(format!(
-                "the validation result has no metric {metric:?}; pass --monitor (in the SDK, set \
-                 `Validation::monitor`) with one of: {known}{labels}"
+                "the validation result has no metric {metric:?}; set {} to one of: {known}{labels}",
+                Setting::Monitor
             )));
         }
         let values: Vec<f64> = found.into_iter().filter_map(Value::as_f64).collect();

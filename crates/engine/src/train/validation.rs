@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use downpour_core::hash::mix64;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
+use downpour_core::setting::Setting;
 use downpour_data::Schema;
 use downpour_proto::v1;
 use serde::Serialize;
@@ -107,9 +108,10 @@ impl Validator {
         state.adopt_rates(options.as_ref(), rates(job));
         if state.lr_scale < 1.0 && !view.stopped && tasks.epochs_done() < tasks.plan().epochs {
             tracing::warn!(
-                "earlier plateaus have multiplied the learning rates by {:e}; to undo that, pass \
-                 --restart-schedule or another learning rate",
-                state.lr_scale as f32
+                "earlier plateaus have multiplied the learning rates by {:e}; to undo that, use \
+                 {}another learning rate",
+                state.lr_scale as f32,
+                Setting::RestartSchedule.if_offered(|restart| format!("{restart} or "))
             );
         }
         Ok(Self { options, tasks, view, state, log: log.transpose()?, concluded: false })
@@ -255,8 +257,10 @@ impl Steps {
             tracing::warn!(
                 clock,
                 "plateaus have multiplied the learning rates by {:e}, so training hardly changes \
-                 the model; stop earlier with --patience, or set --plateau-floor",
-                state.lr_scale as f32
+                 the model; stop earlier with {}{}",
+                state.lr_scale as f32,
+                Setting::Patience,
+                Setting::PlateauFloor.if_offered(|floor| format!(", or set {floor}"))
             );
         }
         if value.is_none() {

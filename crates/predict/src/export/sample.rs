@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
+use downpour_core::setting::Setting;
 use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
 
 use super::Options;
@@ -31,8 +32,11 @@ impl Data {
         options: &Options,
     ) -> Result<Option<Self>> {
         let unreadable = |cause: String| match options.data {
-            Some(_) => Error::model("--data", cause),
-            None => Error::model("the training data", cause + "; pass it as --data"),
+            Some(_) => Error::model(Setting::ExportData, cause),
+            None => Error::model(
+                "the training data",
+                format!("{cause}; pass it as {}", Setting::ExportData),
+            ),
         };
         match paths.ok_or_else(|| unreadable("the job did not record its path".into()))? {
             paths if paths.is_empty() => Ok(None),

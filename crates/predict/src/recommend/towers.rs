@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch};
 use arrow_schema::{DataType, Field};
+use downpour_core::setting::Setting;
 use downpour_data::{Chunk, Encoded, Encoder, Feature, Rows, Source};
 
 use super::SIDES;
@@ -207,7 +208,8 @@ impl<'a> Towers<'a> {
                 };
             return Err(self.error(format!(
                 "it reads the column {column:?}, but {absent_from}; add the column, or name the \
-                 columns of a file without a header line with --columns"
+                 columns of a file without a header line with {}",
+                Setting::FileColumns
             )));
         }
         Ok(())

@@ -11,6 +11,7 @@ mod setup;
 mod stored;
 mod train;
 mod validation;
+mod wording;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -101,6 +102,7 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
 
 fn main() -> ExitCode {
     common::init();
+    downpour_core::setting::set_wording(wording::flag);
     let mut stopped = ExitCode::SUCCESS;
     let outcome = match Cli::parse().command {
         Command::Train { check_options, options } => options.with_file().and_then(|options| {

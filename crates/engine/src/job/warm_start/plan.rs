@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::model::pattern;
+use downpour_core::setting::Setting;
 use serde_json::{Value, json};
 
 use super::WarmStart;
@@ -95,7 +96,8 @@ impl Plan {
             let doubt = plan.other_labels.as_ref().filter(|_| is_linear);
             let doubt = doubt.or_else(|| other_inputs.as_ref().filter(|_| is_dense));
             if let Some(change) = doubt.filter(|_| included.is_empty()) {
-                let reason = format!("{change} (--warm-start-variables can select it anyway)");
+                let reason =
+                    format!("{change} ({} can select it anyway)", Setting::WarmStartVariables);
                 plan.fresh.insert(name.clone(), reason);
                 continue;
             }
@@ -103,7 +105,8 @@ impl Plan {
             if let Some(change) = changed_keys(name, &old.inputs, &new.inputs) {
                 return Err(format!(
                     "the keys of table `{name}` mean something else: {change}. Use the source's \
-                     settings, or start the table fresh with --warm-start-variables '!{name}'"
+                     settings, or start the table fresh with {}",
+                    Setting::WarmStartPattern(&format!("!{name}"))
                 ));
             }
         }
@@ -124,7 +127,8 @@ fn mapping(
     name: &str,
     shape: &VariableShape,
 ) -> std::result::Result<Mapping, String> {
-    const HINT: &str = "(--warm-start-overlap copies the common part)";
+    let hint = Setting::WarmStartOverlap
+        .if_offered(|overlap| format!(" ({overlap} copies the common part)"));
     let saved = old.variables.get(name).ok_or("the source does not have it")?;
     let sizes = format!("it has {shape}, and {saved} in the source");
     match (saved, shape) {
@@ -137,10 +141,10 @@ fn mapping(
                 }
                 _ if old_width == new_width || overlap => Ok(Mapping::default()),
                 Some(((_, 0), _) | (_, (_, 0))) => {
-                    Err(format!("`lr` has linear weights but no embeddings {HINT}"))
+                    Err(format!("`lr` has linear weights but no embeddings{hint}"))
                 }
-                Some(((_, was), (_, is))) => Err(format!("`dim` was {was} and is {is} {HINT}")),
-                None => Err(format!("{sizes} {HINT}")),
+                Some(((_, was), (_, is))) => Err(format!("`dim` was {was} and is {is}{hint}")),
+                None => Err(format!("{sizes}{hint}")),
             }
         }
         (VariableShape::Dense(was), VariableShape::Dense(is)) if was.len() == is.len() => {
@@ -152,7 +156,7 @@ fn mapping(
             } else if overlap || mapping.is_identity() {
                 Ok(mapping)
             } else {
-                Err(format!("{reason} {HINT}"))
+                Err(format!("{reason}{hint}"))
             }
         }
         _ => Err(sizes),

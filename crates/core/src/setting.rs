@@ -1,0 +1,145 @@
+//! The settings that errors and log messages name, in the words of the program that shows them.
+//!
+//! A library does not know whether its user passes `--fresh` or `fresh=True`. It formats a
+//! [`Setting`] into its message, and the front end [supplies the words](set_wording) when it
+//! starts. The wording belongs to the process, because background threads log messages too. Without
+//! one, messages name the Rust API.
+//!
+//! ```
+//! use downpour_core::setting::{Setting, set_wording};
+//!
+//! let fix = || format!("use {} to start over", Setting::Fresh);
+//! assert_eq!(fix(), "use `JobBuilder::start_over` to start over");
+//! set_wording(|setting| (setting == Setting::Fresh).then(|| "--fresh".into()));
+//! assert_eq!(fix(), "use --fresh to start over");
+//! ```
+
+use std::fmt;
+use std::sync::{PoisonError, RwLock};
+
+/// Something that a user can change to fix a problem. It is displayed as a noun phrase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting<'a> {
+    /// The name of the job.
+    Job,
+    /// Discarding the existing job.
+    Fresh,
+    /// The index of the worker.
+    WorkerIndex,
+    /// The location of the job's checkpoints.
+    Checkpoints,
+    /// The schema, and the options of a built-in model.
+    Model,
+    /// The option of a model that has this name, in snake case.
+    ModelOption(&'a str),
+    /// The source of a warm start.
+    WarmStart,
+    /// A warm start from this source.
+    WarmStartFrom(&'a str),
+    /// The variables that a warm start takes.
+    WarmStartVariables,
+    /// This pattern among the variables that a warm start takes.
+    WarmStartPattern(&'a str),
+    /// Copying the common part of variables whose sizes differ.
+    WarmStartOverlap,
+    /// Freezing variables.
+    Freeze,
+    /// The learning rates.
+    LearningRate,
+    /// Restarting the learning rate schedule.
+    RestartSchedule,
+    /// A schedule that keeps the learning rate constant.
+    ConstantSchedule,
+    /// The metric that decides which model is best.
+    Monitor,
+    /// The number of validations without improvement that stop training.
+    Patience,
+    /// The lowest scale that plateaus give the learning rates.
+    PlateauFloor,
+    /// Training on data that a model cannot learn from.
+    AllowUnlearnable,
+    /// The data that an export profiles and counts.
+    ExportData,
+    /// The number of occurrences that a row needs to be exported.
+    MinCount,
+    /// The label columns of a suggested schema.
+    Labels,
+    /// The column of an import's IDs.
+    IdColumn,
+    /// The text file with an import's IDs.
+    IdFile,
+    /// Importing keys in place of IDs.
+    ImportKeys,
+    /// The feature that hashes an import's IDs.
+    ImportFeature,
+    /// The columns of an import's vectors.
+    VectorColumns,
+    /// The ID columns of the users and items of a recommendation.
+    EntityIds,
+    /// The column names of a file without a header line.
+    FileColumns,
+}
+
+/// Returns a front end's words for a setting, or `None` if its users have no such setting.
+pub type Wording = fn(Setting<'_>) -> Option<String>;
+
+static WORDING: RwLock<Wording> = RwLock::new(|setting| Some(setting.in_rust()));
+
+/// Makes all later messages of this process use `wording`.
+pub fn set_wording(wording: Wording) {
+    *WORDING.write().unwrap_or_else(PoisonError::into_inner) = wording;
+}
+
+impl Setting<'_> {
+    /// Returns `advice`, or an empty string if the front end's users cannot follow it because they
+    /// lack this setting.
+    #[must_use]
+    pub fn if_offered(self, advice: impl FnOnce(Self) -> String) -> String {
+        if self.words().is_some() { advice(self) } else { String::new() }
+    }
+
+    fn words(self) -> Option<String> {
+        WORDING.read().unwrap_or_else(PoisonError::into_inner)(self)
+    }
+
+    fn in_rust(self) -> String {
+        let words = match self {
+            Self::Job => "the name in `Cluster::job`",
+            Self::Fresh => "`JobBuilder::start_over`",
+            Self::WorkerIndex => "`JobBuilder::worker`",
+            Self::Checkpoints => "`JobBuilder::checkpoints`",
+            Self::Model => "the `ModelSpec`",
+            Self::ModelOption(name) => &format!("`{name}`"),
+            Self::WarmStart => "`JobBuilder::warm_start`",
+            Self::WarmStartFrom(source) => &format!("`WarmStart::new({source:?})`"),
+            Self::WarmStartVariables => "`WarmStart::variables`",
+            Self::WarmStartPattern(pattern) => &format!("{pattern:?} in `WarmStart::variables`"),
+            Self::WarmStartOverlap => "`WarmStart::overlap`",
+            Self::Freeze => "`OptimizerSpec::frozen`",
+            Self::LearningRate => "the optimizer's `lr`",
+            Self::RestartSchedule => "`TrainBuilder::restart_schedule`",
+            Self::ConstantSchedule => "`LrDecay::Constant`",
+            Self::Monitor => "`Validation::monitor`",
+            Self::Patience => "`Validation::patience`",
+            Self::PlateauFloor => "`Plateau::floor`",
+            Self::AllowUnlearnable => "`CheckOptions::allow_unlearnable`",
+            Self::ExportData => "`Options::data`",
+            Self::MinCount => "`Options::min_count`",
+            Self::Labels => "`labels`",
+            Self::IdColumn => "`VectorFiles::id_column`",
+            Self::IdFile => "`VectorFiles::id_file`",
+            Self::ImportKeys => "`ImportOptions::keys`",
+            Self::ImportFeature => "`ImportOptions::feature`",
+            Self::VectorColumns => "`VectorFiles::columns`",
+            Self::EntityIds => "`Side::id`",
+            Self::FileColumns => "`FileSpec::columns`",
+        };
+        words.into()
+    }
+}
+
+impl fmt::Display for Setting<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.words().unwrap_or_else(|| self.in_rust()))
+    }
+}

@@ -1,0 +1,38 @@
+//! The Python arguments that the libraries' messages name.
+
+use downpour_core::setting::Setting;
+
+pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
+    let words = match setting {
+        Setting::Job => "`name`",
+        Setting::Fresh => "fresh=True",
+        Setting::WorkerIndex => "`worker`",
+        Setting::Checkpoints => "`checkpoints` of cluster.job()",
+        Setting::Model => "`schema`",
+        Setting::WarmStart => "`warm_start`",
+        Setting::WarmStartFrom(source) => &format!("warm_start={source:?}"),
+        Setting::WarmStartVariables => "`warm_start_variables`",
+        Setting::WarmStartPattern(pattern) => &format!("warm_start_variables=[{pattern:?}]"),
+        Setting::Freeze => "requires_grad=False",
+        Setting::LearningRate => "`lr`",
+        Setting::Monitor => "`monitor`",
+        Setting::Patience => "`patience`",
+        Setting::AllowUnlearnable => "allow_unlearnable=True",
+        Setting::ExportData => "`data`",
+        Setting::MinCount => "min_count",
+        Setting::ModelOption(_)
+        | Setting::WarmStartOverlap
+        | Setting::RestartSchedule
+        | Setting::ConstantSchedule
+        | Setting::PlateauFloor
+        | Setting::Labels
+        | Setting::IdColumn
+        | Setting::IdFile
+        | Setting::ImportKeys
+        | Setting::ImportFeature
+        | Setting::VectorColumns
+        | Setting::EntityIds
+        | Setting::FileColumns => return None,
+    };
+    Some(words.into())
+}
