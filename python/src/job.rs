@@ -1,12 +1,11 @@
-//! A job, and the state of the step that this process is computing.
+//! A job, as seen by `downpour.Job`.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use downpour_engine::batch::{RowCache, Selection, TableGradient};
+use downpour_engine::batch::{Selection, TableGradient};
 use downpour_engine::{
-    self as engine, CancellationToken, Error, ManualLoop, OnNonFinite, Result, Step, TableHandle,
-    VariableId,
+    self as engine, CancellationToken, DenseValues, Error, Found, Lookup, OnNonFinite, Passes,
+    Result, StepState,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -20,141 +19,18 @@ use crate::wait::{Local, wait};
 /// Time allowed for leaving a job after an exception or Ctrl-C.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The row-major values of each dense variable, in the order of their definition.
-pub(crate) type Dense = Vec<Vec<f32>>;
-
-pub(crate) fn dense_arrays(py: Python<'_>, dense: Option<Dense>) -> Option<Vec<Array<'_, f32>>> {
+pub(crate) fn dense_arrays(
+    py: Python<'_>,
+    dense: Option<DenseValues>,
+) -> Option<Vec<Array<'_, f32>>> {
     dense.map(|dense| dense.into_iter().map(|values| array(py, values)).collect())
 }
 
 pub(crate) struct Shared {
     pub(crate) job: engine::Job,
     stop: CancellationToken,
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<StepState>,
     pub(crate) passes: Mutex<Passes>,
-}
-
-/// The training loaders that this process has run. Every worker runs the same sequence of them.
-#[derive(Clone, Default)]
-pub(crate) struct Passes {
-    /// The data and the order of the last loader.
-    plan: String,
-    /// The number of times that the program has switched to each plan.
-    visits: HashMap<String, u64>,
-    /// The epochs that loaders have completed since that switch.
-    pub(crate) epochs_done: u64,
-    /// The value of `epochs_done` once the last loader completes.
-    pub(crate) epochs: u64,
-}
-
-impl Passes {
-    pub(crate) fn with_plan(&self, plan: String) -> Self {
-        let mut next = self.clone();
-        if plan != self.plan {
-            *next.visits.entry(plan.clone()).or_default() += 1;
-            (next.plan, next.epochs_done) = (plan, 0);
-        }
-        next
-    }
-
-    /// Identifies the current plan and visit among all workers.
-    pub(crate) fn id(&self) -> String {
-        format!("{} {}", self.plan, self.visits.get(&self.plan).unwrap_or(&0))
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct State {
-    /// The rows of the current step, by table name.
-    pub(crate) rows: HashMap<String, RowCache>,
-    pub(crate) dense: Vec<VariableId>,
-    pub(crate) on_nonfinite: OnNonFinite,
-    /// The loader's current step, until it is pushed.
-    pub(crate) step: Option<Step>,
-    /// True while a loader drives training.
-    pub(crate) loading: bool,
-    /// The loop for steps outside a loader, once there has been one.
-    pub(crate) manual: Option<ManualLoop>,
-}
-
-/// The keys that one lookup needs from a table, and the key to treat as padding.
-type Request = (String, Vec<u64>, Option<u64>);
-
-/// The rows for a group of requests.
-#[derive(Default)]
-struct Found {
-    selection: Selection,
-    /// The number of selected rows for each request.
-    counts: Vec<usize>,
-    /// The row of each requested key. Padding points to a row of zeros after the others.
-    positions: Vec<i64>,
-}
-
-impl State {
-    fn manual(&mut self, job: &engine::Job) -> Result<&mut ManualLoop> {
-        Ok(match &mut self.manual {
-            Some(manual) => manual,
-            empty => empty.insert(job.manual_loop(self.on_nonfinite)?),
-        })
-    }
-
-    /// Ends the loop for steps outside a loader.
-    pub(crate) fn end_manual(&mut self) -> Result<()> {
-        self.manual.take().map_or(Ok(()), |mut manual| manual.pause())
-    }
-
-    pub(crate) fn pull_dense(&self, job: &engine::Job) -> Result<Dense> {
-        Ok(job.dense_values(&self.dense)?.into_iter().map(|(_, values)| values).collect())
-    }
-
-    /// Pulls the rows that are not cached, in one round trip. A table may appear once. The new rows
-    /// stay in the cache only if the lookup is part of a training step.
-    fn lookup(
-        &mut self,
-        job: &engine::Job,
-        groups: &[Vec<Request>],
-        trains: bool,
-    ) -> Result<Vec<Found>> {
-        let mut located = Vec::new();
-        for (name, keys, padding) in groups.iter().flatten() {
-            if !self.rows.contains_key(name) {
-                self.rows.insert(name.clone(), RowCache::new(job.existing_table(name)?));
-            }
-            let cache = &self.rows[name];
-            located.push((cache.rows().table.clone(), cache.locate(keys, *padding)));
-        }
-        let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
-        let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
-        let pulled = match &self.step {
-            _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
-            _ if trains && !self.loading => self.manual(job)?.pull(&wanted)?,
-            Some(step) => job.pull_during(step, &wanted)?,
-            None => job.wait_for_pushes().and_then(|()| job.pull(&wanted))?,
-        };
-        let mut results = located.into_iter().zip(pulled);
-        let select = |group: &Vec<Request>| {
-            let (mut found, mut all, mut dim) = (Found::default(), Vec::new(), 0);
-            for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
-                let Some(cache) = self.rows.get_mut(table.name()) else { continue };
-                let (cached, selected) = (cache.rows().keys.len(), found.selection.keys.len());
-                cache.extend(&missing, &values);
-                cache.select(&mut positions, &mut found.selection);
-                if !trains {
-                    cache.truncate(cached);
-                }
-                found.counts.push(found.selection.keys.len() - selected);
-                all.append(&mut positions);
-                dim = table.dim() as usize;
-            }
-            let zeros = found.selection.keys.len();
-            if all.contains(&RowCache::PADDING) {
-                found.selection.values.resize((zeros + 1) * dim, 0.0);
-            }
-            found.positions = all.into_iter().map(|at| i64::from(at).min(zeros as i64)).collect();
-            found
-        };
-        Ok(groups.iter().map(select).collect())
-    }
 }
 
 #[pyclass(frozen, module = "downpour._native")]
@@ -162,7 +38,8 @@ pub(crate) struct Job(pub(crate) Local<Shared>);
 
 impl Job {
     pub(crate) fn new(job: engine::Job, stop: CancellationToken) -> Self {
-        Self(Local::new(Shared { job, stop, state: Mutex::default(), passes: Mutex::default() }))
+        let state = Mutex::new(without_model(&job));
+        Self(Local::new(Shared { job, stop, state, passes: Mutex::default() }))
     }
 
     fn with_job<T: Send + 'static>(
@@ -176,10 +53,14 @@ impl Job {
     fn with_state<T: Send + 'static>(
         &self,
         py: Python<'_>,
-        call: impl FnOnce(&engine::Job, &mut State) -> Result<T> + Send + 'static,
+        call: impl FnOnce(&engine::Job, &mut StepState) -> Result<T> + Send + 'static,
     ) -> PyResult<T> {
         self.0.wait(py, |shared| shared.explain(call(&shared.job, &mut shared.state.lock())))
     }
+}
+
+fn without_model(job: &engine::Job) -> StepState {
+    StepState::new(job.clone(), Vec::new(), OnNonFinite::default())
 }
 
 impl Shared {
@@ -211,7 +92,7 @@ impl Job {
         let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
             (shapes, Vec::from_iter(values.iter().map(to_vec)), optimizer)
         };
-        let dense: Vec<(Vec<_>, Dense, Option<Optimizer>)> =
+        let dense: Vec<(Vec<_>, DenseValues, Option<Optimizer>)> =
             dense.into_iter().map(copied).collect();
         let values = self.with_state(py, move |job, state| {
             state.end_manual()?;
@@ -236,8 +117,8 @@ impl Job {
             }
             job.finish_warm_start()?;
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
-            *state = State { dense: ids, on_nonfinite, ..State::default() };
-            state.pull_dense(job)
+            *state = StepState::new(job.clone(), ids, on_nonfinite);
+            state.pull_dense()
         })?;
         Ok(dense_arrays(py, Some(values)))
     }
@@ -249,12 +130,14 @@ impl Job {
         groups: Vec<Vec<(String, KeysIn<'py>, Option<i64>)>>,
         trains: bool,
     ) -> PyResult<Vec<LookupResult<'py>>> {
-        let request = |(table, keys, padding): (String, KeysIn, Option<i64>)| {
-            (table, to_keys(&keys), padding.map(i64::cast_unsigned))
+        let request = |(table, keys, padding): (String, KeysIn, Option<i64>)| Lookup {
+            table,
+            keys: to_keys(&keys),
+            padding: padding.map(i64::cast_unsigned),
         };
-        let groups: Vec<Vec<Request>> =
+        let groups: Vec<Vec<Lookup>> =
             groups.into_iter().map(|group| group.into_iter().map(request).collect()).collect();
-        let found = self.with_state(py, move |job, state| state.lookup(job, &groups, trains))?;
+        let found = self.with_state(py, move |_, state| state.lookup(&groups, trains))?;
         let arrays = |Found { selection: Selection { keys, values }, counts, positions }| {
             (key_array(py, keys), counts, array(py, values), array(py, positions))
         };
@@ -270,31 +153,23 @@ impl Job {
         samples: u64,
         loss: Option<f64>,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
-        let tables = tables.into_iter().map(|(name, keys, it)| (name, to_keys(&keys), to_vec(&it)));
+        let tables = tables
+            .into_iter()
+            .map(|(name, keys, gradient)| (name, to_keys(&keys), to_vec(&gradient)));
         let tables = Vec::from_iter(tables);
         let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
         let values = self.with_state(py, move |job, state| {
-            state.rows.clear();
+            if state.is_pushed() {
+                state.forget_rows();
+                return Err(usage(
+                    "optimizer.step() was called twice for one batch of job.loader; accumulate \
+                     the gradients and call it once, or read the data with downpour.Dataset",
+                ));
+            }
             let table = |(name, keys, gradient): (String, _, _)| {
                 Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
             };
-            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
-            let dense = dense.into_iter().map(|(index, it)| (state.dense[index], it)).collect();
-            match state.step.take() {
-                Some(step) => return step.push(loss, tables, dense).map(|()| None),
-                None if state.loading => {
-                    return Err(usage(
-                        "optimizer.step() was called twice for one batch of job.loader; \
-                         accumulate the gradients and call it once, or read the data with \
-                         downpour.Dataset",
-                    ));
-                }
-                None => {}
-            }
-            let ids = state.dense.clone();
-            let manual = state.manual(job)?;
-            manual.push(samples, loss, tables, dense)?;
-            Ok(ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect())
+            state.push(samples, loss, tables.into_iter().map(table).collect::<Result<_>>()?, dense)
         })?;
         Ok(dense_arrays(py, values))
     }
@@ -302,8 +177,8 @@ impl Job {
     /// Forgets the rows of the step, so that the next lookup pulls them again.
     fn forget_rows(&self, py: Python<'_>) -> PyResult<()> {
         self.with_state(py, |_, state| {
-            if state.step.is_none() {
-                state.rows.clear();
+            if !state.has_step() {
+                state.forget_rows();
             }
             Ok(())
         })
@@ -312,12 +187,12 @@ impl Job {
     /// Lets other workers continue without this one, and returns the current dense values. Returns
     /// `None` during a loader's step, which has its own.
     fn refresh<'py>(&self, py: Python<'py>) -> PyResult<Option<Vec<Array<'py, f32>>>> {
-        let values = self.with_state(py, |job, state| {
-            if state.step.is_some() {
+        let values = self.with_state(py, |_, state| {
+            if state.has_step() {
                 return Ok(None);
             }
-            state.manual.as_mut().map(ManualLoop::pause).transpose()?;
-            state.pull_dense(job).map(Some)
+            state.pause()?;
+            state.pull_dense().map(Some)
         })?;
         Ok(dense_arrays(py, values))
     }
@@ -356,9 +231,10 @@ impl Job {
         keys: KeysIn<'_>,
         rows: FloatsIn<'_>,
     ) -> PyResult<()> {
-        let (keys, rows) = (to_keys(&keys), to_vec(&rows));
+        let keys = to_keys(&keys);
+        let rows = to_vec(&rows);
         self.with_state(py, move |job, state| {
-            state.rows.remove(&table);
+            state.forget_table(&table);
             job.wait_for_pushes()?;
             job.assign_rows(&job.existing_table(&table)?, &keys, &rows)
         })
@@ -408,7 +284,7 @@ impl Job {
     fn set_consistency(&self, py: Python<'_>, mode: String) -> PyResult<()> {
         self.with_state(py, move |job, state| {
             let mode = consistency(&mode)?;
-            state.manual.as_mut().map(ManualLoop::pause).transpose()?;
+            state.pause()?;
             job.set_consistency(&mode)
         })
     }
@@ -423,13 +299,14 @@ impl Job {
         values: Vec<(String, f64)>,
         step: Option<u64>,
     ) -> PyResult<()> {
-        let values = Vec::from_iter(values.iter().map(|(name, it)| (name.as_str(), *it)));
+        let values = Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), *value)));
         self.0.get(py)?.job.log_metrics(&values, step);
         Ok(())
     }
 
     fn log_params(&self, py: Python<'_>, values: Vec<(String, String)>) -> PyResult<()> {
-        let values = Vec::from_iter(values.iter().map(|(name, it)| (name.as_str(), it.clone())));
+        let values =
+            Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), value.clone())));
         self.0.get(py)?.job.log_params(&values);
         Ok(())
     }
@@ -441,7 +318,9 @@ impl Job {
     /// Waits for the last pushes and leaves the job.
     fn finish(&self, py: Python<'_>) -> PyResult<()> {
         self.with_state(py, |job, state| {
-            let ended = std::mem::take(state).end_manual().inspect_err(|_| job.mark_failed());
+            let ended = std::mem::replace(state, without_model(job))
+                .end_manual()
+                .inspect_err(|_| job.mark_failed());
             let finished = job.finish();
             ended.and(finished)
         })

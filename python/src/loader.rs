@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
-use downpour_engine::batch::RowCache;
 use downpour_engine::{
-    CheckOptions, Error, Evaluation, Event, Features, Paths, Plateau, Result, Step, Steps,
-    Validation,
+    CheckOptions, DenseValues, Error, Evaluation, Event, Features, Paths, Plateau, Result, Step,
+    StepState, Steps, Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -18,7 +17,7 @@ use serde_json::json;
 use crate::arrays::{FloatsIn, to_vec};
 use crate::data::{Columns, Schema};
 use crate::error::usage;
-use crate::job::{Dense, Job, Shared, State, dense_arrays};
+use crate::job::{Job, Shared, dense_arrays};
 use crate::wait::{Local, wait};
 
 /// The arguments of `Job.loader`.
@@ -81,22 +80,13 @@ enum Running {
 
 /// What Python must do next.
 enum Next {
-    Batch { columns: Box<Columns>, dense: Option<Dense>, samples: Option<(u64, Option<u64>)> },
+    Batch { columns: Box<Columns>, dense: Option<DenseValues>, samples: Option<(u64, Option<u64>)> },
     Validate,
     End,
 }
 
-/// Moves the parameters of a step to where lookups find them.
-fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>) -> Next {
-    let mut caches = Vec::from_iter(step.rows.drain(..).map(RowCache::from));
-    let features = step.layout().features.iter().zip(&step.batch().features);
-    for ((feature, keys), gather) in features.zip(&step.gathers) {
-        caches[feature.table].add_feature(&keys.keys, &gather.bags.positions);
-    }
-    state.rows = caches.into_iter().map(|it| (it.rows().table.name().into(), it)).collect();
-    let dense = step.weights.take().and_then(|weights| {
-        state.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
-    });
+fn load(step: &mut Step, state: &mut StepState, samples: Option<(u64, Option<u64>)>) -> Next {
+    let dense = state.load(step);
     Next::Batch { columns: Box::new(Columns::new(step.batch(), step.epoch())), dense, samples }
 }
 
@@ -107,7 +97,8 @@ impl Running {
         schema: &downpour_data::Schema,
         options: Options,
     ) -> Result<Self> {
-        let (job, mut state) = (&shared.job, shared.state.lock());
+        let job = &shared.job;
+        let mut state = shared.state.lock();
         let mut tables = BTreeMap::new();
         for name in schema.tables()?.into_keys() {
             tables.insert(name.to_owned(), job.existing_table(name)?);
@@ -128,61 +119,44 @@ impl Running {
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
         let allow_unlearnable = options.allow_unlearnable;
-        let mut builder = (job.train(paths, features).dynamic_sharding())
+        let mut builder = job
+            .train(paths, features)
             .checks(CheckOptions { allow_unlearnable, ..CheckOptions::TRAINING })
             .batch_size(options.batch_size)
             .shuffle_rows(options.shuffle_rows)
             .seed(options.seed)
             .pipeline_depth(options.pipeline_depth)
-            .on_nonfinite(state.on_nonfinite);
+            .on_nonfinite(state.on_nonfinite());
         if let Some(dir) = options.log_dir {
             builder = builder.out(dir);
         }
-        let validation = options.validation.map(ValidationOptions::validation).transpose()?;
-        let keeps_best =
-            validation.as_ref().is_some_and(|it| it.keep_best || it.patience.is_some());
-        if let Some(validation) = validation {
-            builder = builder.validation(validation);
+        if let Some(validation) = options.validation {
+            builder = builder.validation(validation.validation()?);
         }
-        let mut passes = shared.passes.lock().with_plan(builder.plan_id()?);
-        if keeps_best && options.epochs <= passes.epochs_done {
-            return Err(usage(
-                "epochs: a loader that keeps the best model returns to it at the end of every \
-                 iteration; iterate over it once, with `epochs` set to the total",
-            ));
-        }
-        passes.epochs = options.epochs + if keeps_best { 0 } else { passes.epochs_done };
-        let running = if job.has_moved_past(&passes.id())? {
-            Self::Skipped
-        } else {
-            let steps = builder.epochs(passes.epochs).start()?;
-            job.record_dataset(&passes.id())?;
-            state.loading = true;
-            Self::Training(Box::new(steps))
+        let Some(steps) = shared.passes.lock().start(builder, options.epochs)? else {
+            return Ok(Self::Skipped);
         };
-        *shared.passes.lock() = passes;
-        Ok(running)
+        state.begin_loader();
+        Ok(Self::Training(Box::new(steps)))
     }
 
     fn next(&mut self, shared: &Shared) -> Result<Next> {
         let mut state = shared.state.lock();
-        state.rows.clear();
+        state.forget_rows();
         match self {
             Self::Training(steps) => {
-                // A step that was not pushed is done: its gradients accumulate or were discarded.
-                state.step = None;
+                state.set_step(None);
                 Ok(match steps.next_event()? {
                     Some(Event::Step(mut step)) => {
                         let next = load(&mut step, &mut state, Some(steps.job_samples()));
-                        state.step = Some(step);
+                        state.set_step(Some(step));
                         next
                     }
                     Some(Event::Validate) => Next::Validate,
                     None if shared.job.stopping() => return Err(Error::Stopped),
                     None => {
                         steps.finish()?;
-                        let mut passes = shared.passes.lock();
-                        passes.epochs_done = passes.epochs;
+                        shared.passes.lock().complete();
                         Next::End
                     }
                 })
@@ -201,15 +175,16 @@ impl Running {
     /// Ends the loop on another thread, because its last pushes may take long. That thread holds
     /// the job's state, so later calls wait for it. The receiver disconnects once it does.
     fn close(&mut self, shared: Arc<Shared>) -> Receiver<()> {
-        let (running, (locked, receiver)) = (std::mem::replace(self, Self::Closed), channel());
+        let running = std::mem::replace(self, Self::Closed);
+        let (locked, receiver) = channel();
         if !matches!(running, Self::Closed) {
             _ = std::thread::Builder::new().spawn(move || {
                 let mut state = shared.state.lock();
                 drop(locked);
-                state.rows.clear();
+                state.forget_rows();
                 // A loop that is dropped with its step leaves that batch for another worker.
                 if matches!(running, Self::Training(_)) {
-                    (state.step, state.loading) = (None, false);
+                    state.end_loader();
                 }
                 drop(running);
             });
@@ -239,7 +214,8 @@ impl Loop {
         py: Python<'_>,
         call: impl FnOnce(&mut Running, &Shared) -> Result<T> + Send + 'static,
     ) -> PyResult<T> {
-        self.0.wait(py, |it| it.shared.explain(call(&mut it.running.lock(), &it.shared)))
+        self.0
+            .wait(py, |owned| owned.shared.explain(call(&mut owned.running.lock(), &owned.shared)))
     }
 }
 
@@ -253,7 +229,9 @@ impl Loop {
         schema: &Schema,
         options: Options,
     ) -> PyResult<Self> {
-        let (shared, paths, schema) = (job.0.get(py)?.clone(), paths.get(py)?, schema.0.clone());
+        let shared = job.0.get(py)?.clone();
+        let paths = paths.get(py)?;
+        let schema = schema.0.clone();
         wait(py, move || {
             let running = shared.explain(Running::start(&shared, paths, &schema, options))?.into();
             Ok(Self(Local::new(Owned { shared, running })))
@@ -314,8 +292,8 @@ impl Loop {
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        self.0.wait(py, |it| {
-            _ = it.running.lock().close(it.shared.clone()).recv();
+        self.0.wait(py, |owned| {
+            _ = owned.running.lock().close(owned.shared.clone()).recv();
             Ok(())
         })
     }

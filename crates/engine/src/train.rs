@@ -11,12 +11,14 @@ mod evaluate;
 mod loss_check;
 mod manual;
 mod metrics_log;
+mod passes;
 mod pipeline;
 mod predictor;
 mod prefetch;
 mod progress;
 mod reader;
 mod step;
+mod step_state;
 mod traces;
 mod validation;
 
@@ -44,6 +46,7 @@ use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
+pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 use predictor::UpdatePredictor;
 use prefetch::Prefetch;
@@ -51,6 +54,7 @@ pub use progress::Position;
 use progress::Progress;
 use step::Context;
 pub use step::{DenseWeights, Step};
+pub use step_state::{DenseValues, Found, Lookup, StepState};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
 
@@ -253,10 +257,7 @@ impl TrainBuilder {
     /// Identifies the data and its order. With [dynamic sharding](TrainBuilder::dynamic_sharding),
     /// a loop continues the job's epochs if it has the ID of the previous loop, and otherwise
     /// starts at epoch 0. The ID is empty if the data cannot be opened.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    pub fn plan_id(&self) -> Result<String> {
+    fn plan_id(&self) -> Result<String> {
         let Ok((_, dataset)) = &self.opened else { return Ok(String::new()) };
         let seed = (self.read_options.shuffle_rows > 0).then_some(self.read_options.seed);
         Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))

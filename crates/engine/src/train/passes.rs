@@ -1,0 +1,107 @@
+//! Numbers the epochs of a program that runs several training loops in turn.
+
+use std::collections::HashMap;
+
+use super::{Steps, TrainBuilder, Validation};
+use crate::{Error, Result};
+
+/// The training loops that this process has run, each of which adds epochs to those before it.
+///
+/// Every worker runs the same sequence of loops, so all of them arrive at the same totals. A worker
+/// that starts late or restarts skips the loops that the job has left behind.
+#[derive(Clone, Debug, Default)]
+pub struct Passes {
+    /// The data and the order of the last loop.
+    plan: String,
+    /// The number of times that the program has switched to each plan.
+    visits: HashMap<String, u64>,
+    /// The epochs that loops have completed since that switch.
+    epochs_done: u64,
+    /// The value of `epochs_done` once the last loop completes.
+    epochs: u64,
+}
+
+impl Passes {
+    /// Starts a loop with dynamic sharding that trains `epochs` more epochs. Returns `None` if the
+    /// job has moved on from its data.
+    ///
+    /// # Errors
+    /// Fails as [`TrainBuilder::start`] does, or if a loop that keeps the best model is repeated.
+    pub fn start(&mut self, builder: TrainBuilder, epochs: u64) -> Result<Option<Steps>> {
+        // This selects the versions of the tables, which are part of the plan.
+        let builder = builder.dynamic_sharding();
+        let keeps_best = builder.validation.as_ref().is_some_and(Validation::keeps_best);
+        // A loop that fails to start must not count, because the other workers may not run it.
+        let next = self.next(builder.plan_id()?, epochs, keeps_best)?;
+        let job = builder.job.clone();
+        let mut steps = None;
+        if !job.has_moved_past(&next.id())? {
+            steps = Some(builder.epochs(next.epochs).start()?);
+            job.record_dataset(&next.id())?;
+        }
+        *self = next;
+        Ok(steps)
+    }
+
+    /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.
+    pub fn complete(&mut self) {
+        self.epochs_done = self.epochs;
+    }
+
+    fn next(&self, plan: String, epochs: u64, keeps_best: bool) -> Result<Self> {
+        let mut next = self.clone();
+        if plan != self.plan {
+            *next.visits.entry(plan.clone()).or_default() += 1;
+            next.plan = plan;
+            next.epochs_done = 0;
+        }
+        if keeps_best && epochs <= next.epochs_done {
+            return Err(Error::usage(
+                "epochs: a loader that keeps the best model returns to it at the end of every \
+                 iteration; iterate over it once, with `epochs` set to the total",
+            ));
+        }
+        next.epochs = if keeps_best { epochs } else { next.epochs_done + epochs };
+        Ok(next)
+    }
+
+    /// Identifies the current plan and visit among all workers.
+    fn id(&self) -> String {
+        format!("{} {}", self.plan, self.visits.get(&self.plan).unwrap_or(&0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn completed(passes: &Passes, plan: &str, epochs: u64) -> Passes {
+        let mut next = passes.next(plan.into(), epochs, false).unwrap();
+        next.complete();
+        next
+    }
+
+    #[test]
+    fn only_completed_loops_add_to_the_epochs() {
+        let passes = completed(&Passes::default(), "a", 2);
+        let left_early = passes.next("a".into(), 1, false).unwrap();
+        assert_eq!(left_early.epochs, 3);
+        assert_eq!(left_early.next("a".into(), 1, false).unwrap().epochs, 3);
+        assert_eq!(left_early.id(), passes.id());
+    }
+
+    #[test]
+    fn a_return_to_earlier_data_is_a_new_visit() {
+        let first = completed(&Passes::default(), "a", 2);
+        let second = completed(&completed(&first, "b", 1), "a", 1);
+        assert_eq!(second.epochs, 1);
+        assert_ne!(second.id(), first.id());
+    }
+
+    #[test]
+    fn a_loop_that_keeps_the_best_model_takes_a_total() {
+        let passes = completed(&Passes::default(), "a", 2);
+        assert!(passes.next("a".into(), 2, true).is_err());
+        assert_eq!(passes.next("a".into(), 3, true).unwrap().epochs, 3);
+    }
+}

@@ -1,0 +1,230 @@
+//! The current step of a binding whose model looks up its rows during the forward pass.
+
+use std::collections::HashMap;
+
+use downpour_core::id::VariableId;
+
+use super::{ManualLoop, OnNonFinite, Step};
+use crate::batch::{RowCache, Selection, TableGradient};
+use crate::job::Job;
+use crate::spec::TableHandle;
+use crate::{Error, Result};
+
+/// The row-major values of each dense variable, in the order given to [`StepState::new`].
+pub type DenseValues = Vec<Vec<f32>>;
+
+/// The keys that a model needs from one table.
+#[derive(Debug)]
+pub struct Lookup {
+    /// The name of the table.
+    pub table: String,
+    /// The keys, which may repeat.
+    pub keys: Vec<u64>,
+    /// A key that has no row, and stands for zeros.
+    pub padding: Option<u64>,
+}
+
+/// The rows for a group of [`Lookup`]s, whose tables have the same dimension.
+#[derive(Default)]
+pub struct Found {
+    /// The distinct keys of each lookup in turn, and their rows.
+    pub selection: Selection,
+    /// The number of selected rows for each lookup.
+    pub counts: Vec<usize>,
+    /// The row of each requested key. Padding points to a row of zeros after the others.
+    pub positions: Vec<i64>,
+}
+
+/// Serves the lookups and pushes of a model that does not know which loop drives it.
+///
+/// A loader is a loop that reads the data, and its steps come with their rows. Outside a loader,
+/// the first lookup of a training step starts a [`ManualLoop`].
+pub struct StepState {
+    /// The rows of the current step, by table name.
+    rows: HashMap<String, RowCache>,
+    dense: Vec<VariableId>,
+    on_nonfinite: OnNonFinite,
+    /// The loader's current step, until it is pushed.
+    step: Option<Step>,
+    /// True while a loader drives training.
+    loading: bool,
+    /// The loop for steps outside a loader, once there has been one.
+    manual: Option<ManualLoop>,
+    job: Job,
+}
+
+impl StepState {
+    /// Creates the state of a model that has the dense variables `dense`.
+    #[must_use]
+    pub fn new(job: Job, dense: Vec<VariableId>, on_nonfinite: OnNonFinite) -> Self {
+        let rows = HashMap::new();
+        Self { rows, dense, on_nonfinite, step: None, loading: false, manual: None, job }
+    }
+
+    /// Returns what a step with a non-finite gradient does.
+    #[must_use]
+    pub fn on_nonfinite(&self) -> OnNonFinite {
+        self.on_nonfinite
+    }
+
+    /// Marks the start of a training loader. Until it ends, each push needs one of its steps.
+    pub fn begin_loader(&mut self) {
+        self.loading = true;
+    }
+
+    /// Marks the end of a training loader, and drops its step.
+    pub fn end_loader(&mut self) {
+        self.step = None;
+        self.loading = false;
+    }
+
+    /// Moves the parameters of a loader's step to where lookups find them. Returns the dense
+    /// values, if the step has them.
+    pub fn load(&mut self, step: &mut Step) -> Option<DenseValues> {
+        let mut caches = Vec::from_iter(step.rows.drain(..).map(RowCache::from));
+        let features = step.layout().features.iter().zip(&step.batch().features);
+        for ((feature, keys), gather) in features.zip(&step.gathers) {
+            caches[feature.table].add_feature(&keys.keys, &gather.bags.positions);
+        }
+        let named = caches.into_iter().map(|cache| (cache.rows().table.name().into(), cache));
+        self.rows = named.collect();
+        let weights = step.weights.take()?;
+        self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
+    }
+
+    /// Sets the step of a training loader that the next push ends. The previous step is done, even
+    /// if it was not pushed: its gradients accumulate or were discarded.
+    pub fn set_step(&mut self, step: Option<Step>) {
+        self.step = step;
+    }
+
+    /// Returns true from [`StepState::set_step`] until that step is pushed.
+    #[must_use]
+    pub fn has_step(&self) -> bool {
+        self.step.is_some()
+    }
+
+    /// Returns true between the push of a training loader's step and its next step.
+    #[must_use]
+    pub fn is_pushed(&self) -> bool {
+        self.loading && self.step.is_none()
+    }
+
+    /// Forgets the rows of the step, so that the next lookup pulls them again.
+    pub fn forget_rows(&mut self) {
+        self.rows.clear();
+    }
+
+    /// Like [`StepState::forget_rows`], for one table.
+    pub fn forget_table(&mut self, table: &str) {
+        self.rows.remove(table);
+    }
+
+    /// Lets other workers continue without this one, until its next step outside a loader.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pause`] does.
+    pub fn pause(&mut self) -> Result<()> {
+        self.manual.as_mut().map_or(Ok(()), ManualLoop::pause)
+    }
+
+    /// Ends the loop for steps outside a loader.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pause`] does.
+    pub fn end_manual(&mut self) -> Result<()> {
+        self.manual.take().map_or(Ok(()), |mut manual| manual.pause())
+    }
+
+    /// Waits for this process's pushes, then pulls the dense values.
+    ///
+    /// # Errors
+    /// Fails as [`Job::dense_values`] does.
+    pub fn pull_dense(&self) -> Result<DenseValues> {
+        Ok(self.job.dense_values(&self.dense)?.into_iter().map(|(_, values)| values).collect())
+    }
+
+    /// Pulls the rows that are not cached, in one round trip. A table may appear once. The new rows
+    /// stay in the cache only if the lookup is part of a training step.
+    ///
+    /// # Errors
+    /// Fails if a table does not exist, or as [`Job::pull`] does.
+    pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
+        let mut located = Vec::new();
+        for Lookup { table, keys, padding } in groups.iter().flatten() {
+            if !self.rows.contains_key(table) {
+                self.rows.insert(table.clone(), RowCache::new(self.job.existing_table(table)?));
+            }
+            let cache = &self.rows[table];
+            located.push((cache.rows().table.clone(), cache.locate(keys, *padding)));
+        }
+        let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
+        let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
+        let pulled = match &self.step {
+            _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
+            _ if trains && !self.loading => self.manual()?.pull(&wanted)?,
+            Some(step) => self.job.pull_during(step, &wanted)?,
+            None => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
+        };
+        let mut results = located.into_iter().zip(pulled);
+        let select = |group: &Vec<Lookup>| {
+            let mut found = Found::default();
+            let mut all = Vec::new();
+            let mut dim = 0;
+            for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
+                let Some(cache) = self.rows.get_mut(table.name()) else { continue };
+                let cached = cache.rows().keys.len();
+                let selected = found.selection.keys.len();
+                cache.extend(&missing, &values);
+                cache.select(&mut positions, &mut found.selection);
+                if !trains {
+                    cache.truncate(cached);
+                }
+                found.counts.push(found.selection.keys.len() - selected);
+                all.append(&mut positions);
+                dim = table.dim() as usize;
+            }
+            let zeros = found.selection.keys.len();
+            if all.contains(&RowCache::PADDING) {
+                found.selection.values.resize((zeros + 1) * dim, 0.0);
+            }
+            // The position of padding is larger than any other.
+            found.positions = all.into_iter().map(|at| i64::from(at).min(zeros as i64)).collect();
+            found
+        };
+        Ok(groups.iter().map(select).collect())
+    }
+
+    /// Ends the step. `dense` has the gradients of the dense variables, each with its position.
+    /// Returns the new dense values, unless a loader's next step brings them.
+    ///
+    /// # Errors
+    /// Fails if the loader's step has been pushed, or as [`Step::push`] does.
+    pub fn push(
+        &mut self,
+        samples: u64,
+        loss: Option<f64>,
+        tables: Vec<TableGradient>,
+        dense: Vec<(usize, Vec<f32>)>,
+    ) -> Result<Option<DenseValues>> {
+        self.rows.clear();
+        let dense = dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)).collect();
+        if let Some(step) = self.step.take() {
+            return step.push(loss, tables, dense).map(|()| None);
+        }
+        if self.is_pushed() {
+            return Err(Error::usage("the step of the loader has already been pushed"));
+        }
+        let ids = self.dense.clone();
+        let manual = self.manual()?;
+        manual.push(samples, loss, tables, dense)?;
+        Ok(ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect())
+    }
+
+    fn manual(&mut self) -> Result<&mut ManualLoop> {
+        Ok(match &mut self.manual {
+            Some(manual) => manual,
+            empty => empty.insert(self.job.manual_loop(self.on_nonfinite)?),
+        })
+    }
+}
