@@ -4,7 +4,7 @@
 # The target `python` is the image for workers that use the Python SDK:
 #     docker build -f deploy/k8s/Dockerfile --target python -t downpour-python:0.1.0 .
 
-FROM rust:1.92-slim-bookworm AS source
+FROM rust:1.95.0-slim-bookworm AS source
 # pip downloads LibTorch and builds the wheel, and g++ provides the linker.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ python3-pip \

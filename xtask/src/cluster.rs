@@ -8,25 +8,16 @@ use std::process::Command;
 use crate::cli::{Bench, Output};
 use crate::{Result, libtorch, onnxruntime, process, python};
 
-/// A package and one of its binaries.
-type Binary = (&'static str, &'static str);
-
 /// The binaries of a cluster. `psctl local` looks for the others in its own directory.
-const CLUSTER: [Binary; 3] = [
-    ("downpour-coordinator", "downpour-coordinator"),
-    ("downpour-ps", "downpour-ps"),
-    ("downpour-psctl", "psctl"),
-];
-/// The package that needs LibTorch.
-const TORCH_PACKAGE: &str = "downpour";
-const WORKER: Binary = (TORCH_PACKAGE, "downpour-worker");
-const BENCH_WORKER: Binary = (TORCH_PACKAGE, "downpour-bench-worker");
-const GENERATOR: Binary = ("downpour-data", "downpour-gen");
-const SERVE: Binary = ("downpour-serve", "downpour-serve");
-const BENCH: Binary = ("downpour-bench-cli", "downpour-bench");
-const CHAOS: Binary = ("downpour-chaos-tests", "downpour-chaos");
+const CLUSTER: [&str; 3] = ["downpour-coordinator", "downpour-ps", "psctl"];
+const WORKER: &str = "downpour-worker";
+const BENCH_WORKER: &str = "downpour-bench-worker";
+const GENERATOR: &str = "downpour-gen";
+const SERVE: &str = "downpour-serve";
+const BENCH: &str = "downpour-bench";
+const CHAOS: &str = "downpour-chaos";
 /// The other programs that users run.
-const PROGRAMS: [Binary; 3] = [WORKER, GENERATOR, SERVE];
+const PROGRAMS: [&str; 3] = [WORKER, GENERATOR, SERVE];
 
 /// The `psctl` arguments of the demo. Paths are relative to the repository root.
 const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 -- \
@@ -56,7 +47,7 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
 
 /// Uses release binaries, because the results are published.
 pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
-    let binaries: &[Binary] = if bench.train { &[BENCH, BENCH_WORKER] } else { &[BENCH] };
+    let binaries: &[&str] = if bench.train { &[BENCH, BENCH_WORKER] } else { &[BENCH] };
     let mut psctl = build(root, "release", binaries, "psctl")?;
     if bench.output == Output::Json {
         psctl.args(["-o", "json"]);
@@ -104,7 +95,7 @@ fn run_script(root: &Path, mut python: Command, script: &str, bench: &Bench) -> 
 
 /// Uses release binaries, because the results are published.
 pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
-    let mut state = build(root, "release", &[BENCH], BENCH.1)?;
+    let mut state = build(root, "release", &[BENCH], BENCH)?;
     state.arg("state");
     state.args(bench.mib.or_else(|| bench.quick.then_some(256)).map(|mib| format!("--mib={mib}")));
     if let Some(dir) = bench.bin_dir {
@@ -121,7 +112,7 @@ pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
 
 /// Uses release binaries, because the results are published.
 pub(crate) fn bench_coordinator(root: &Path, bench: Bench) -> Result<()> {
-    let mut command = build(root, "release", &[BENCH], BENCH.1)?;
+    let mut command = build(root, "release", &[BENCH], BENCH)?;
     command.arg("coordinator");
     if bench.quick {
         command.args(["--size=50,500,1024", "--steady=4s"]);
@@ -135,22 +126,22 @@ pub(crate) fn bench_coordinator(root: &Path, bench: Bench) -> Result<()> {
 /// Uses release binaries, so that timing matches production.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
     let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");
-    let binaries: &[Binary] =
-        if needs_worker { &[CHAOS, GENERATOR, BENCH_WORKER] } else { &[CHAOS] };
+    let binaries: &[&str] = if needs_worker { &[CHAOS, GENERATOR, BENCH_WORKER] } else { &[CHAOS] };
     process::exec(build(root, "release", binaries, "downpour-chaos")?.args(args))
 }
 
 /// Builds the binaries of a cluster and `extra`, and returns a command that runs `program`.
-fn build(root: &Path, profile: &str, extra: &[Binary], program: &str) -> Result<Command> {
-    let (packages, names): (Vec<_>, Vec<_>) = CLUSTER.iter().chain(extra).copied().unzip();
-    if packages.contains(&TORCH_PACKAGE) {
+fn build(root: &Path, profile: &str, extra: &[&str], program: &str) -> Result<Command> {
+    let names = [&CLUSTER, extra].concat();
+    if names.contains(&WORKER) || names.contains(&BENCH_WORKER) {
         libtorch::ensure(root)?;
         onnxruntime::ensure(root)?;
     }
     eprintln!("Building {}", names.join(", "));
     let mut cargo = process::cargo(root);
-    cargo.args(["build", "--locked", "--profile", profile]);
-    cargo.args(packages.iter().flat_map(|package| ["--package", package]));
+    // Only the named binaries are built. Selecting the workspace gives each library the same
+    // features in every command, so no command compiles one again.
+    cargo.args(["build", "--locked", "--workspace", "--profile", profile]);
     process::run(cargo.args(names.iter().flat_map(|name| ["--bin", name])))?;
     Ok(process::command(root, process::binaries(profile)?.join(program)))
 }

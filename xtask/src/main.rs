@@ -5,13 +5,14 @@
 //! - [`fuzz`] implements `fuzz` and `asan`.
 //! - [`sdk`] builds, tests and benchmarks the Python package.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
-//!   [`rules`] for the protocol rules and [`cycles`] for imports.
+//!   [`rules`] for the protocol rules, [`cycles`] for imports and [`features`] for the wheel.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
 //! - [`libtorch`], [`onnxruntime`], [`python`] and [`wheels`] download pinned dependencies.
 
 mod cli;
 mod cluster;
 mod cycles;
+mod features;
 mod fuzz;
 mod kubernetes;
 mod libtorch;

@@ -1,17 +1,13 @@
-//! Installs the Python packages that tests need into `.cache/python`, for use as `PYTHONPATH`:
-//! safetensors and Parquet readers, an S3 server, and the Kubernetes schemas.
+//! Provides the Python packages that the Rust tests need, for use as `PYTHONPATH`: safetensors and
+//! Parquet readers, an S3 server, and the Kubernetes schemas.
 
-use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Result, process};
+use crate::{Result, sdk};
 
-/// Versions and checksums, in pip's requirements format.
-const PINS: &str = include_str!("python.txt");
-
-/// Minor versions of Python 3 that [`PINS`] has wheels for.
+/// Minor versions of Python 3 that the pins in `xtask/requirements` have wheels for.
 const MINOR_VERSIONS: RangeInclusive<u32> = 11..=13;
 
 /// Checks that the pinned packages support the installed Python.
@@ -42,27 +38,7 @@ fn requirement() -> String {
 
 /// Installs the packages if necessary and returns their directory.
 pub(crate) fn ensure(root: &Path) -> Result<PathBuf> {
-    let directory = root.join(".cache/python");
-    let stamp = directory.join("stamp");
-    if fs::read_to_string(&stamp).is_ok_and(|found| found == PINS) {
-        return Ok(directory);
-    }
-    eprintln!("Downloading Python packages for tests into .cache/python (115 MB, once).");
-    if directory.exists() {
-        fs::remove_dir_all(&directory)
-            .map_err(|error| format!("cannot remove {}: {error}", directory.display()))?;
-    }
-    let mut pip = Command::new("python3");
-    pip.args(["-m", "pip", "install", "--quiet", "--require-hashes", "--only-binary=:all:"])
-        .args(["--disable-pip-version-check", "--no-deps", "--root-user-action=ignore"])
-        .arg("--target")
-        .arg(&directory)
-        .arg("--requirement")
-        .arg(root.join("xtask/src/python.txt"));
-    process::run_to_stderr(&mut pip).map_err(|error| format!("{error}\n{}", requirement()))?;
-    fs::write(&stamp, PINS)
-        .map_err(|error| format!("cannot write {}: {error}", stamp.display()))?;
-    Ok(directory)
+    sdk::pinned_packages(root, "peers").map_err(|error| format!("{error}\n{}", requirement()))
 }
 
 #[cfg(test)]
@@ -79,13 +55,5 @@ mod tests {
             assert!(error.contains("3.11 to 3.13") && error.contains(unsupported), "{error}");
         }
         assert!(check_version("").unwrap_err().contains("not found"));
-    }
-
-    #[test]
-    fn every_package_is_pinned_by_version_and_checksum() {
-        let lines: Vec<_> = PINS.replace("\\\n", "").lines().map(str::to_owned).collect();
-        for line in lines.iter().filter(|line| !line.starts_with('#')) {
-            assert!(line.contains("==") && line.contains("--hash=sha256:"), "{line}");
-        }
     }
 }

@@ -35,9 +35,18 @@ const PIP_SETTINGS: [(&str, &str); 7] = [
     ("default-timeout", "UV_HTTP_TIMEOUT"),
 ];
 
+/// The variables that replace uv's default index.
+const INDEX_VARIABLES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
+
+const DEMO_PACKAGES: [&str; 2] = ["maturin==1.17.0", "pyarrow"];
 /// The demo prefers the PyTorch of the tests, so that it is downloaded only once.
-const DEMO_PACKAGES: [&str; 4] =
-    ["maturin==1.17.0", "pyarrow", "torch", "torch==2.11.0; python_version < '3.15'"];
+const DEMO_TORCH: [&str; 2] = ["torch", "torch==2.11.0; python_version < '3.15'"];
+
+/// Prints the directory that PyTorch is installed in, or nothing. Importing it would take seconds.
+const FIND_TORCH: &str = "\
+import importlib.util, pathlib
+spec = importlib.util.find_spec('torch')
+print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 
 /// The baseline of `cargo xtask bench --serve`.
 const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
@@ -65,7 +74,8 @@ impl<'a> Environment<'a> {
 
         let pip = process::output(Command::new(&python).args(["-m", "pip", "config", "list"]))?;
         let settings = uv_settings(&String::from_utf8_lossy(&pip.stdout));
-        let mut variables = Vec::from_iter(settings.into_iter().map(|(k, v)| (k, v.into())));
+        let mut variables =
+            Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.into())));
         variables.push(("UV_CACHE_DIR", root.join(".cache/uv-cache").into()));
         variables.retain(|(name, _)| env::var_os(name).is_none());
         variables.extend([("PATH", path), ("VIRTUAL_ENV", directory.clone().into())]);
@@ -77,18 +87,20 @@ impl<'a> Environment<'a> {
         Ok(environment)
     }
 
-    /// Creates an environment with the packages of `xtask/requirements/<name>.txt`, which imports
-    /// `downpour` from the source tree.
-    fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
-        eprintln!("Updating .cache/venv/{name} (each version of PyTorch downloads 2.6 GB, once).");
+    /// Creates an environment with exactly the packages of `xtask/requirements/<name>.txt`.
+    fn pinned(root: &'a Path, name: &str) -> Result<Self> {
         let environment = Self::create(root, name)?;
         let pins = format!("xtask/requirements/{name}.txt");
         environment.run("uv", &["pip", "sync", "--require-hashes", &pins])?;
+        Ok(environment)
+    }
 
-        let locate = ["-c", "import sysconfig; print(sysconfig.get_path('purelib'))"];
-        let packages = process::stdout(environment.command("python").args(locate))?;
+    /// Creates a [pinned](Self::pinned) environment that imports `downpour` from the source tree.
+    fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
+        eprintln!("Updating .cache/venv/{name} (each version of PyTorch downloads 2.6 GB, once).");
+        let environment = Self::pinned(root, name)?;
         let sources = root.join("python").display().to_string();
-        wheels::write(&Path::new(packages.trim_end()).join("downpour.pth"), &sources)?;
+        wheels::write(&environment.site_packages()?.join("downpour.pth"), &sources)?;
         for (program, module, function) in scripts(include_str!("../../pyproject.toml")) {
             let path = environment.directory.join("bin").join(program);
             let code = format!("from {module} import {function}; {function}()");
@@ -103,7 +115,7 @@ impl<'a> Environment<'a> {
     fn with_wheel(root: &'a Path) -> Result<Self> {
         eprintln!(
             "The Python package is built and installed in .cache/venv/demo. The first run takes:\n\
-             \x20 download  PyTorch with its CUDA libraries (2.8 GB) and Rust crates (100 MB)\n\
+             \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
              \x20 disk      up to 7 GB in .cache/ and target/\n\
              \x20 time      on 2 cores, 8 to 25 min to compile; 1 min to download at 50 MB/s"
         );
@@ -111,6 +123,7 @@ impl<'a> Environment<'a> {
         process::run_to_stderr(
             environment.command("uv").args(["pip", "install"]).args(DEMO_PACKAGES),
         )?;
+        environment.provide_torch()?;
         // An installer would hide cargo's progress, so maturin is run directly.
         let out = environment.directory.join("wheel");
         wheels::remove(&out)?;
@@ -124,6 +137,46 @@ impl<'a> Environment<'a> {
         Ok(environment)
     }
 
+    /// Makes PyTorch importable with the smallest download: none if the user has it, and the CPU
+    /// build if the machine has no GPU.
+    fn provide_torch(&self) -> Result<()> {
+        let find = |mut python: Command| -> Result<Option<String>> {
+            let directory = process::stdout(python.args(["-c", FIND_TORCH]))?;
+            Ok(Some(directory.trim_end().to_owned()).filter(|directory| !directory.is_empty()))
+        };
+        if find(self.command("python"))?.is_some() {
+            return Ok(());
+        }
+        if let Some(directory) = find(process::command(self.root, python()?))? {
+            eprintln!("Using the PyTorch in {directory}");
+            // Python searches this directory last, so the environment's own packages win.
+            return wheels::write(&self.site_packages()?.join("user-torch.pth"), &directory);
+        }
+        let install = || {
+            let mut uv = self.command("uv");
+            uv.args(["pip", "install"]).args(DEMO_TORCH);
+            uv
+        };
+        // A user who has configured an index may not want requests to go anywhere else.
+        let has_own_index = INDEX_VARIABLES.iter().any(|name| {
+            env::var_os(name).is_some() || self.variables.iter().any(|(set, _)| set == name)
+        });
+        if !has_own_index && !Path::new("/dev/nvidiactl").exists() {
+            eprintln!("Downloading the CPU build of PyTorch (200 MB)");
+            if process::output(install().arg("--torch-backend=cpu"))?.status.success() {
+                return Ok(());
+            }
+            eprintln!("The CPU build is not available");
+        }
+        eprintln!("Downloading PyTorch with its CUDA libraries (2.8 GB)");
+        process::run_to_stderr(&mut install())
+    }
+
+    fn site_packages(&self) -> Result<PathBuf> {
+        let locate = ["-c", "import sysconfig; print(sysconfig.get_path('purelib'))"];
+        Ok(process::stdout(self.command("python").args(locate))?.trim_end().into())
+    }
+
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = process::command(self.root, program);
         command.envs(self.variables.iter().cloned());
@@ -133,6 +186,11 @@ impl<'a> Environment<'a> {
     fn run(&self, program: &str, args: &[&str]) -> Result<()> {
         process::run_to_stderr(self.command(program).args(args))
     }
+}
+
+/// Installs the packages of `xtask/requirements/<name>.txt`, and returns their directory.
+pub(crate) fn pinned_packages(root: &Path, name: &str) -> Result<PathBuf> {
+    Environment::pinned(root, name)?.site_packages()
 }
 
 /// Returns the path of the interpreter behind `python3`, if the package supports it.
@@ -194,7 +252,8 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
             scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
         let tests = environment.run("pytest", if tier == Tier::Full { &[] } else { &quick });
         let mypy = mypy.join().expect("running mypy panicked")?;
-        let [report, errors] = [&mypy.stdout, &mypy.stderr].map(|it| String::from_utf8_lossy(it));
+        let [report, errors] =
+            [&mypy.stdout, &mypy.stderr].map(|text| String::from_utf8_lossy(text));
         eprint!("mypy: {report}{errors}");
         tests?;
         mypy.status.success().then_some(()).ok_or_else(|| "mypy reported errors".to_owned())

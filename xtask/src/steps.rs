@@ -35,7 +35,7 @@ pub(crate) static STEPS: [Step; 11] = [
     Step {
         name: "tidy",
         tier: Tier::Default,
-        description: "file sizes, line lengths, forbidden words and import cycles",
+        description: "file sizes, line lengths, forbidden words, import cycles and cargo features",
         run: |root, _| tidy::check(root),
     },
     Step {

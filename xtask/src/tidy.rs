@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use crate::{Result, cycles, rules};
+use crate::{Result, cycles, features, rules};
 
 const FILE_BYTES_MAX: usize = 5_000_000;
 const SOURCE_LINES_MAX: usize = 900;
@@ -92,6 +92,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         }
     }
     problems.extend(imports.problems());
+    problems.extend(features::problems(root)?);
     match fs::read_to_string(root.join(rules::PAGE)) {
         Ok(page) => problems.extend(
             rules::problems(&page, &tests).map(|problem| format!("{}: {problem}", rules::PAGE)),
