@@ -179,7 +179,6 @@ fn check_base_is_retained(uri: &str, chain: [&str; 2]) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow"]
 fn new_cluster_restores_from_a_bucket() {
     with_bucket(|| {
         through_a_bucket().expect("servers, coordinators and psctl can reach the bucket");

@@ -25,7 +25,6 @@ fn pushes_continue_while_leaders_are_killed() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow"]
 fn pushes_and_pulls_continue_without_a_quorum() -> Result<()> {
     let lease_ms = LEASE.as_millis().to_string();
     let mut cluster = TestCluster::launch(&Setup {

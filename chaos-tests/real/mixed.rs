@@ -27,14 +27,28 @@ fn short_run_of_mixed_faults_loses_nothing() -> Result<()> {
     Ok(())
 }
 
-/// Runs in a process of its own, because a process has one TLS identity.
 #[test]
 #[ignore = "slow"]
 fn mixed_faults_with_expiring_certificates_lose_nothing() -> Result<()> {
-    let mut chaos = std::process::Command::new(env!("CARGO_BIN_EXE_downpour-chaos"));
-    let output = chaos.args("--tls --seconds 70 --seed 3 -o json".split(' ')).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let report = run_with_tls("--seconds 70 --seed 3")?;
     ensure!(report["rotations"].as_u64() >= Some(12), "{report}");
     Ok(())
+}
+
+/// The short form of the test above, for the default test tier.
+#[test]
+fn killed_server_loses_nothing_with_tls() -> Result<()> {
+    let report = run_with_tls("--scenario kill-ps --seconds 6 --seed 3 --clients 1")?;
+    let faults = report["faults"].as_object().map_or(0, serde_json::Map::len);
+    ensure!(faults > 0 && report["rotations"].as_u64() >= Some(1), "{report}");
+    Ok(())
+}
+
+/// Returns the report of a run that passed. The run is a process of its own, because a process has
+/// one TLS identity.
+fn run_with_tls(args: &str) -> Result<serde_json::Value> {
+    let mut chaos = std::process::Command::new(env!("CARGO_BIN_EXE_downpour-chaos"));
+    let output = chaos.args(["--tls", "-o", "json"]).args(args.split(' ')).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(serde_json::from_slice(&output.stdout)?)
 }

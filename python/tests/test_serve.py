@@ -21,8 +21,6 @@ from torch import Tensor, nn
 import downpour
 from downpour.optim import SGD
 
-pytestmark = pytest.mark.full
-
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "deploy/prometheus/serving-alerts.yaml"
 CLIENTS = Path(os.environ.get("DOWNPOUR_TEST_CLIENTS", ROOT / ".cache/venv/clients/bin/python"))
@@ -157,6 +155,7 @@ def certificate(directory: Path, name: str) -> tuple[Path, Path]:
     return cert, key
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("tls", [False, True])
 def test_real_clients_get_the_scores_of_training(
     training: Training, clients: Path, tmp_path: Path, tls: bool
@@ -183,6 +182,7 @@ def test_real_clients_get_the_scores_of_training(
         assert np.ravel(scores) == pytest.approx(expected, abs=1e-5), client
 
 
+@pytest.mark.full
 def test_key_of_another_certificate_is_explained(tmp_path: Path) -> None:
     (cert, _), (_, key) = certificate(tmp_path, "a"), certificate(tmp_path, "b")
     for key_file, cause in [(key, "is not the key of"), (cert, "has no private key")]:
@@ -247,6 +247,7 @@ def test_shifted_feature_is_reported_by_name(training: Training, tmp_path: Path)
     assert all(name in metrics for name in re.findall(r"downpour_serve_\w+", RULES.read_text()))
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
 def test_promtool_accepts_metrics_and_alert_rules(training: Training, tmp_path: Path) -> None:
     subprocess.run(["promtool", "test", "rules", RULES.with_suffix(".test.yaml")], check=True)
@@ -256,6 +257,7 @@ def test_promtool_accepts_metrics_and_alert_rules(training: Training, tmp_path: 
     subprocess.run(["promtool", "check", "metrics"], input=metrics, text=True, check=True)
 
 
+@pytest.mark.full
 def test_span_continues_the_trace_of_the_caller(
     training: Training, clients: Path, tmp_path: Path
 ) -> None:

@@ -3,14 +3,14 @@
 mod traces;
 
 use std::collections::BTreeMap;
-use std::process::Command;
 
 use downpour_engine::batch::{Spacing, TableGradient};
 use downpour_engine::{
     CancellationToken, Cluster, Error, Event, Every, Features, OptimizerSpec, Paths, Plateau, Sgd,
     Step, Table, Validation,
 };
-use downpour_psctl::local::{LocalCluster, Options, binary};
+
+use crate::support::{TestResult, start_cluster};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
     let mut weights = vec![0.0; step.batch().rows()];
@@ -18,22 +18,8 @@ fn logits(step: &Step, bias: f32) -> Vec<f32> {
     weights.iter().map(|weight| weight + bias).collect()
 }
 
-fn start_cluster() -> Result<LocalCluster, Box<dyn std::error::Error>> {
-    start_cluster_with(Options { coordinators: 1, ..Options::default() })
-}
-
-fn start_cluster_with(options: Options) -> Result<LocalCluster, Box<dyn std::error::Error>> {
-    // Cargo does not build the binaries of other packages for `cargo test -p downpour-engine`.
-    for name in ["downpour-coordinator", "downpour-ps"] {
-        if binary(name, None).is_err() {
-            assert!(Command::new(env!("CARGO")).args(["build", "-p", name]).status()?.success());
-        }
-    }
-    Ok(LocalCluster::start(options)?)
-}
-
 #[test]
-fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error::Error>> {
+fn logistic_model_trains_evaluates_and_stops() -> TestResult {
     let processes = start_cluster()?;
     let file = tempfile::NamedTempFile::with_suffix(".csv")?;
     let lines: String = (0..400).map(|i| format!("{},{}\n", i % 20, u8::from(i % 4 > 0))).collect();
@@ -86,8 +72,7 @@ fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error:
 }
 
 #[test]
-fn scales_and_optimizer_changes_apply_from_the_next_push() -> Result<(), Box<dyn std::error::Error>>
-{
+fn scales_and_optimizer_changes_apply_from_the_next_push() -> TestResult {
     let processes = start_cluster()?;
     let file = tempfile::NamedTempFile::with_suffix(".csv")?;
     std::fs::write(&file, format!("user,click\n{}", "1,0\n".repeat(6)))?;
@@ -118,7 +103,7 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> Result<(), Box<dyn
 }
 
 #[test]
-fn custom_metric_lowers_the_rate_and_restores_the_best() -> Result<(), Box<dyn std::error::Error>> {
+fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
     let (processes, dir) = (start_cluster()?, tempfile::tempdir()?);
     let file = dir.path().join("train.csv");
     std::fs::write(&file, "user,click\n1,1\n")?;

@@ -140,7 +140,7 @@ fn collect(
 ) -> Result<Option<Vec<Trace>>> {
     if std::env::var_os(CHILD).is_some() {
         let options = Options { coordinators: 1, servers: 3, ..Options::default() };
-        let mut processes = super::start_cluster_with(options)?;
+        let mut processes = crate::support::start_cluster_with(options)?;
         let addresses = processes.coordinator_addresses();
         scenario(&mut processes, &Cluster::connect(&addresses, CancellationToken::new())?)?;
         assert!(processes.stop(DEADLINE).is_empty());
