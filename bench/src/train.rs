@@ -42,13 +42,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::bail;
+use downpour_local::cpu_time;
 use serde::{Deserialize, Serialize};
 
 use crate::child::Child;
 use crate::click::ClickDataset;
 use crate::protocol::Peer;
 use crate::statistics::Spread;
-use crate::{System, clock, progress};
+use crate::{System, progress};
 
 /// Configuration of the training benchmark.
 #[derive(Clone, Debug)]
@@ -87,7 +88,8 @@ struct Cpu {
 
 impl Cpu {
     fn sample(system: &dyn System, workers: &[Child]) -> Self {
-        let workers = workers.iter().map(|worker| clock::cpu_s(worker.pid())).sum();
+        let workers =
+            workers.iter().map(|worker| Some(cpu_time(worker.pid())?.as_secs_f64())).sum();
         Self { servers: system.cpu_s(), workers }
     }
 }

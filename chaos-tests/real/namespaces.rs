@@ -10,9 +10,9 @@ use downpour_chaos_tests::hosts::{Hosts, Program};
 use downpour_client::Coordinators;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
+use downpour_local::binary;
 use downpour_probe::{Probe, wait_for};
 use downpour_proto::v1;
-use downpour_psctl::local::binary;
 use tokio::runtime::Runtime;
 
 const JOB: &str = "namespaces";

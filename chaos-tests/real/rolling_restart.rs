@@ -3,8 +3,8 @@
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
+use downpour_local::{Process, stop_all};
 use downpour_probe::{Probe, wait_for};
-use downpour_psctl::local::{Process, stop_all};
 
 /// Nothing listens here. A proxy that forwards to it acts like a stale DNS answer.
 const STALE_ADDRESS: &str = "127.0.0.1:1";

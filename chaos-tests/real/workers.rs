@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::workers::{Sizes, run};
-use downpour_psctl::local::{Interrupt, binary};
+use downpour_local::{Interrupt, binary};
 
 /// Skipped if `downpour-worker`, which needs LibTorch, has not been built.
 #[test]

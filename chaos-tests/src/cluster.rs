@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use downpour_client::Coordinators;
 use downpour_core::id::{NodeId, ShardId};
-use downpour_psctl::local::{Interrupt, LocalCluster, Options};
+use downpour_local::{Interrupt, LocalCluster, Options};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;

@@ -9,7 +9,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use downpour_psctl::local::{Interrupt, Process};
+use downpour_local::{Interrupt, Process};
 use rustix::process::Signal;
 
 use crate::cluster::{DEADLINE, TestCluster};

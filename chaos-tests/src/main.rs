@@ -12,7 +12,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::report::ScaleReport;
 use downpour_chaos_tests::scenario::{Options, run};
 use downpour_chaos_tests::workers;
-use downpour_psctl::local::Interrupt;
+use downpour_local::Interrupt;
 use serde::Serialize;
 
 /// Each push makes many small allocations, several per shard, which mimalloc makes much cheaper

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use downpour_psctl::certs::Authority;
+use downpour_local::certs::Authority;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than any pause of a process, which cannot reload its certificate meanwhile.

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use downpour_client::TransferCost;
 use downpour_client::{Coordinators, Error, Job, Session, SessionOptions};
 use downpour_core::cluster::view::{Admission, JobView};
 use downpour_core::id::NodeId;
 use downpour_core::model::spec::JobSpec;
+use downpour_local::Interrupt;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::{self, Bulk};
 use downpour_probe::{Tally, job, wait_for};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_psctl::local::Interrupt;
-use downpour_psctl::plan::TransferCost;
 use tokio::runtime::Handle;
 
 use crate::cluster::{DEADLINE, Setup, TestCluster};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use downpour_core::model::spec::JobSpec;
-use downpour_psctl::local::{Interrupt, Process};
+use downpour_local::{Interrupt, Process};
 use tokio::task::JoinHandle;
 
 use crate::checkpoints::ScheduledCheckpoints;

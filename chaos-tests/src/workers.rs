@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail, ensure};
 use downpour_client::{Job, Session, SessionOptions, TableRows};
 use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
+use downpour_local::{Interrupt, Process};
 use downpour_proto::v1;
-use downpour_psctl::local::{Interrupt, Process};
 use rustix::process::Signal;
 use serde::Serialize;
 

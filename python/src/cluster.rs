@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use downpour_engine::{self as engine, CancellationToken, Checkpoints, Result, WarmStart};
-use downpour_psctl::local;
+use downpour_local as local;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 

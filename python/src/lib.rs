@@ -37,7 +37,7 @@ static ALLOCATOR: downpour_ps::Allocator = downpour_ps::Allocator;
 /// that runs another of these programs.
 #[pyfunction]
 fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> u8 {
-    downpour_psctl::local::set_launcher(launcher);
+    downpour_local::set_launcher(launcher);
     let status = py.detach(|| match args.first().and_then(|name| name.to_str()) {
         Some("downpour-ps") => downpour_ps::cli::main(args),
         Some("downpour-coordinator") => downpour_coordinator::cli::main(args),

@@ -22,9 +22,9 @@ use std::net::TcpStream;
 use anyhow::{Context as _, ensure};
 use downpour_bench::System;
 use downpour_bench::child::Child;
-use downpour_bench::clock;
 use downpour_bench::protocol::{BaselineConfig, Inbox, Peer, Role};
 use downpour_bench::worker;
+use downpour_local::cpu_time;
 
 use client::Baseline;
 
@@ -140,7 +140,7 @@ impl System for Server {
     }
 
     fn cpu_s(&self) -> Option<f64> {
-        self.children.iter().map(|child| clock::cpu_s(child.pid())).sum()
+        self.children.iter().map(|child| Some(cpu_time(child.pid())?.as_secs_f64())).sum()
     }
 }
 

@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 use downpour_client::{Coordinators, Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::JobSpec;
 use downpour_core::routing::ShardRoute;
-use downpour_psctl::local::{Interrupt, LocalCluster, Options, Process};
+use downpour_local::{Interrupt, LocalCluster, Options, Process};
 use downpour_psctl::output::{self, Format, Row};
 use serde::Serialize;
 use tokio::task::JoinSet;

@@ -5,4 +5,5 @@ pub(crate) mod coordinator;
 pub(crate) mod operator;
 pub(crate) mod state;
 pub(crate) mod tasks;
+pub(crate) mod transfer;
 pub(crate) mod watch;

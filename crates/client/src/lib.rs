@@ -80,6 +80,7 @@ mod transport;
 pub use control::checkpoint::{CheckpointProgress, fatal_load_failure};
 pub use control::coordinator::{Coordinators, Member};
 pub use control::state::{JobState, Route};
+pub use control::transfer::TransferCost;
 pub use downpour_proto::transport::tls;
 pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};

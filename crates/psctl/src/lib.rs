@@ -3,22 +3,6 @@
 //! Each leaf command is a file `commands/<noun>/<verb>.rs` with its arguments and a `run` function.
 //! Cluster responses are converted to the types in `view`, which [`output`] prints as JSON or as
 //! tables. Data goes to stdout and everything else to stderr.
-//!
-//! Tests and benchmarks use [`local`] to run a cluster as child processes on this machine:
-//!
-//! ```no_run
-//! use std::time::Duration;
-//!
-//! use downpour_psctl::local::{Error, LocalCluster, Options};
-//!
-//! fn main() -> Result<(), Error> {
-//!     let mut cluster = LocalCluster::start(Options { servers: 3, ..Options::default() })?;
-//!     println!("{}", cluster.coordinator_addresses());
-//!     cluster.servers[1].kill()?;
-//!     cluster.servers[1].start()?;
-//!     cluster.servers[1].wait_ready(Duration::from_secs(30))
-//! }
-//! ```
 
 #![deny(unsafe_code, clippy::print_stderr)]
 #![warn(missing_docs)]
@@ -33,12 +17,10 @@ macro_rules! print_status {
     }};
 }
 
-pub mod certs;
 pub mod cli;
 mod commands;
-pub mod local;
 pub mod output;
-pub mod plan;
+mod plan;
 mod progress;
 mod signals;
 mod view;

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use downpour::{Checkpoints, Every, Schema, Table};
-use downpour_psctl::local::{Error, Process};
+use downpour_local::{Error, Process};
 
 use crate::support::{SCHEMA, TestCluster, clicks};
 

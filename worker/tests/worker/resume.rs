@@ -10,8 +10,8 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::{JobId, ShardId};
+use downpour_local::Process;
 use downpour_proto::v1;
-use downpour_psctl::local::Process;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

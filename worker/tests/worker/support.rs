@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Pooling, TableHandle};
 use downpour_client::Coordinators;
+use downpour_local::{LocalCluster, Options};
 use downpour_proto::v1;
-use downpour_psctl::local::{LocalCluster, Options};
 use tch::Tensor;
 
 /// A local cluster, by default with one coordinator and two servers, and a connection to it.

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use downpour_bench::{System, dense, sparse};
+use downpour_local::Interrupt;
 use downpour_psctl::bench::target::Target;
 use downpour_psctl::bench::{require_correct, train};
 use downpour_psctl::cli::Exit;
-use downpour_psctl::local::Interrupt;
 use downpour_psctl::output::{self, Format};
 use serde::Serialize;
 

@@ -5,8 +5,8 @@ use downpour_bench::protocol::BaselineConfig;
 use downpour_bench::workload::{Dense, Sparse};
 use downpour_bench::{dense, sparse, train};
 use downpour_core::model::spec::BLOCK_FLOATS_DEFAULT;
+use downpour_local::Interrupt;
 use downpour_psctl::bench::target::not_interrupted;
-use downpour_psctl::local::Interrupt;
 use downpour_psctl::output::{self, Format};
 use serde::Serialize;
 

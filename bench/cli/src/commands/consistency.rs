@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use downpour_bench::System as _;
 use downpour_core::protocol::consistency::Consistency;
+use downpour_local::Interrupt;
 use downpour_psctl::bench::target::{Target, not_interrupted};
 use downpour_psctl::cli::Exit;
-use downpour_psctl::local::Interrupt;
 use downpour_psctl::output::{self, Format, Row};
 use serde::Serialize;
 

@@ -10,7 +10,7 @@ use downpour_engine::{
     CancellationToken, Checkpoints, Cluster, Error, Every, Features, Init, Job, Paths, Sgd, Steps,
     Table, TableHandle,
 };
-use downpour_psctl::local::LocalCluster;
+use downpour_local::LocalCluster;
 
 use crate::support::{TestResult, start_cluster};
 

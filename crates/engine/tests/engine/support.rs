@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use downpour_psctl::local::{LocalCluster, Options, binary};
+use downpour_local::{LocalCluster, Options, binary};
 
 pub(crate) type TestResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 

@@ -2,8 +2,8 @@
 //! `downpour_bench`.
 
 use downpour_bench::worker;
+use downpour_local::is_embedded;
 
-use crate::local::is_embedded;
 use crate::output::Format;
 
 pub mod dense;

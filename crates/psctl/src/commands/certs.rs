@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
 use downpour_core::model::spec::check_name;
+use downpour_local::certs::{self, Authority, CA_LIFETIME};
 use downpour_proto::access::{Identity, Role};
 use serde::Serialize;
 
-use crate::certs::{self, Authority, CA_LIFETIME};
 use crate::output::{self, Format, Row};
 
 #[derive(Debug, clap::Subcommand)]

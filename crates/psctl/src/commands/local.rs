@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use downpour_client::Coordinators;
+use downpour_local::control::Control;
+use downpour_local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
 use downpour_proto::access::Role;
 use serde::Serialize;
 
-use crate::local::control::Control;
-use crate::local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
 use crate::output::{self, Format, plural};
 use crate::view::{Cluster, Node};
 

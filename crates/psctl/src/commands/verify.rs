@@ -4,12 +4,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
 use downpour_client::Coordinators;
+use downpour_local::Interrupt;
 use downpour_probe::{Probe, Tally};
 use serde::Serialize;
 
 use crate::cli::Connection;
 use crate::commands::job::delete;
-use crate::local::Interrupt;
 use crate::output::{self, Format, plural};
 
 /// Check that the cluster neither loses nor duplicates pushes.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use downpour_psctl::local::{LocalCluster, Options};
+use downpour_local::{LocalCluster, Options};
 
 /// Runs psctl and returns its exit status and stderr. `URI` in `line` is replaced with the
 /// directory's URI.

@@ -13,8 +13,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use downpour_client::{Coordinators, Job, Session, SessionOptions};
+use downpour_local::{LocalCluster, Options};
 use downpour_probe::bulk::Bulk;
-use downpour_psctl::local::{LocalCluster, Options};
 use serde_json::{Value, json};
 
 const DEADLINE: Duration = Duration::from_secs(30);

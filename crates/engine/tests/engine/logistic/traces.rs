@@ -14,8 +14,8 @@ use downpour_engine::batch::TableGradient;
 use downpour_engine::{
     CancellationToken, Cluster, Features, Job, OnNonFinite, Paths, Table, TableHandle, Transport,
 };
+use downpour_local::{LocalCluster, Options};
 use downpour_proto::v1;
-use downpour_psctl::local::{LocalCluster, Options};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };

@@ -4,10 +4,10 @@ use anyhow::Context as _;
 use downpour_bench::dense::{Report, Run};
 use downpour_bench::workload::Dense;
 use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
+use downpour_local::Interrupt;
 
 use super::target::Target;
 use super::{or_unknown, require_correct};
-use crate::local::Interrupt;
 use crate::output::{self, Format};
 
 /// Benchmark pulls and pushes of one large dense tensor.

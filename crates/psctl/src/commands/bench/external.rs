@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
+use downpour_local::{Error, binary};
 
-use crate::local::{Error, binary};
 use crate::output::Format;
 
 const PROGRAM: &str = "downpour-bench";

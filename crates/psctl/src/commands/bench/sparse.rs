@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use downpour_bench::sparse::{Report, Run};
 use downpour_bench::workload::{Optimizer, Sparse};
+use downpour_local::Interrupt;
 use serde::Serialize;
 
 use super::target::Target;
 use super::{or_unknown, require_correct};
 use crate::cli::Exit;
-use crate::local::Interrupt;
 use crate::output::{self, Format};
 
 /// Benchmark pulls and pushes of embedding rows.

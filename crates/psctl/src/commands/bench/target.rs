@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use downpour_bench::System;
 use downpour_bench::protocol::Peer;
 use downpour_client::Coordinators;
+use downpour_local::{Error, Interrupt, LocalCluster, Options, Process};
 
 use crate::cli::addresses;
 use crate::commands::job::delete;
-use crate::local::{Error, Interrupt, LocalCluster, Options, Process};
 use crate::output::plural;
 
 /// Time a process gets to exit after SIGTERM.

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use downpour_bench::click::ClickDataset;
 use downpour_bench::train::{Report, Training};
+use downpour_local::{Interrupt, binary};
 
 use super::or_unknown;
 use super::target::Target;
-use crate::local::{Interrupt, binary};
 use crate::output::{self, Format};
 
 /// Benchmark training of a DeepFM model on synthetic click data with two asynchronous workers.

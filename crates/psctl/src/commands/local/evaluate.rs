@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use downpour_local::control::Control;
+use downpour_local::{Interrupt, LocalCluster};
+
 use super::plan::ArgList;
 use super::{metrics, read_evaluation, run_evaluator};
 use crate::cli::Exit;
-use crate::local::control::Control;
-use crate::local::{Interrupt, LocalCluster};
 use crate::output::{self, Format};
 
 /// A validated `evaluate` command line.

@@ -85,7 +85,7 @@ impl Plan {
 
     /// Lets a worker check its options, which is much faster than starting the cluster.
     pub(super) fn check_options(args: &Args) -> anyhow::Result<()> {
-        let binary = crate::local::binary(BINARY, args.bin_dir.as_deref())?;
+        let binary = downpour_local::binary(BINARY, args.bin_dir.as_deref())?;
         let mut command = std::process::Command::new(binary);
         command.args(["train", "--check-options"]).args(args.command.iter().skip(1));
         // Any other failure is reported when the workers start.

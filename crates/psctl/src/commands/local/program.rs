@@ -4,13 +4,14 @@ use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
+use downpour_local::control::Control;
+use downpour_local::{
+    Error, Interrupt, LocalCluster, Process, core_share, find_executable, free_port, stop_all,
+};
+
 use super::plan::replica_warning;
 use super::{Args, EVICTED, STOP_TIMEOUT, check_evicted, watch};
 use crate::cli::Exit;
-use crate::local::control::Control;
-use crate::local::{
-    Error, Interrupt, LocalCluster, Process, core_share, find_executable, free_port, stop_all,
-};
 
 /// A user's command, whose executable exists.
 pub(super) struct UserProgram<'a> {

@@ -15,6 +15,7 @@ use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_data::{Part, Task};
+use downpour_local::Interrupt;
 use downpour_predict::{Interruptible, Location};
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{ArrowSchemaConverter, ArrowWriter};
@@ -23,7 +24,6 @@ use parquet::file::properties::WriterProperties;
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
 
 use crate::cli::Exit;
-use crate::local::Interrupt;
 
 /// A row group is buffered in memory until it has this many bytes, or a million rows.
 const ROW_GROUP_BYTES: usize = 64 << 20;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour_client::Coordinators;
+use downpour_local::control::ControlClient;
 
 use super::Args;
 use super::change::{Change, DesiredState};
 use super::stateful_set::StatefulSet;
 use crate::cli::Exit;
-use crate::local::control::ControlClient;
 
 /// Timeout for a response from `psctl local`. It exceeds the start and stop timeouts that
 /// `psctl local` enforces.

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use downpour_local::certs::{Authority, YEAR};
+use downpour_local::{LocalCluster, Options};
 use downpour_proto::access::{self, Identity, PATH_PREFIX, PERMISSIONS, Role};
 use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Hello, Kind, connection};
 use downpour_proto::transport::stream::{self, Protocol, Stream};
 use downpour_proto::transport::{grpc, tls::Credentials};
 use downpour_proto::v1;
-use downpour_psctl::certs::{Authority, YEAR};
-use downpour_psctl::local::{LocalCluster, Options};
 use parking_lot::Mutex;
 use prost::Message;
 use rustls::pki_types::pem::PemObject as _;

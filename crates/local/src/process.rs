@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use downpour_bench::clock::cpu_s;
 use downpour_proto::transport::tls::DIR_VARIABLE;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -184,7 +183,8 @@ impl Process {
         let child =
             child.map_err(Error::io(format!("cannot start {name} ({})", path.display())))?;
         let group = user_env.as_ref().map(|_| Group::of(&child)).transpose();
-        (self.child, self.status) = (Some(child), None);
+        self.child = Some(child);
+        self.status = None;
         self.group = group.map_err(Error::io(format!("cannot start /bin/sh to watch {name}")))?;
         Ok(())
     }
@@ -207,12 +207,11 @@ impl Process {
                 return Err(Error::Interrupted);
             }
             if Instant::now() >= end {
-                let (name, log) = (self.name().to_owned(), self.log().to_owned());
                 return Err(Error::NotReady {
-                    name,
+                    name: self.name().to_owned(),
                     waited: timeout,
                     reason,
-                    log,
+                    log: self.log().to_owned(),
                     tail: self.tail(),
                 });
             }
@@ -231,7 +230,7 @@ impl Process {
             let exited = waitid(WaitId::Pid(pid), options).map_err(Error::io(action()))?.is_some();
             if exited && self.group.as_mut().is_none_or(Group::poll_stop) {
                 self.group = None;
-                self.cpu += cpu_of(child.id());
+                self.cpu += cpu_time(child.id()).unwrap_or_default();
                 self.status = Some(child.wait().map_err(Error::io(action()))?);
                 self.child = None;
             }
@@ -344,7 +343,7 @@ impl Process {
 
     /// Returns the CPU time of all incarnations.
     pub fn cpu(&self) -> Duration {
-        self.cpu + self.child.as_ref().map(|child| cpu_of(child.id())).unwrap_or_default()
+        self.cpu + self.pid().and_then(cpu_time).unwrap_or_default()
     }
 
     /// Returns the last lines of the log.
@@ -371,8 +370,32 @@ fn tail(path: &Path) -> io::Result<String> {
     Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n"))
 }
 
-/// Returns the user plus system CPU time of a running or unreaped process, or zero if it is
-/// unavailable.
-fn cpu_of(pid: u32) -> Duration {
-    Duration::from_secs_f64(cpu_s(pid).unwrap_or_default())
+/// Returns the user plus system CPU time of a running or unreaped process, with 10 ms resolution,
+/// or `None` if the process does not exist.
+#[must_use]
+pub fn cpu_time(pid: u32) -> Option<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let seconds = ticks(&stat)? as f64 / rustix::param::clock_ticks_per_second() as f64;
+    Some(Duration::from_secs_f64(seconds))
+}
+
+/// Sums fields 14 (`utime`) and 15 (`stime`) of `/proc/PID/stat`. Field 2 is the process name in
+/// parentheses and may contain any character.
+fn ticks(stat: &str) -> Option<u64> {
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    let mut fields = after_name.split(' ').skip(11).map(|field| field.parse::<u64>().ok());
+    Some(fields.next()?? + fields.next()??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_are_parsed_after_any_process_name() {
+        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 100 0 0 0 31 11 0 0 20 0 1 0 5 6 7";
+        assert_eq!(ticks(stat), Some(42));
+        assert_eq!(ticks("7 (a) S 1"), None);
+        assert!(cpu_time(std::process::id()).is_some());
+    }
 }

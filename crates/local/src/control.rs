@@ -73,8 +73,7 @@ pub struct Server {
 
 impl From<&Process> for Server {
     fn from(process: &Process) -> Self {
-        let (name, pid) = (process.name().to_owned(), process.pid());
-        Self { name, pid, log: process.log().to_owned() }
+        Self { name: process.name().to_owned(), pid: process.pid(), log: process.log().to_owned() }
     }
 }
 
@@ -312,7 +311,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::local::tests::empty;
+    use crate::tests::empty;
 
     /// Runs `client` on another thread while serving its requests.
     fn serve_while<T: Send>(

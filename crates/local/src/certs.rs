@@ -44,16 +44,17 @@ impl Authority {
         let ca = dir.join(CA_DIR);
         let mut taken = [CA_DIR].into_iter().chain(Role::ALL.map(Role::name));
         if let Some(name) = taken.find(|name| dir.join(name).exists()) {
-            let (dir, taken) = (dir.display(), dir.join(name));
             return Err(anyhow!(
-                "{} already exists; run `psctl certs renew {dir}`, or choose another directory",
-                taken.display()
+                "{} already exists; run `psctl certs renew {}`, or choose another directory",
+                dir.join(name).display(),
+                dir.display()
             ));
         }
         let key = KeyPair::generate()?;
         let certificate = ca_parameters().self_signed(&key)?.pem();
         write(&ca, &[(CA_KEY, &key.serialize_pem()), (FILES[0], &certificate)])?;
-        let (authority, expires) = (Authority::open(dir)?, SystemTime::now() + valid);
+        let authority = Authority::open(dir)?;
+        let expires = SystemTime::now() + valid;
         for role in Role::ALL {
             let identity = Identity { name: role.name().into(), role, jobs: Vec::new(), expires };
             authority.issue(role.name(), &identity)?;

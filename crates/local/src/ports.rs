@@ -57,7 +57,7 @@ pub(super) fn free(count: usize) -> Result<Vec<Port>, Error> {
 }
 
 /// Returns a free port without keeping it reserved, for a program that may not set `SO_REUSEADDR`.
-pub(crate) fn free_port() -> Result<u16, Error> {
+pub fn free_port() -> Result<u16, Error> {
     Ok(free(1)?[0].number)
 }
 

@@ -27,7 +27,7 @@ pub fn set_launcher(command: Vec<OsString>) {
 }
 
 /// Returns true if the current executable is the Python interpreter, not a Downpour binary.
-pub(crate) fn is_embedded() -> bool {
+pub fn is_embedded() -> bool {
     LAUNCHER.get().is_some()
 }
 
@@ -55,7 +55,7 @@ pub fn binary(name: &str, dir: Option<&Path>) -> Result<PathBuf, Error> {
 
 /// Finds an executable as a shell does: `name` is a path if it has a slash, and is otherwise looked
 /// up on `PATH`.
-pub(crate) fn find_executable(name: &str) -> Option<PathBuf> {
+pub fn find_executable(name: &str) -> Option<PathBuf> {
     let is_executable = |path: &PathBuf| {
         path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };

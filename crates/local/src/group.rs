@@ -48,7 +48,8 @@ impl Group {
     /// Returns true if the group has a member other than zombies and the watchdog; see
     /// proc_pid_stat(5).
     fn has_members(&self) -> bool {
-        let (id, watchdog) = (self.id.as_raw_nonzero().to_string(), self.watchdog.id().to_string());
+        let id = self.id.as_raw_nonzero().to_string();
+        let watchdog = self.watchdog.id().to_string();
         let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
         processes.filter(|process| process.file_name() != *watchdog).any(|process| {
             let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();

@@ -1,15 +1,33 @@
 //! A cluster of real processes on loopback, for demos, development and fault-injection tests.
 //!
-//! [`LocalCluster::start`] reserves free [`ports`], starts the coordinators and then the servers,
+//! [`LocalCluster::start`] reserves free ports, starts the coordinators and then the servers,
 //! each as a [`Process`], and waits for their `/readyz` endpoints. Each process can then be killed,
 //! stopped, paused and restarted at the same address.
 //!
 //! No process is leaked. Dropping the cluster kills the remaining processes, and the kernel kills
-//! them if this process dies without running destructors ([`spawner`]). This costs one thread for
-//! the lifetime of the cluster.
+//! them if this process dies without running destructors (see `spawner.rs`). This costs one
+//! thread for the lifetime of the cluster.
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use downpour_local::{Error, LocalCluster, Options};
+//!
+//! fn main() -> Result<(), Error> {
+//!     let mut cluster = LocalCluster::start(Options { servers: 3, ..Options::default() })?;
+//!     println!("{}", cluster.coordinator_addresses());
+//!     cluster.servers[1].kill()?;
+//!     cluster.servers[1].start()?;
+//!     cluster.servers[1].wait_ready(Duration::from_secs(30))
+//! }
+//! ```
+
+#![deny(unsafe_code, clippy::print_stderr)]
+#![warn(missing_docs)]
 
 use std::ffi::OsString;
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,6 +38,7 @@ use tempfile::TempDir;
 use crate::certs::{Authority, YEAR};
 
 mod binaries;
+pub mod certs;
 pub mod control;
 mod error;
 mod group;
@@ -30,13 +49,12 @@ mod spawner;
 #[cfg(test)]
 mod tests;
 
-pub use binaries::{binary, set_launcher};
-pub(crate) use binaries::{find_executable, is_embedded};
+pub use binaries::{binary, find_executable, is_embedded, set_launcher};
 pub use error::Error;
 use ports::Port;
-pub(crate) use ports::free_port;
+pub use ports::free_port;
 use process::Program;
-pub use process::{Interrupt, Process};
+pub use process::{Interrupt, Process, cpu_time};
 use spawner::Spawner;
 
 /// Configuration of a local cluster.
@@ -430,7 +448,7 @@ impl LocalCluster {
 
     /// Starts a user's program with the additional variables `env`. It writes to the stdout and
     /// stderr of this process, and its own children are stopped when it exits.
-    pub(crate) fn run_user_program(
+    pub fn run_user_program(
         &self,
         name: String,
         path: PathBuf,
@@ -438,7 +456,8 @@ impl LocalCluster {
         env: Vec<(&'static str, OsString)>,
     ) -> Result<Process, Error> {
         let args = args.iter().map(Into::into).collect();
-        let (log, tls_dir) = (PathBuf::new(), self.tls_dir(Role::Worker));
+        let log = PathBuf::new();
+        let tls_dir = self.tls_dir(Role::Worker);
         self.start_program(Program { name, path, args, log, user_env: Some(env), tls_dir })
     }
 
@@ -531,7 +550,8 @@ impl Drop for LocalCluster {
         // Keep the logs of a failed test.
         if std::thread::panicking() {
             self.keep_dir();
-            print_status!("cluster logs are in {}", self.log_dir().display());
+            // `eprintln!` would abort the process here if stderr is closed.
+            _ = writeln!(std::io::stderr(), "cluster logs are in {}", self.log_dir().display());
         }
     }
 }
@@ -558,7 +578,7 @@ fn data_thread_args(servers: usize) -> Vec<String> {
 }
 
 /// Returns the number of this machine's cores per process, which is at least 1.
-pub(crate) fn core_share(processes: usize) -> usize {
+pub fn core_share(processes: usize) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / processes.max(1)).max(1)
 }

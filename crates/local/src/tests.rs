@@ -118,7 +118,7 @@ fn graceful_stop_sends_sigterm_once() {
 /// Re-executes this test as a parent process that starts a child, then kills that parent.
 #[test]
 fn child_dies_when_its_parent_is_killed() {
-    const ROLE: &str = "PSCTL_TEST_PARENT";
+    const ROLE: &str = "DOWNPOUR_TEST_PARENT";
     let dir = tempfile::tempdir().expect("directory");
     if std::env::var_os(ROLE).is_some() {
         let mut process = shell(dir.path(), "exec sleep 1000");
@@ -128,7 +128,7 @@ fn child_dies_when_its_parent_is_killed() {
         return;
     }
     let mut parent = Command::new(std::env::current_exe().expect("this test"))
-        .args(["--exact", "local::tests::child_dies_when_its_parent_is_killed", "--nocapture"])
+        .args(["--exact", "tests::child_dies_when_its_parent_is_killed", "--nocapture"])
         .env(ROLE, "1")
         .stdout(Stdio::piped())
         .spawn()
