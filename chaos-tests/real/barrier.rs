@@ -14,7 +14,8 @@ use downpour_client::{
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::routing::shard_of;
-use downpour_probe::{counting_table, job, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::{counting_table, job};
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
 
@@ -68,7 +69,7 @@ impl Clients {
             let more = now().zip(&before).all(|(now, before)| now > before + 50);
             (more || self.pushing.iter().any(JoinHandle::is_finished)).then_some(())
         };
-        wait_for("pushes", DEADLINE, more).await?;
+        wait_for_async("pushes", DEADLINE, more).await?;
         ensure!(
             !self.pushing.iter().any(JoinHandle::is_finished),
             "a client exited early; check its session"
@@ -198,7 +199,7 @@ fn workers_resume_after_barrier_timeout_or_crash() -> Result<()> {
             let (checkpoints, _) = coordinators.checkpoints(clients.job).await.ok()?;
             (checkpoints.open?.awaited.len() == 1).then_some(())
         };
-        wait_for("the other workers to reach the barrier", DEADLINE, all_but_one).await
+        wait_for_async("the other workers to reach the barrier", DEADLINE, all_but_one).await
     };
 
     // One worker stays busy for longer than the barrier timeout.

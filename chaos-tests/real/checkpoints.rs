@@ -5,7 +5,6 @@
 mod support;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,7 +18,8 @@ use downpour_core::id::JobId;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{Adagrad, OptimizerSpec};
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
-use downpour_probe::{Probe, counting_table, job, wait_for};
+use downpour_local::testing::{self, wait_for_async};
+use downpour_probe::{Probe, counting_table, job};
 use downpour_proto::v1;
 use support::bucket::with_bucket;
 
@@ -36,17 +36,12 @@ impl Drop for ScratchDir {
 }
 
 fn psctl(coordinators: Option<&Coordinators>, args: &[&str]) -> Result<std::process::Output> {
-    let test = std::env::current_exe()?;
-    let bin_dir = test
-        .parent()
-        .and_then(|deps| deps.parent())
-        .context("locate the directory of the binaries")?;
-    let mut psctl = Command::new(bin_dir.join("psctl"));
+    let mut psctl = testing::psctl("");
     psctl.args(args);
     if let Some(coordinators) = coordinators {
         psctl.arg("--coordinators").arg(coordinators.addresses().join(","));
     }
-    psctl.output().context("run psctl (build it with `cargo build --bins`)")
+    Ok(psctl.output()?)
 }
 
 fn succeeds(coordinators: Option<&Coordinators>, args: &[&str]) -> Result<serde_json::Value> {
@@ -133,7 +128,7 @@ fn job_saved_under_load_restores_on_a_resized_cluster() -> Result<()> {
             let view = coordinators.job(NAME).await.ok()?;
             view.shards.iter().all(|route| route.in_sync.len() == 2).then_some(view)
         };
-        wait_for("second replicas", DEADLINE, full).await
+        wait_for_async("second replicas", DEADLINE, full).await
     })?;
     ensure!(
         view.shards.iter().all(|route| route.epoch.0 > 1),
@@ -257,7 +252,7 @@ fn save(uri: &str) -> Result<(String, u64, String, [Vec<f32>; 2])> {
         let more = async |count: u64| {
             let goal = acked.load(Ordering::Relaxed) + count;
             let there = || async { (acked.load(Ordering::Relaxed) >= goal).then_some(()) };
-            wait_for("pushes", DEADLINE, there).await
+            wait_for_async("pushes", DEADLINE, there).await
         };
         more(300).await?;
         let id = coordinators.job(NAME).await?.job;
@@ -304,14 +299,14 @@ fn checkpoint_reports_full_disk_and_completes_once_freed() -> Result<()> {
             let problem = coordinators.checkpoints(id).await.ok()?.1.problem?;
             problem.contains("No space left on device").then_some(())
         };
-        wait_for("the disk error to be reported", DEADLINE, named).await?;
+        wait_for_async("the disk error to be reported", DEADLINE, named).await?;
         disk.free()?;
         let ended =
             coordinators.wait_for_checkpoint(id, &started.checkpoint, DEADLINE, |_| {}).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
         let done =
             || async { coordinators.checkpoints(id).await.ok()?.1.problem.is_none().then_some(()) };
-        wait_for("the reported problem to clear", DEADLINE, done).await
+        wait_for_async("the reported problem to clear", DEADLINE, done).await
     })?;
     cluster.stop()
 }
@@ -359,7 +354,7 @@ fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
             let (checkpoints, _) = coordinators.checkpoints(id).await.ok()?;
             checkpoints.complete.filter(|complete| complete.created_ms > time_ms)
         };
-        wait_for("a complete checkpoint", DEADLINE, poll).await
+        wait_for_async("a complete checkpoint", DEADLINE, poll).await
     };
     let (first, pushing) = cluster.runtime.block_on(async {
         let stop = Arc::new(AtomicBool::new(false));
@@ -371,7 +366,7 @@ fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
     })?;
     // Kill one of the writers as soon as the next checkpoint starts.
     let began = || async { coordinators.checkpoints(id).await.ok()?.0.open };
-    cluster.runtime.block_on(wait_for("the next checkpoint", DEADLINE, began))?;
+    cluster.runtime.block_on(wait_for_async("the next checkpoint", DEADLINE, began))?;
     cluster.processes.servers[0].kill()?;
     cluster.runtime.block_on(async {
         let (stop, pushing) = pushing;
@@ -388,7 +383,7 @@ fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
     cluster.runtime.block_on(async {
         let idle =
             || async { coordinators.checkpoints(id).await.ok()?.0.open.is_none().then_some(()) };
-        wait_for("the last checkpoint to finish", DEADLINE, idle).await
+        wait_for_async("the last checkpoint to finish", DEADLINE, idle).await
     })?;
     succeeds(None, &["checkpoint", "verify", &uri, NAME])?;
     // The newest two checkpoints and their dependencies remain: at most two chains of three. The
@@ -397,7 +392,7 @@ fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
         let listed = succeeds(None, &["checkpoint", "list", &uri, "-o", "json"]).ok()?;
         listed.as_array().is_some_and(|list| (2..=6).contains(&list.len())).then_some(())
     };
-    cluster.runtime.block_on(wait_for("old checkpoints to be deleted", DEADLINE, few))?;
+    cluster.runtime.block_on(wait_for_async("old checkpoints to be deleted", DEADLINE, few))?;
     cluster.stop()
 }
 

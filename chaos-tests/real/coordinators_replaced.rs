@@ -5,7 +5,8 @@
 use anyhow::{Context, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
 use downpour_core::id::ShardId;
-use downpour_probe::{Probe, wait_for};
+use downpour_local::testing::{wait_for, wait_for_async};
+use downpour_probe::Probe;
 use downpour_proto::v1;
 
 const JOB: &str = "probed";
@@ -33,7 +34,7 @@ fn replace_all(cluster: &mut TestCluster) -> Result<()> {
             let members = cluster.coordinators.cluster().await.ok()?.members;
             members.iter().any(|one| one.id == added.id && !one.learner).then_some(())
         };
-        cluster.runtime.block_on(wait_for(
+        cluster.runtime.block_on(wait_for_async(
             "the new member to become a voter",
             DEADLINE,
             is_voter,
@@ -48,7 +49,7 @@ fn replace_all(cluster: &mut TestCluster) -> Result<()> {
         let route = view.route(ShardId(0))?;
         (route.epoch.0 > epoch && route.in_sync.len() == 2).then_some(())
     };
-    cluster.runtime.block_on(wait_for("another server to take over", DEADLINE, replaced))
+    cluster.runtime.block_on(wait_for_async("another server to take over", DEADLINE, replaced))
 }
 
 /// Removes one of the original coordinators, preferring the leader.
@@ -63,14 +64,7 @@ fn remove_one(cluster: &mut TestCluster) -> Result<()> {
     let processes = &mut cluster.processes.coordinators;
     let at = processes.iter().position(|process| process.address() == member.address);
     let mut process = processes.remove(at.context("no process matches the removed member")?);
-    let end = std::time::Instant::now() + DEADLINE;
-    let status = loop {
-        if let Some(status) = process.poll()? {
-            break status;
-        }
-        ensure!(std::time::Instant::now() < end, "the removed member is still running");
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    };
+    let status = wait_for("the removed member exits", || process.poll().transpose())?;
     ensure!(status.success(), "the removed member did not exit cleanly: {status}");
     let log = std::fs::read_to_string(process.log())?;
     ensure!(

@@ -8,7 +8,8 @@ use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{NodeId, ServerRef};
 use downpour_core::routing::{Move, ShardRoute};
-use downpour_probe::{Probe, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::Probe;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 
@@ -42,7 +43,7 @@ fn wait_for_routes(
         let view = cluster.coordinators.job(JOB).await.ok()?;
         view.shards.iter().all(&condition).then_some(view.shards)
     };
-    cluster.runtime.block_on(wait_for(what, DEADLINE, poll))
+    cluster.runtime.block_on(wait_for_async(what, DEADLINE, poll))
 }
 
 fn servers(cluster: &TestCluster) -> Result<Vec<(ServerRef, String)>> {
@@ -173,7 +174,7 @@ fn server_can_be_drained_refilled_and_removed() -> Result<()> {
         })?;
         cluster.processes.servers[1].stop(DEADLINE)?;
         let gone = || async { try_remove(cluster, drained.node).await };
-        cluster.runtime.block_on(wait_for("the server to be removed", DEADLINE, gone))?;
+        cluster.runtime.block_on(wait_for_async("the server to be removed", DEADLINE, gone))?;
         cluster.processes.servers.remove(1);
         Ok(())
     })?;

@@ -11,7 +11,8 @@ use downpour_client::Coordinators;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
 use downpour_local::binary;
-use downpour_probe::{Probe, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::Probe;
 use downpour_proto::v1;
 use tokio::runtime::Runtime;
 
@@ -66,7 +67,7 @@ impl Cluster {
             let view = self.coordinators.job(JOB).await.ok()?;
             check(&state, &view)
         };
-        self.runtime.block_on(wait_for(what, DEADLINE, seen))
+        self.runtime.block_on(wait_for_async(what, DEADLINE, seen))
     }
 
     /// Waits until all in-sync sets are full and all servers are alive, and returns the host of
@@ -140,7 +141,7 @@ fn run_with_faults(hosts: Hosts, dir: &std::path::Path) -> Result<()> {
     let mut cluster = Cluster::start(hosts, dir)?;
     let (job, coordinators) = (downpour_probe::job(JOB, SHARDS, 2), cluster.coordinators.clone());
     let join = || async { Probe::join(&coordinators, &job, 0).await.ok() };
-    let mut probe = cluster.runtime.block_on(wait_for("a job", DEADLINE, join))?;
+    let mut probe = cluster.runtime.block_on(wait_for_async("a job", DEADLINE, join))?;
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
     let pushing = cluster.runtime.spawn(async move {

@@ -18,7 +18,8 @@ use downpour_core::id::{ShardId, VariableId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{Adagrad, OptimizerSpec};
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
-use downpour_probe::{job, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::job;
 use rustix::process::Signal;
 
 const WORKERS: u64 = 2;
@@ -115,7 +116,7 @@ async fn train(
             let gate = progress.gate.load(Ordering::Relaxed);
             (progress.steps.load(Ordering::Relaxed) < gate).then_some(())
         };
-        wait_for("the gate", DEADLINE, may_continue).await?;
+        wait_for_async("the gate", DEADLINE, may_continue).await?;
         let samples = (0..BATCH).map(|at| (clock * BATCH + at) * WORKERS + worker);
         let mut unique: Vec<u64> = samples.clone().flat_map(keys).collect();
         unique.sort_unstable();
@@ -181,7 +182,7 @@ impl Progress {
     /// Waits until the workers have finished `count` steps in total.
     fn wait_for_steps(&self, cluster: &TestCluster, count: u64) -> Result<()> {
         let reached = || async { (self.steps.load(Ordering::Relaxed) >= count).then_some(()) };
-        cluster.runtime.block_on(wait_for("steps", DEADLINE, reached))
+        cluster.runtime.block_on(wait_for_async("steps", DEADLINE, reached))
     }
 
     /// Lets the workers run for another quarter of the steps, and returns halfway through it.
@@ -210,7 +211,7 @@ fn disturb(cluster: &mut TestCluster, name: &str, progress: &Progress) -> Result
         let view = cluster.coordinators.job(name).await.ok()?;
         view.shards.iter().all(|route| route.in_sync.len() == 2).then_some(())
     };
-    cluster.runtime.block_on(wait_for("full in-sync sets", DEADLINE, full))?;
+    cluster.runtime.block_on(wait_for_async("full in-sync sets", DEADLINE, full))?;
     let leader = cluster.leader()?;
     progress.next_quarter(cluster)?;
     cluster.processes.coordinators[leader].kill()?;

@@ -4,7 +4,8 @@
 use anyhow::{Context, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
 use downpour_core::id::ShardId;
-use downpour_probe::{Probe, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::Probe;
 
 const JOB: &str = "replaced";
 const SHARDS: u32 = 8;
@@ -56,7 +57,7 @@ fn all_in_sync(cluster: &TestCluster) -> Result<()> {
         };
         view.shards.iter().all(two).then_some(())
     };
-    cluster.runtime.block_on(wait_for(
+    cluster.runtime.block_on(wait_for_async(
         "every shard to have two in-sync replicas",
         DEADLINE,
         replicated,

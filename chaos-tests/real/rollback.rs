@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
 use downpour_client::{Job, PushBatch, RowGradients, Session, SessionOptions, TableRows};
 use downpour_core::id::{ShardId, VariableId};
-use downpour_probe::{counting_table, job, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::{counting_table, job};
 
 const NAME: &str = "rollback";
 const SHARDS: u32 = 8;
@@ -71,7 +72,7 @@ fn rollback_reports_exactly_the_pushes_since_the_checkpoint() -> Result<()> {
             let view = coordinators.job(NAME).await.ok()?;
             view.shards.iter().all(|route| route.primary.is_some()).then_some(view)
         };
-        let view = wait_for("every shard to have a primary", DEADLINE, recovered).await?;
+        let view = wait_for_async("every shard to have a primary", DEADLINE, recovered).await?;
         let rolled_back_shards: Vec<ShardId> = (0..SHARDS)
             .map(ShardId)
             .filter(|&one| view.requests.rollback_epoch(one).is_some())
@@ -111,7 +112,7 @@ fn rollback_reports_exactly_the_pushes_since_the_checkpoint() -> Result<()> {
             let reported = sessions.find_map(|session| session.progress)?.rolled_back;
             (reported.len() == lost.len()).then_some(())
         };
-        wait_for("the rollback to appear in the cluster status", DEADLINE, reported).await
+        wait_for_async("the rollback to appear in the cluster status", DEADLINE, reported).await
     })?;
     drop(session);
     cluster.stop()

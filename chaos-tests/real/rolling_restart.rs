@@ -3,8 +3,9 @@
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
+use downpour_local::testing::wait_for_async;
 use downpour_local::{Process, stop_all};
-use downpour_probe::{Probe, wait_for};
+use downpour_probe::Probe;
 
 /// Nothing listens here. A proxy that forwards to it acts like a stale DNS answer.
 const STALE_ADDRESS: &str = "127.0.0.1:1";
@@ -30,7 +31,7 @@ fn wait_for_readiness(cluster: &TestCluster, server: usize, expected: &str) -> R
         let readiness = cluster.processes.servers[server].readiness();
         readiness.err().as_deref().unwrap_or("ready").contains(expected).then_some(())
     };
-    cluster.runtime.block_on(wait_for(expected, DEADLINE, matches))
+    cluster.runtime.block_on(wait_for_async(expected, DEADLINE, matches))
 }
 
 #[test]
@@ -54,7 +55,11 @@ fn rolling_restart_with_stale_addresses_loses_nothing() -> Result<()> {
             let view = cluster.coordinators.job("restarted").await.ok()?;
             view.shards.iter().all(|route| route.in_sync.len() == 2).then_some(())
         };
-        cluster.runtime.block_on(wait_for("two replicas of every shard", DEADLINE, replicated))?;
+        cluster.runtime.block_on(wait_for_async(
+            "two replicas of every shard",
+            DEADLINE,
+            replicated,
+        ))?;
         (0..2).try_for_each(|server| wait_for_readiness(cluster, server, "ready"))
     })?;
     cluster.verify_exactly_once(probe)?;

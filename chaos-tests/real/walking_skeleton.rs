@@ -8,7 +8,8 @@ use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
 use downpour_client::{Job, Session, SessionOptions, TableRows};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
-use downpour_probe::{Probe, counting_table, wait_for};
+use downpour_local::testing::wait_for_async;
+use downpour_probe::{Probe, counting_table};
 use downpour_proto::access::Role;
 use downpour_proto::v1;
 use downpour_proto::v1::push_part_response::Result as PartResult;
@@ -127,5 +128,5 @@ async fn send_until_done(
             _ => None,
         }
     };
-    wait_for("the push to be done", DEADLINE, attempt).await
+    wait_for_async("the push to be done", DEADLINE, attempt).await
 }

@@ -9,7 +9,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Coordinators;
-use downpour_probe::wait_for;
+use downpour_local::testing::wait_for_async;
 use downpour_proto::v1;
 
 use crate::cluster::{DEADLINE, TestCluster};
@@ -64,7 +64,7 @@ impl ScheduledCheckpoints {
                 let view = coordinators.job(&self.job).await.ok()?;
                 view.requests.checkpoint.is_none().then_some(())
             };
-            wait_for("the last checkpoint to finish", DEADLINE, ended).await?;
+            wait_for_async("the last checkpoint to finish", DEADLINE, ended).await?;
             let catalog = Catalog::new(Store::open(&self.uri, Access::Write)?);
             let mut count = 0;
             for (_, manifest) in catalog.list(&self.job).await? {

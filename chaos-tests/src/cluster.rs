@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use downpour_client::Coordinators;
 use downpour_core::id::{NodeId, ShardId};
+use downpour_local::testing::wait_for_async;
 use downpour_local::{Interrupt, LocalCluster, Options};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -17,7 +18,7 @@ use crate::leftovers;
 use crate::network::Network;
 use crate::proxy::Proxy;
 use crate::rotation::Rotation;
-use downpour_probe::{Probe, Tally, wait_for};
+use downpour_probe::{Probe, Tally};
 
 const COORDINATORS: usize = 3;
 /// Coordinator arguments that compact the log often enough for a run to include Raft snapshots.
@@ -229,7 +230,7 @@ impl TestCluster {
             let leader = cluster.members.iter().find(|member| member.leader)?;
             self.coordinator_at(&leader.address)
         };
-        self.runtime.block_on(wait_for("a coordinator leader", DEADLINE, leader))
+        self.runtime.block_on(wait_for_async("a coordinator leader", DEADLINE, leader))
     }
 
     /// Returns the index of the server that is the primary of `shard`, and the shard's primary

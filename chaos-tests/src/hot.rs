@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use downpour_core::cluster::view::{Admission, JobView};
 use downpour_core::id::{NodeId, ShardId};
+use downpour_local::testing::wait_for_async;
 use downpour_probe::acks::Acks;
-use downpour_probe::{Probe, job, wait_for};
+use downpour_probe::{Probe, job};
 use downpour_proto::v1;
 
 use crate::cluster::{DEADLINE, Setup, TestCluster};
@@ -100,7 +101,8 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
         let load = reported_imbalance(coordinators.cluster().await.ok()?)?;
         (load >= IMBALANCE_MIN).then_some(load)
     };
-    let before = runtime.block_on(wait_for("the servers to report the load", DEADLINE, uneven))?;
+    let before =
+        runtime.block_on(wait_for_async("the servers to report the load", DEADLINE, uneven))?;
     let pushed = |view: &JobView| busiest(view, |shard| rows(shard) as f64);
     let mut found = HotReport {
         rows_share: (HOT * HOT_ROWS) as f64 / (HOT * HOT_ROWS + COLD * COLD_ROWS) as f64,

@@ -14,9 +14,10 @@ use downpour_core::cluster::view::{Admission, JobView};
 use downpour_core::id::NodeId;
 use downpour_core::model::spec::JobSpec;
 use downpour_local::Interrupt;
+use downpour_local::testing::wait_for_async;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::{self, Bulk};
-use downpour_probe::{Tally, job, wait_for};
+use downpour_probe::{Tally, job};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 use tokio::runtime::Handle;
@@ -207,7 +208,11 @@ fn remove_servers(
     }
     for node in leaving {
         let remove_servers = || async { cluster.coordinators.remove_node(node).await.ok() };
-        operator.handle.block_on(wait_for("a server to be removed", DEADLINE, remove_servers))?;
+        operator.handle.block_on(wait_for_async(
+            "a server to be removed",
+            DEADLINE,
+            remove_servers,
+        ))?;
     }
     Ok(())
 }

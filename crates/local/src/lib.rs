@@ -46,6 +46,7 @@ mod ports;
 mod probe;
 mod process;
 mod spawner;
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

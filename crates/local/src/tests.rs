@@ -2,6 +2,7 @@ use std::io::BufRead as _;
 use std::process::{Command, Stdio};
 
 use super::*;
+use crate::testing::wait_until;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -35,20 +36,12 @@ pub(super) fn empty(dir: &Path) -> LocalCluster {
     LocalCluster::start(options).expect("nothing to start")
 }
 
-fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < end, "{description}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn crash_error_has_name_status_and_log_tail() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "for i in $(seq 1 100); do echo line $i; done; exit 7");
     process.start().expect("starts");
-    wait_for("the process exits", || process.poll().expect("poll").is_some());
+    wait_until("the process exits", || process.poll().expect("poll").is_some());
     let text = process.check().expect_err("a crash").to_string();
     assert!(text.starts_with("example exited (exit status: 7)"), "{text}");
     assert!(
@@ -63,7 +56,7 @@ fn missing_libtorch_error_explains_the_fix() {
     let script = "echo 'error while loading shared libraries: libtorch_cpu.so' >&2; exit 127";
     let mut process = shell(dir.path(), script);
     process.start().expect("starts");
-    wait_for("the process exits", || process.poll().expect("poll").is_some());
+    wait_until("the process exits", || process.poll().expect("poll").is_some());
     let text = process.check().expect_err("a crash").to_string();
     assert!(text.contains("cargo xtask libtorch") && text.contains("libtorch_cpu.so"), "{text}");
 }
@@ -74,12 +67,12 @@ fn killed_process_is_not_a_crash_and_restarts() {
     let mut process = shell(dir.path(), "echo started; exec sleep 1000");
     process.start().expect("starts");
     let first = process.pid().expect("it runs");
-    wait_for("the first incarnation logs", || process.tail() == "started");
+    wait_until("the first incarnation logs", || process.tail() == "started");
     process.kill().expect("killed");
     assert!(!process.is_running() && process.check().is_ok());
     process.start().expect("starts again");
     assert_ne!(process.pid().expect("it runs"), first);
-    wait_for("both incarnations log", || process.tail() == "started\nstarted");
+    wait_until("both incarnations log", || process.tail() == "started\nstarted");
 }
 
 #[test]
@@ -87,7 +80,7 @@ fn process_ignoring_sigterm_is_killed_at_the_deadline() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "trap '' TERM; echo deaf; while :; do sleep 1; done");
     process.start().expect("starts");
-    wait_for("the trap is set", || process.tail() == "deaf");
+    wait_until("the trap is set", || process.tail() == "deaf");
     let error = process.stop(Duration::from_millis(50)).expect_err("timeout");
     assert!(matches!(error, Error::ExitTimeout { .. }), "{error}");
     assert!(!process.is_running());
@@ -109,7 +102,7 @@ fn graceful_stop_sends_sigterm_once() {
         "trap 'echo signaled; sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.01; done";
     let mut process = shell(dir.path(), script);
     process.start().expect("starts");
-    wait_for("the trap is set", || process.tail() == "ready");
+    wait_until("the trap is set", || process.tail() == "ready");
     let errors = stop_all(std::iter::once(&mut process), DEADLINE);
     assert!(errors.is_empty(), "{errors:?}");
     assert_eq!(process.tail(), "ready\nsignaled");
@@ -141,7 +134,7 @@ fn child_dies_when_its_parent_is_killed() {
     assert!(is_alive(&stat));
     parent.kill().expect("killed");
     parent.wait().expect("reaped");
-    wait_for("the child is gone", || !is_alive(&stat));
+    wait_until("the child is gone", || !is_alive(&stat));
 }
 
 /// Returns true if the process exists and is not a zombie.
@@ -164,10 +157,10 @@ fn drained_server_may_exit_during_a_check_of_another() {
     let [first, second] = [0, 1].map(|at: usize| {
         format!("/proc/{}/stat", cluster.servers[at].pid().expect("not polled yet"))
     });
-    wait_for("the first server exits", || !is_alive(&first));
+    wait_until("the first server exits", || !is_alive(&first));
     let drained = |_: &str, _: &str| {
         std::fs::write(&signaled, "").expect("write");
-        wait_for("the second server exits", || !is_alive(&second));
+        wait_until("the second server exits", || !is_alive(&second));
         true
     };
     let mut check = || cluster.check_and_prune(|_, _| true, drained).expect("no crash");
@@ -178,7 +171,7 @@ fn drained_server_may_exit_during_a_check_of_another() {
     let mut server = named("ps-3", "127.0.0.1:1", dir.path(), "exit 0");
     server.start().expect("starts");
     cluster.servers.push(server);
-    wait_for("the crash is reported", || {
+    wait_until("the crash is reported", || {
         cluster.check_and_prune(|_, _| true, |_, _| false).is_err()
     });
 }

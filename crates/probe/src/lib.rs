@@ -10,9 +10,9 @@ pub mod bulk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use downpour_client::{
     Coordinators, Error, Job, PushBatch, RolledBack, RowGradients, Session, SessionOptions,
     TableRows,
@@ -371,25 +371,6 @@ fn keys_on_shards(salt: u64, shards: u32, wanted: impl Fn(ShardId) -> usize) -> 
         missing
     };
     (0..).filter(|key| missing(key)).take(all).collect()
-}
-
-/// Polls `condition` until it returns `Some`, and returns that value.
-///
-/// # Errors
-/// Fails after `deadline`. The message includes `what`, a description of the awaited event.
-pub async fn wait_for<T, F: Future<Output = Option<T>>>(
-    what: &str,
-    deadline: Duration,
-    mut condition: impl FnMut() -> F,
-) -> Result<T> {
-    let end = Instant::now() + deadline;
-    loop {
-        if let Some(value) = condition().await {
-            return Ok(value);
-        }
-        ensure!(Instant::now() < end, "timed out after {deadline:?} waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use downpour::{Checkpoints, Every, Schema, Table};
+use downpour_local::testing::wait_until;
 use downpour_local::{Error, Process};
 
 use crate::support::{SCHEMA, TestCluster, clicks};
@@ -281,11 +282,10 @@ fn stopped_evaluation_exits_with_failure() {
         cluster.arguments(&format!("evaluate {common} --scores @scores --data @long.csv"));
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
     let scores = cluster.path("scores");
-    let deadline = std::time::Instant::now() + Duration::from_secs(60);
-    while std::fs::metadata(&scores).map_or(0, |file| file.len()) == 0 {
-        assert!(std::time::Instant::now() < deadline, "no scores: {}", worker.tail());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("there are scores", || {
+        worker.check().unwrap();
+        std::fs::metadata(&scores).is_ok_and(|file| file.len() > 0)
+    });
     worker.terminate().unwrap();
     let ended = worker.wait_success(Duration::from_secs(30)).unwrap_err();
     assert!(ended.to_string().contains("143"), "{ended}");
@@ -317,13 +317,12 @@ fn start_long_training(cluster: &TestCluster, more: &str) -> Process {
          @train.csv --batch-size 16 --epochs 100000 --shards 4 --out @out --log-every 5steps \
          {more}",
     ));
-    let worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
+    let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
     let log = cluster.path("out").join("metrics.jsonl");
-    let deadline = std::time::Instant::now() + Duration::from_secs(60);
-    while std::fs::read_to_string(&log).unwrap_or_default().lines().count() < 2 {
-        assert!(std::time::Instant::now() < deadline, "no steps: {}", worker.tail());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the worker logs steps", || {
+        worker.check().unwrap();
+        std::fs::read_to_string(&log).unwrap_or_default().lines().count() >= 2
+    });
     worker
 }
 

@@ -8,28 +8,19 @@
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
-use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle};
 use downpour_core::id::JobId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_local::testing::wait_until;
 use tch::nn::VarStore;
 use tch::{Device, Kind, Tensor};
 
 use crate::support::{TestCluster, floats, wait};
 
 const JOB: &str = "clocks";
-const DEADLINE: Duration = Duration::from_secs(120);
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };
 const SSP: Mode = Mode::Ssp { bound: 1 };
-
-fn until(what: &str, condition: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < DEADLINE, "{what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
 
 impl TestCluster {
     fn job_id(&self) -> JobId {
@@ -114,7 +105,7 @@ fn check_bounded_lead(depth: usize) {
             joined.wait();
             while let Some(one) = step {
                 let done = slow.load(Ordering::SeqCst);
-                until("the fast worker did not reach its allowed lead", || {
+                wait_until("the fast worker reaches its allowed lead", || {
                     fast.load(Ordering::SeqCst) >= STEPS.min(done + LEAST)
                 });
                 slow.fetch_add(1, Ordering::SeqCst);
@@ -252,7 +243,7 @@ fn modes_change_while_workers_train() {
         let changes = [SSP, SYNC, Mode::Async, SYNC, SSP, Mode::Sync { backup_workers: 1 }];
         for (change, mode) in changes.into_iter().enumerate() {
             let done = (change as u64 + 1) * 15;
-            until("tasks were not completed in time", || {
+            wait_until("the tasks are done", || {
                 cluster.tasks_done() >= done || workers.iter().any(ScopedJoinHandle::is_finished)
             });
             let all = Consistency::all(mode);
@@ -279,10 +270,10 @@ fn abandoned_loop_does_not_block_others_and_pause_resumes() {
         let other = scope.spawn(|| train_shared(&cluster, &data, 1, 1));
         drop(step);
         drop(left);
-        until("the other worker makes no progress", || cluster.tasks_done() >= 2);
+        wait_until("the other worker makes progress", || cluster.tasks_done() >= 2);
         wait(cluster.coordinators().pause_job(cluster.job_id(), true)).unwrap();
         wait(cluster.coordinators().pause_job(cluster.job_id(), false)).unwrap();
-        until("the other worker did not finish", || other.is_finished());
+        wait_until("the other worker finishes", || other.is_finished());
     });
     job.finish().unwrap();
 }

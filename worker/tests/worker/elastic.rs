@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Table, TableHandle};
 use downpour_checkpoint::catalog::Catalog;
@@ -16,7 +16,7 @@ use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
 use downpour_data::{BatchReader, Dataset, Part, Task};
-use serde_json::Value;
+use downpour_local::testing::{wait_for, wait_until};
 use tch::Kind;
 
 use crate::support::{TestCluster, floats, wait};
@@ -118,14 +118,8 @@ impl Worker {
     }
 
     fn wait_success(&mut self) {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.0.try_wait().unwrap() {
-                return assert!(status.success(), "{status}");
-            }
-            assert!(started.elapsed() < DEADLINE, "a worker did not exit");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let status = wait_for("the worker exits", || self.0.try_wait().unwrap());
+        assert!(status.success(), "{status}");
     }
 }
 
@@ -138,21 +132,8 @@ impl Drop for Worker {
 }
 
 impl TestCluster {
-    fn psctl(&self, arguments: &str) -> Value {
-        let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
-        let mut command = Command::new(psctl);
-        command.args(arguments.split_whitespace());
-        command.args(["--coordinators", &self.processes.coordinator_addresses(), "-o", "json"]);
-        let output = command.output().expect("psctl runs");
-        serde_json::from_slice(&output.stdout).unwrap_or_default()
-    }
-
     fn wait_for_tasks(&self, done: u64) {
-        let started = Instant::now();
-        while self.tasks_done() < done {
-            assert!(started.elapsed() < DEADLINE, "{} of {done} tasks", self.tasks_done());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until(&format!("{done} tasks are done"), || self.tasks_done() >= done);
     }
 
     /// Returns the largest number of tasks that any worker currently leases.

@@ -1,15 +1,13 @@
 //! Tests how workers respond to operator actions: pausing the job, eviction, and a stop signal
 //! before training starts.
 
-use std::time::{Duration, Instant};
-
 use downpour_client::Coordinators;
 use downpour_core::id::SessionId;
+use downpour_local::testing::wait_for;
 use rustix::process::Signal;
 
 use crate::support::{SCHEMA, TestCluster, clicks};
 
-const DEADLINE: Duration = Duration::from_secs(90);
 const EVICTED: i32 = 76;
 
 #[test]
@@ -28,7 +26,7 @@ fn workers_wait_while_paused_and_exit_when_evicted() {
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let coordinators = Coordinators::parse(&addresses).unwrap();
-    let job = until("the job exists", || {
+    let job = wait_for("the job exists", || {
         let cluster = runtime.block_on(coordinators.cluster()).ok()?;
         cluster.jobs.into_iter().find_map(|job| job.view).map(|view| view.job)
     });
@@ -43,19 +41,19 @@ fn workers_wait_while_paused_and_exit_when_evicted() {
 
     assert!(runtime.block_on(coordinators.pause_job(job, true)).unwrap());
     let paused_at =
-        until("the worker pauses", || step("the job is paused; waiting before the next step"));
+        wait_for("the worker pauses", || step("the job is paused; waiting before the next step"));
     assert!(
         !runtime.block_on(coordinators.pause_job(job, true)).unwrap(),
         "pausing again changes nothing"
     );
     assert!(runtime.block_on(coordinators.pause_job(job, false)).unwrap());
-    let next = until("the worker resumes", || step("continuing with the next step"));
+    let next = wait_for("the worker resumes", || step("continuing with the next step"));
     assert_eq!(next, paused_at, "no step may start while paused");
 
     let sessions = runtime.block_on(coordinators.cluster()).unwrap().jobs;
     let session = sessions.into_iter().flat_map(|job| job.sessions).next().unwrap().session;
     assert!(runtime.block_on(coordinators.evict_session(job, SessionId(session))).unwrap());
-    let status = until("the worker exits", || worker.poll().unwrap());
+    let status = wait_for("the worker exits", || worker.poll().unwrap());
     assert_eq!(status.code(), Some(EVICTED));
     let log = std::fs::read_to_string(worker.log()).unwrap();
     assert!(log.contains("was evicted by an operator"), "{log}");
@@ -84,7 +82,7 @@ fn in_order_worker_finishes_open_steps_before_pausing() {
     let coordinators = Coordinators::parse(&addresses).unwrap();
     let job = runtime.block_on(coordinators.job("steps")).unwrap().job;
     assert!(runtime.block_on(coordinators.pause_job(job, true)).unwrap());
-    let started = until("the worker pauses", || {
+    let started = wait_for("the worker pauses", || {
         let log = std::fs::read_to_string(worker.log()).unwrap();
         let line = log.lines().find(|line| line.contains("waiting before the next step"))?;
         line.rsplit("clock=").next()?.split_whitespace().next()?.parse::<u64>().ok()
@@ -104,7 +102,7 @@ fn failed_worker_closes_its_session() {
     );
     let arguments = text.split_whitespace().map(str::to_owned).collect();
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
-    let status = until("the worker exits", || worker.poll().unwrap());
+    let status = wait_for("the worker exits", || worker.poll().unwrap());
     let log = std::fs::read_to_string(worker.log()).unwrap();
     assert_eq!(status.code(), Some(1), "{log}");
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -129,22 +127,11 @@ fn worker_exits_on_signal_during_startup() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let coordinators = Coordinators::parse(&addresses).unwrap();
     // The worker then defines its tables and blocks on initializing its dense weights.
-    until("the worker has a session", || {
+    wait_for("the worker has a session", || {
         let jobs = runtime.block_on(coordinators.cluster()).ok()?.jobs;
         jobs.iter().any(|job| !job.sessions.is_empty()).then_some(())
     });
     worker.terminate().unwrap();
-    let status = until("the worker exits", || worker.poll().unwrap());
+    let status = wait_for("the worker exits", || worker.poll().unwrap());
     assert_eq!(status.code(), Some(75), "{}", worker.tail());
-}
-
-fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(started.elapsed() < DEADLINE, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
@@ -11,6 +11,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::{JobId, ShardId};
 use downpour_local::Process;
+use downpour_local::testing::{wait_for, wait_until};
 use downpour_proto::v1;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -68,12 +69,12 @@ impl Workspace {
     /// Waits until training is partway done and has a checkpoint. Pauses the job meanwhile, so that
     /// timing does not matter. Training is running again when this returns.
     fn wait_until_midway(&self, cluster: &TestCluster) {
-        wait_until("training made too little progress", || cluster.samples() > ALL / 20);
+        wait_until("training has made progress", || cluster.samples() > ALL / 20);
         cluster.pause(true);
         self.checkpoint(|manifest| trained(manifest) > ALL / 20);
         let at_pause = cluster.samples();
         cluster.pause(false);
-        wait_until("training did not resume", || cluster.samples() > at_pause);
+        wait_until("training resumes", || cluster.samples() > at_pause);
         assert!(cluster.samples() < ALL, "training finished too early for this test");
     }
 
@@ -89,16 +90,9 @@ impl Workspace {
     /// Waits until the latest complete checkpoint satisfies `good`, and returns it.
     fn checkpoint(&self, good: impl Fn(&Manifest) -> bool) -> Manifest {
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Write).unwrap());
-        let started = Instant::now();
-        loop {
-            if let Ok(manifest) = wait(catalog.latest("clicks")).map(|latest| latest.manifest)
-                && good(&manifest)
-            {
-                return manifest;
-            }
-            assert!(started.elapsed() < DEADLINE, "no such checkpoint");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for("there is such a checkpoint", || {
+            Some(wait(catalog.latest("clicks")).ok()?.manifest).filter(&good)
+        })
     }
 
     fn checkpoint_before(&self, newer: &Manifest) -> Manifest {
@@ -184,14 +178,6 @@ fn start_line(log: &str) -> (&str, bool) {
     };
     let found = log.lines().find_map(|line| Some((line, resumed_midway(line)?)));
     found.unwrap_or_else(|| panic!("no start position in the log: {log}"))
-}
-
-fn wait_until(what: &str, mut good: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !good() {
-        assert!(started.elapsed() < DEADLINE, "{what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 fn text(path: &Path) -> String {
@@ -368,7 +354,7 @@ fn worker_stops_on_signal_while_resuming_after_rollback() {
         ..v1::RestoreJobRequest::default()
     };
     wait(cluster.coordinators().restore_job(&request)).unwrap();
-    wait_until("the worker did not start resuming", || {
+    wait_until("the worker starts resuming", || {
         text(worker.log()).contains("restarting from there")
     });
     worker.terminate().unwrap();
@@ -385,11 +371,11 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
     let out = workspace.path("out");
     let logging = format!("--out {out} --log-every 20steps");
     let mut worker = workspace.train(&cluster, "worker", &logging);
-    wait_until("no task is done", || cluster.samples() > 0);
+    wait_until("a task is done", || cluster.samples() > 0);
     worker.kill().unwrap();
     // The worker's last report may still be in flight.
-    wait_until("the worker's session did not end", || {
-        psctl(&cluster, "worker list -o json").as_array().is_some_and(Vec::is_empty)
+    wait_until("the worker's session ends", || {
+        cluster.psctl("worker list").as_array().is_some_and(Vec::is_empty)
     });
     let at = cluster.samples();
     assert!(at < ALL, "training finished too early for this test");
@@ -456,13 +442,13 @@ fn delta_version_is_pinned_until_the_run_ends() {
     // Waits until the workers have trained more samples, and then kills them.
     let train_some = |cluster: &TestCluster, mut worker: Process| {
         let before = cluster.samples();
-        wait_until("no task is done", || {
+        wait_until("a task is done", || {
             assert!(!text(worker.log()).contains("error"), "{}", text(worker.log()));
             cluster.samples() > before
         });
         worker.kill().unwrap();
-        wait_until("the worker's session did not end", || {
-            psctl(cluster, "worker list -o json").as_array().is_some_and(Vec::is_empty)
+        wait_until("the worker's session ends", || {
+            cluster.psctl("worker list").as_array().is_some_and(Vec::is_empty)
         });
         assert!(cluster.samples() < ALL, "training finished too early for this test");
     };
@@ -474,7 +460,7 @@ fn delta_version_is_pinned_until_the_run_ends() {
         train_some(&cluster, workspace.train(&cluster, "restarted", &saving));
         let second = format!("{saving} --worker-index 1");
         train_some(&cluster, workspace.train(&cluster, "second", &second));
-        psctl(&cluster, &format!("checkpoint create clicks --to {}", workspace.uri()));
+        cluster.psctl(&format!("checkpoint create clicks --to {}", workspace.uri()));
         cluster.processes.processes().for_each(|process| process.kill().unwrap());
     }
     let saved = workspace.checkpoint(|manifest| trained(manifest) > 0);
@@ -488,12 +474,4 @@ fn delta_version_is_pinned_until_the_run_ends() {
 
     let (log, _) = ended(workspace.train(&cluster, "next", &saving));
     assert!(log.contains(&format!("samples={}", 2 * 120 * EPOCHS)), "{log}");
-}
-
-fn psctl(cluster: &TestCluster, arguments: &str) -> Value {
-    let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
-    let mut command = std::process::Command::new(psctl);
-    command.args(arguments.split_whitespace());
-    command.arg("--coordinators").arg(cluster.processes.coordinator_addresses());
-    serde_json::from_slice(&command.output().unwrap().stdout).unwrap_or_default()
 }

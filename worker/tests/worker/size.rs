@@ -2,20 +2,11 @@
 //! across servers.
 
 use std::fmt::Write as _;
-use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+
+use downpour_local::testing::run;
 
 use crate::support::TestCluster;
-
-const DEADLINE: Duration = Duration::from_secs(60);
-
-fn run(binary: &str, arguments: &[&str]) -> String {
-    let dir = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
-    let output = Command::new(dir.join(binary)).args(arguments).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
 
 #[test]
 #[ignore = "slow"]
@@ -32,26 +23,18 @@ fn shard_rows_equal_distinct_keys_and_are_balanced() {
         "[[key]]\ncolumn = 'user'\n[[key]]\ncolumn = 'item'\n[[label]]\ncolumn = 'click'\n";
     let schema = cluster.file("schema.toml", &format!("dim = 2\n{columns}"));
     let train = ["train", "--coordinators", &coordinators, "--job", "size", "--model", "lr"];
-    run("downpour-worker", &[&train[..], &["--schema", &schema, "--train", &data]].concat());
+    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+    run(worker.args(train).args(["--schema", &schema, "--train", &data])).success();
 
     // Servers report their rows every few seconds.
-    let end = Instant::now() + DEADLINE;
-    let list = ["shard", "list", "--coordinators", &coordinators, "--job", "size", "-o", "json"];
-    loop {
-        let shards: serde_json::Value = serde_json::from_str(&run("psctl", &list)).unwrap();
-        let shards = shards.as_array().unwrap();
-        assert_eq!(shards.len(), 64);
-        let rows_of = |server: &str| -> u64 {
-            let held = shards.iter().filter(|shard| shard["primary"] == server);
-            held.map(|shard| shard["rows"].as_u64().unwrap()).sum()
-        };
-        let (first, second) = (rows_of("ps-0"), rows_of("ps-1"));
-        if first + second == users + items {
-            let largest = first.max(second);
-            assert!(largest * 100 <= 55 * (users + items), "{first} and {second}");
-            return;
-        }
-        assert!(Instant::now() < end, "{first} + {second} rows, not {}", users + items);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    assert_eq!(cluster.rows("size", users + items), users + items);
+    let shards = cluster.psctl("shard list --job size");
+    let shards = shards.as_array().unwrap();
+    assert_eq!(shards.len(), 64);
+    let rows = ["ps-0", "ps-1"].map(|server| -> u64 {
+        let held = shards.iter().filter(|shard| shard["primary"] == server);
+        held.map(|shard| shard["rows"].as_u64().unwrap()).sum()
+    });
+    assert_eq!(rows[0] + rows[1], users + items);
+    assert!(rows[0].max(rows[1]) * 100 <= 55 * (users + items), "{rows:?}");
 }

@@ -2,13 +2,13 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Pooling, TableHandle};
 use downpour_client::Coordinators;
+use downpour_local::testing::{run, wait_for};
 use downpour_local::{LocalCluster, Options};
 use downpour_proto::v1;
+use serde_json::Value;
 use tch::Tensor;
 
 /// A local cluster, by default with one coordinator and two servers, and a connection to it.
@@ -54,23 +54,18 @@ impl TestCluster {
     /// Waits until the servers report at least `least` rows for the job, and returns the count. It
     /// includes everything that happened before the last of these rows was created.
     pub(crate) fn rows(&self, job: &str, least: u64) -> u64 {
-        let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let coordinators = self.processes.coordinator_addresses();
-            let arguments =
-                ["shard", "list", "--job", job, "-o", "json", "--coordinators", &coordinators];
-            let output = Command::new(&psctl).args(arguments).output().expect("psctl runs");
-            // The output is empty until the job exists.
-            let shards: Vec<serde_json::Value> =
-                serde_json::from_slice(&output.stdout).unwrap_or_default();
-            let rows = shards.iter().map(|shard| shard["rows"].as_u64().unwrap_or(0)).sum();
-            if rows >= least {
-                return rows;
-            }
-            assert!(Instant::now() < deadline, "{rows} rows of {least}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_for(&format!("the job has {least} rows"), || {
+            let shards = self.psctl(&format!("shard list --job {job}"));
+            let shards = shards.as_array().into_iter().flatten();
+            let rows = shards.map(|shard| shard["rows"].as_u64().unwrap_or(0)).sum();
+            (rows >= least).then_some(rows)
+        })
+    }
+
+    /// Runs psctl on this cluster. Returns its JSON output, or null if it has printed none.
+    pub(crate) fn psctl(&self, line: &str) -> Value {
+        let output = run(&mut self.processes.psctl(&format!("-o json {line}")));
+        serde_json::from_str(&output.stdout).unwrap_or_default()
     }
 
     pub(crate) fn coordinators(&self) -> Coordinators {

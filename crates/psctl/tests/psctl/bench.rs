@@ -5,19 +5,18 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
+use downpour_local::testing::{self, wait_until};
 use downpour_local::{LocalCluster, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-const DEADLINE: Duration = Duration::from_secs(30);
 const SMALL: &str = "--rows 2000 --dim 4 --steps 5 --ids-per-step 600 --repeats 2 --shards 8";
 
 fn psctl(temporary: &TempDir, line: &str) -> Command {
-    let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-    psctl.args(line.split_whitespace()).env("TMPDIR", temporary.path()).stdin(Stdio::null());
+    let mut psctl = testing::psctl(line);
+    psctl.env("TMPDIR", temporary.path());
     psctl
 }
 
@@ -269,11 +268,8 @@ fn parent(process: &str) -> Option<String> {
 }
 
 fn await_gone(processes: &[String]) {
-    let end = Instant::now() + DEADLINE;
-    while processes.iter().any(|process| parent(process).is_some()) {
-        assert!(Instant::now() < end, "some of {processes:?} are still running");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let is_gone = |process: &String| parent(process).is_none();
+    wait_until(&format!("{processes:?} have exited"), || processes.iter().all(is_gone));
 }
 
 #[test]
@@ -288,11 +284,7 @@ fn interrupted_consistency_bench_deletes_its_job() {
         "bench consistency --coordinators {coordinators} --shards 4 --modes async --duration 10m"
     );
     let mut psctl = psctl(&temporary, &line).stderr(Stdio::null()).spawn().expect("starts");
-    let end = Instant::now() + DEADLINE;
-    while jobs() == Some(0) {
-        assert!(Instant::now() < end, "the benchmark did not create a job");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("the benchmark creates a job", || jobs() != Some(0));
     kill_process(Pid::from_child(&psctl), Signal::INT).expect("signal");
     assert_eq!(psctl.wait().expect("wait").code(), Some(1));
     assert_eq!(jobs(), Some(0));

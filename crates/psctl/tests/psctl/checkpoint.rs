@@ -2,18 +2,17 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
+use downpour_local::testing::{self, run};
 use downpour_local::{LocalCluster, Options};
 
 /// Runs psctl and returns its exit status and stderr. `URI` in `line` is replaced with the
 /// directory's URI.
 fn psctl(dir: &Path, line: &str) -> (Option<i32>, String) {
     let line = line.replace("URI", &format!("file://{}", dir.display()));
-    let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-    let output = psctl.args(line.split_whitespace()).output().expect("psctl starts");
-    assert!(output.stdout.is_empty(), "`{line}` wrote to stdout");
-    (output.status.code(), String::from_utf8(output.stderr).expect("text"))
+    let output = run(&mut testing::psctl(&line));
+    assert_eq!(output.stdout, "", "`{line}` wrote to stdout");
+    (output.code, output.stderr)
 }
 
 #[test]
@@ -76,12 +75,8 @@ fn format_1_checkpoints_still_restore() {
     let cluster = LocalCluster::start(Options { coordinators: 1, ..Options::default() }).unwrap();
     let dir = tempfile::tempdir().expect("directory");
     let run = |line: &str, location: &Path| {
-        let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-        let uri = format!("file://{}", location.display());
-        psctl.args(line.split_whitespace().map(|word| if word == "URI" { &uri } else { word }));
-        psctl.env("DOWNPOUR_COORDINATORS", cluster.coordinator_addresses());
-        let output = psctl.current_dir(&dir).output().expect("psctl starts");
-        assert!(output.status.success(), "`{line}`: {}", String::from_utf8_lossy(&output.stderr));
+        let line = line.replace("URI", &format!("file://{}", location.display()));
+        run(cluster.psctl(&line).current_dir(&dir)).success();
     };
     run("export adult --to direct --from URI", &fixture.join("checkpoints"));
     run("checkpoint restore URI adult", &fixture.join("checkpoints"));

@@ -10,9 +10,10 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use downpour_client::{Coordinators, Job, Session, SessionOptions};
+use downpour_local::testing::{self, run, wait_until};
 use downpour_local::{LocalCluster, Options};
 use downpour_probe::bulk::Bulk;
 use serde_json::{Value, json};
@@ -20,17 +21,7 @@ use serde_json::{Value, json};
 const DEADLINE: Duration = Duration::from_secs(30);
 
 fn psctl(line: &str) -> Command {
-    let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-    psctl.args(["-o", "json"]).args(line.split_whitespace()).stdin(Stdio::null());
-    psctl
-}
-
-fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < end, "{description}");
-        thread::sleep(Duration::from_millis(10));
-    }
+    testing::psctl(&format!("-o json {line}"))
 }
 
 struct Operator {
@@ -45,16 +36,12 @@ impl Operator {
     }
 
     fn run_json(&self, line: &str) -> Value {
-        let output = self.command(line).output().expect("psctl starts");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "`{line}`: {}\n{error}", output.status);
-        serde_json::from_slice(&output.stdout).expect("JSON on stdout and nothing else")
+        run(&mut self.command(line)).json()
     }
 
     fn assert_fails(&self, line: &str, problem: &str) {
-        let output = self.command(line).output().expect("psctl starts");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "`{line}`: {error}");
+        let (code, error) = run(&mut self.command(line)).failure();
+        assert_eq!(code, Some(1), "`{line}`: {error}");
         assert!(error.contains(problem), "`{line}`: {error}");
     }
 
@@ -77,7 +64,7 @@ impl Operator {
         };
         assert!(steps("--dry-run") > 0, "{line}");
         assert!(steps("--yes") > 0, "the dry run applied the change: {line}");
-        wait_for(line, || steps("--yes") == 0);
+        wait_until(line, || steps("--yes") == 0);
     }
 
     /// Returns a shard's primary and its backups.
@@ -148,7 +135,7 @@ fn commands_support_dry_run_repeat_and_reject_unknown_names() {
     let to = names.into_iter().find(|name| *name != before.0).expect("others");
     operator.run_json(&format!("shard move full 0 --to {to} --yes --no-wait"));
     // A cancellation that races with the start of the transfer is rejected as a concurrent change.
-    wait_for("a learner", || operator.run_json("shard describe full 0")["learner"].is_string());
+    wait_until("a learner", || operator.run_json("shard describe full 0")["learner"].is_string());
     operator.assert_moves("shard move full 0 --cancel");
     assert_eq!(operator.replicas("full 0"), before);
 
@@ -208,7 +195,7 @@ fn check_verify_and_eviction(operator: &Operator) {
 
     let mut long = operator.command(&format!("{verify} 60"));
     let long = long.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("psctl starts");
-    wait_for("the verify job has its two tables", || {
+    wait_until("the verify job has its two tables", || {
         let jobs = operator.run_json("job list");
         let tables = |job: &Value| job["variables"].as_array().map_or(0, Vec::len);
         jobs.as_array().expect("a list").iter().any(|job| tables(job) == 2)

@@ -9,12 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use downpour_local::testing::{psctl, run, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-
-const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Behaviors of a fake worker, selected by the environment variable `STAND_IN_WORKER`.
 const FINISH: &str = "finish";
@@ -124,19 +123,19 @@ impl Fixture {
 
     /// Waits until the scripts have created all of these files.
     fn wait_for_files(&self, names: &[&str]) {
-        wait_for("the files exist", || names.iter().all(|it| self.work.path().join(it).exists()));
+        wait_until("the files exist", || {
+            names.iter().all(|name| self.work.path().join(name).exists())
+        });
     }
 
     fn command(&self, command: &str) -> Command {
-        let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
+        let mut psctl = psctl("-o json local --coordinators 1 --servers 1 --bin-dir");
         psctl
-            .args(["-o", "json", "local", "--coordinators", "1", "--servers", "1", "--bin-dir"])
             .arg(self.bin.path())
             .args(command.split_whitespace())
             .env("TMPDIR", self.temporary.path())
             .env("STAND_IN_PIDS", self.pids.path())
             .env_remove("OMP_NUM_THREADS")
-            .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         psctl
@@ -162,14 +161,6 @@ impl Fixture {
 
     fn left_in_temporary(&self) -> usize {
         fs::read_dir(self.temporary.path()).expect("list").count()
-    }
-}
-
-fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < end, "{description}");
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -234,7 +225,7 @@ fn training_survives_eviction_unless_all_are_evicted() {
 fn interrupt_stops_every_process() {
     let fixture = Fixture::new();
     let child = fixture.psctl(HANG, "-- train --model lr");
-    wait_for("everything runs", || fixture.started().len() == 4);
+    wait_until("everything runs", || fixture.started().len() == 4);
     kill_process(Pid::from_child(&child), Signal::INT).expect("signal");
     let (status, _, stderr) = output(child);
     assert_eq!(status, Some(1));
@@ -248,17 +239,17 @@ fn interrupt_stops_every_process() {
 fn children_die_when_psctl_is_killed() {
     let fixture = Fixture::new();
     let mut child = fixture.psctl(HANG, "-- train --model lr");
-    wait_for("everything runs", || fixture.started().len() == 4);
+    wait_until("everything runs", || fixture.started().len() == 4);
     child.kill().expect("killed");
     child.wait().expect("reaped");
-    wait_for("all of them are gone", || fixture.alive().is_empty());
+    wait_until("all of them are gone", || fixture.alive().is_empty());
 }
 
 #[test]
 fn idle_cluster_prints_addresses_and_exits_cleanly() {
     let fixture = Fixture::new();
     let child = fixture.psctl(HANG, "");
-    wait_for("everything runs", || fixture.started().len() == 2);
+    wait_until("everything runs", || fixture.started().len() == 2);
     kill_process(Pid::from_child(&child), Signal::TERM).expect("signal");
     let (status, stdout, stderr) = output(child);
     // The signal may have arrived before the cluster was ready.
@@ -276,18 +267,15 @@ fn idle_cluster_prints_addresses_and_exits_cleanly() {
 
 #[test]
 fn exit_status_distinguishes_usage_errors_from_failures() {
-    let psctl = |args: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_psctl"));
-        command.args(args.split_whitespace()).stdin(Stdio::null()).output().expect("runs")
-    };
-    assert_eq!(psctl("local -- evaluate").status.code(), Some(2));
-    assert_eq!(psctl("node list --coordinators ,").status.code(), Some(2));
-    assert_eq!(psctl("node list --coordinators 127.0.0.1:7070,foo").status.code(), Some(2));
-    assert_eq!(psctl("nonsense").status.code(), Some(2));
+    let psctl = |line: &str| run(&mut psctl(line)).failure();
+    assert_eq!(psctl("local -- evaluate").0, Some(2));
+    assert_eq!(psctl("node list --coordinators ,").0, Some(2));
+    assert_eq!(psctl("node list --coordinators 127.0.0.1:7070,foo").0, Some(2));
+    assert_eq!(psctl("nonsense").0, Some(2));
     // Nothing listens on port 1.
-    let failed = psctl("node list --coordinators 127.0.0.1:1 --timeout 300ms");
-    assert_eq!((failed.status.code(), failed.stdout.len()), (Some(1), 0));
-    assert!(String::from_utf8_lossy(&failed.stderr).contains("127.0.0.1:1"), "{failed:?}");
+    let (code, stderr) = psctl("node list --coordinators 127.0.0.1:1 --timeout 300ms");
+    assert_eq!(code, Some(1));
+    assert!(stderr.contains("127.0.0.1:1"), "{stderr}");
 }
 
 #[test]
@@ -350,7 +338,7 @@ fn child_that_ignores_sigterm_is_killed_after_its_parent() {
     let fixture = Fixture::new();
     let (status, _, stderr) = output(fixture.script("", "trap '' TERM; sleep 1000 & track $!"));
     assert_eq!(status, Some(0), "{stderr}");
-    wait_for("all of them are gone", || fixture.alive().is_empty());
+    wait_until("all of them are gone", || fixture.alive().is_empty());
 }
 
 #[test]
@@ -414,5 +402,5 @@ fn programs_and_their_children_die_when_psctl_is_killed() {
     socket.read_exact(&mut [0]).expect("a response");
     child.kill().expect("killed");
     child.wait().expect("reaped");
-    wait_for("all of them are gone", || fixture.alive().is_empty());
+    wait_until("all of them are gone", || fixture.alive().is_empty());
 }

@@ -4,39 +4,27 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use downpour_client::Coordinators;
+use downpour_local::testing::{self, run, wait_until};
 use downpour_probe::Probe;
 use downpour_proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
-
 fn psctl(line: &str, dir: &Path) -> Command {
-    let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-    psctl.args(line.split_whitespace()).arg("--dir").arg(dir).stdin(Stdio::null());
-    psctl.env_remove("DOWNPOUR_LOCAL");
+    let mut psctl = testing::psctl(line);
+    psctl.arg("--dir").arg(dir);
     psctl
 }
 
-fn run(line: &str, dir: &Path) -> Output {
-    psctl(line, dir).output().expect("psctl starts")
-}
-
 fn json(line: &str, dir: &Path) -> Value {
-    let output = run(line, dir);
-    let progress = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "`{line}`: {}\n{progress}", output.status);
-    serde_json::from_slice(&output.stdout).expect("JSON on stdout and nothing else")
+    run(&mut psctl(line, dir)).json()
 }
 
 /// Runs a command that should fail, and returns its exit status and stderr.
 fn fails(line: &str, dir: &Path) -> (Option<i32>, String) {
-    let output = run(line, dir);
-    assert!(output.stdout.is_empty(), "`{line}` failed but wrote to stdout");
-    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    run(&mut psctl(line, dir)).failure()
 }
 
 /// A running `psctl local` and the addresses that it printed.
@@ -66,9 +54,7 @@ impl Local {
     /// Builds a psctl command that connects with `--coordinators`.
     fn command(&self, line: &str) -> Command {
         let address = self.addresses["coordinators"][0]["address"].as_str().expect("an address");
-        let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
-        psctl.args(line.split(' ')).args(["--coordinators", address]);
-        psctl
+        testing::psctl(&format!("{line} --coordinators {address}"))
     }
 
     fn run(&self, line: &str) -> Output {
@@ -103,14 +89,6 @@ fn parent(process: i32) -> Option<String> {
     let mut fields = after_name.split(' ');
     // Treat a zombie as gone.
     (fields.next() != Some("Z")).then(|| fields.next().map(str::to_owned))?
-}
-
-fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < end, "{description}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -181,13 +159,13 @@ fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
         let stopping = Stop(&stop);
         let wait_for_pushes = || {
             let before = pushed.load(Ordering::Relaxed);
-            wait_for("pushes continue", || pushed.load(Ordering::Relaxed) > before + 100);
+            wait_until("pushes continue", || pushed.load(Ordering::Relaxed) > before + 100);
         };
         wait_for_pushes();
 
         // Servers report every two seconds.
         let mut planned = Value::Null;
-        wait_for("bytes are reported", || {
+        wait_until("bytes are reported", || {
             planned = json("-o json scale ps 4 --dry-run", &dir);
             planned["plan"]["bytes"].as_u64() > Some(0)
         });
@@ -245,7 +223,8 @@ fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
         // A server name can be reused.
         assert_eq!(json("-o json scale ps 3 -y", &dir)["started"][0], "ps-2");
         wait_for_pushes();
-        assert!(run("scale ps 3", &dir).status.success(), "a no-op needs no confirmation");
+        // A no-op needs no confirmation.
+        run(&mut psctl("scale ps 3", &dir)).success();
         drop(stopping);
         pushing.join().expect("no panic")
     });
@@ -322,7 +301,7 @@ fn cluster_survives_exit_of_a_removed_coordinator() {
     assert_eq!(local.children().len(), 4);
     let request = v1::RemoveCoordinatorRequest { id: 3, dry_run: false };
     runtime().block_on(coordinators.remove_coordinator(request)).expect("removed");
-    wait_for("the coordinator exits", || local.children().len() == 3);
+    wait_until("the coordinator exits", || local.children().len() == 3);
     assert_eq!(json("-o json scale ps 2 --yes", &dir)["started"][0], "ps-1");
     assert!(local.psctl.try_wait().expect("poll").is_none());
     kill_process(Pid::from_child(&local.psctl), Signal::TERM).expect("signal");
@@ -357,14 +336,14 @@ fn cluster_survives_server_exit_only_after_a_drain() {
     let output = local.run("node drain ps-2 --yes");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     local.terminate("servers", 2);
-    wait_for("the server exits", || local.children().len() == 3);
+    wait_until("the server exits", || local.children().len() == 3);
     // `node remove` waits until the cluster has detected the exit.
     let removed = local.run("node remove ps-2 --yes");
     assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
     // The name can be reused.
     assert_eq!(json("-o json scale ps 3 --yes", &dir)["started"][0], "ps-2");
     local.terminate("servers", 1);
-    wait_for("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
+    wait_until("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
     assert!(!local.psctl.wait().expect("ended").success());
 }
 
@@ -377,7 +356,7 @@ fn interrupted_sparse_bench_deletes_its_job() {
     let bench = local.command(line).stdout(Stdio::null()).spawn();
     let mut bench = bench.expect("psctl starts");
     let jobs = || runtime().block_on(local.coordinators().cluster()).expect("answered").jobs.len();
-    wait_for("the benchmark creates its job", || jobs() == 1);
+    wait_until("the benchmark creates its job", || jobs() == 1);
     kill_process(Pid::from_child(&bench), Signal::INT).expect("signal");
     assert!(!bench.wait().expect("ends").success());
     assert_eq!(jobs(), 0);
@@ -389,7 +368,7 @@ fn cluster_stops_if_a_member_coordinator_exits() {
     let dir = root.path().join("cluster");
     let mut local = Local::start_with((3, 1), &dir);
     local.terminate("coordinators", 2);
-    wait_for("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
+    wait_until("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
     assert!(!local.psctl.wait().expect("ended").success());
 }
 
@@ -421,7 +400,9 @@ fn failed_server_start_and_killed_cluster_are_reported() {
     let children = local.children();
     local.psctl.kill().expect("killed");
     local.psctl.wait().expect("reaped");
-    wait_for("the child processes exit", || children.iter().all(|child| parent(*child).is_none()));
+    wait_until("the child processes exit", || {
+        children.iter().all(|child| parent(*child).is_none())
+    });
     let (status, error) = fails("scale ps 2 --yes", &dir);
     assert!(status == Some(1) && error.contains("was killed"), "{error}");
 }

@@ -1,16 +1,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use downpour_local::testing::wait_for;
 use downpour_predict::testing::{ROWS, TinyJob};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::{Client, Response, Server, eventually, user};
+use crate::support::{Client, Response, Server, user};
 
 /// Waits for `version`, and returns the response for `name` from it.
 fn score(server: &Server, version: &str, name: &str) -> Response {
-    eventually(|| {
-        Some(server.infer(&user(name))).filter(|it| it.json()["model_version"] == version)
+    wait_for(&format!("version {version} is served"), || {
+        Some(server.infer(&user(name)))
+            .filter(|response| response.json()["model_version"] == version)
     })
 }
 

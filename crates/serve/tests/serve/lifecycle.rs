@@ -2,10 +2,11 @@
 
 use std::io::Read as _;
 
+use downpour_local::testing::wait_until;
 use serde_json::json;
 
 use crate::grpc;
-use crate::support::{Client, INFER, Server, command, eventually, input, request, user};
+use crate::support::{Client, INFER, Server, command, input, request, user};
 
 /// With this flag, a batch waits until it is full.
 const WAIT: &str = "--batch-delay-ms=600000";
@@ -70,7 +71,7 @@ fn memory_of_waiting_requests_is_bounded() {
 fn draining_server_is_not_ready_but_scores() {
     let server = Server::start("--drain-ms=600000");
     server.terminate();
-    eventually(|| (server.get("/v2/health/ready").status == 503).then_some(()));
+    wait_until("the server is not ready", || server.get("/v2/health/ready").status == 503);
     assert_eq!(server.get("/v2/health/live").status, 200);
     server.infer(&user("ada")).assert_logits(&[1.]);
 }

@@ -4,8 +4,9 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use downpour_local::testing::{wait_for, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -14,18 +15,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn command() -> Command {
     Command::new(env!("CARGO_BIN_EXE_downpour-serve"))
-}
-
-/// Returns the first value of `condition`.
-pub(crate) fn eventually<T>(mut condition: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(value) = condition() {
-            return value;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 pub(crate) struct Server {
@@ -62,7 +51,7 @@ impl Server {
     }
 
     pub(crate) fn logged_address(&mut self, message: &str) -> String {
-        eventually(|| {
+        wait_for("the server listens", || {
             assert!(self.child.try_wait().unwrap().is_none(), "the server exited");
             let log = self.log();
             let line: Value = log.lines().find(|line| line.contains(message))?.parse().ok()?;
@@ -85,7 +74,7 @@ impl Server {
     }
 
     pub(crate) fn wait_for(&self, series: &str, value: f64) {
-        eventually(|| (self.metric(series)? == value).then_some(()));
+        wait_until(&format!("{series} is {value}"), || self.metric(series) == Some(value));
     }
 
     pub(crate) fn terminate(&self) {
@@ -94,7 +83,7 @@ impl Server {
     }
 
     pub(crate) fn exit_status(&mut self) -> ExitStatus {
-        eventually(|| self.child.try_wait().unwrap())
+        wait_for("the server exits", || self.child.try_wait().unwrap())
     }
 }
 

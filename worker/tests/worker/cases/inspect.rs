@@ -1,12 +1,12 @@
 //! Cases for `psctl data inspect`: its schemas train, and its estimates match real jobs.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use downpour::engine::batch::TableGradient;
 use downpour::engine::{CancellationToken, Cluster, OnNonFinite, Table};
 use downpour::models::Kind;
 use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder, Schema};
+use downpour_local::testing::wait_for;
 use serde_json::Value;
 
 use super::{Case, assert_contains};
@@ -29,15 +29,10 @@ fn assert_close(what: &str, estimated: &Value, measured: &Value, tolerance: f64)
 /// Compares an estimate with `psctl job list`, once the servers have reported at least `rows`.
 #[track_caller]
 fn assert_job_size(case: &Case, job: &str, estimate: &Value, rows: u64) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let measured = loop {
+    let measured = wait_for(&format!("the job has {rows} rows"), || {
         let measured = case.ok(&format!("psctl job describe {job} -o json")).json();
-        if measured["rows"].as_u64().unwrap() >= rows {
-            break measured;
-        }
-        assert!(Instant::now() < deadline, "{} of {rows} rows", measured["rows"]);
-        std::thread::sleep(Duration::from_millis(100));
-    };
+        (measured["rows"].as_u64().unwrap() >= rows).then_some(measured)
+    });
     assert_close("rows", &estimate["rows"], &measured["rows"], 0.03);
     assert_close("bytes", &estimate["bytes"], &measured["bytes"], 0.05);
 }

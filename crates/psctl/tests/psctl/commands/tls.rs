@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use downpour_local::certs::{Authority, YEAR};
+use downpour_local::testing::wait_until;
 use downpour_local::{LocalCluster, Options};
 use downpour_proto::access::{self, Identity, PATH_PREFIX, PERMISSIONS, Role};
 use downpour_proto::frame::vectored::{Gather, Segments};
@@ -23,7 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use super::{psctl, wait_for};
+use super::psctl;
 
 struct Secured {
     cluster: LocalCluster,
@@ -328,7 +329,7 @@ async fn new_ca_takes_over_without_a_restart() {
         }
     }
     let operator = new.path().join("operator");
-    wait_for("the coordinator reloads", || secured.psctl(Some(&operator), "status").is_ok());
+    wait_until("the coordinator reloads", || secured.psctl(Some(&operator), "status").is_ok());
     assert!(secured.psctl(Some(&secured.dir("operator")), "status").is_err());
     let credentials = Some(Credentials::load(&operator).unwrap());
     while stream::diagnose(address, Role::Server, credentials.clone()).await.is_some() {
