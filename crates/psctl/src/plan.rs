@@ -1,12 +1,11 @@
 //! Planning, cost estimates and progress reporting for the commands that move shards.
 
-mod progress;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error, TransferCost};
+use downpour_predict::export::BYTES;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 use serde::Serialize;
@@ -14,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::{Confirm, Exit};
 use crate::output::{self, Format, Row, bytes, count, plural, table};
+use crate::progress::Progress;
 use crate::view::{Cluster, Shard};
-pub(crate) use progress::Progress;
 
 /// Interval between polls of the moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -359,7 +358,7 @@ async fn poll_cluster(
     match timeout(left, coordinators.cluster()).await {
         Ok(Ok(cluster)) => Ok(Some(cluster.into())),
         Ok(Err(error @ Error::Deadline { .. })) if Instant::now() < deadline => {
-            progress.note(&format!("{error}; retrying"));
+            progress.print(&format!("{error}; retrying"));
             Ok(None)
         }
         Ok(Err(error)) => Err(error.into()),
@@ -380,7 +379,7 @@ async fn until_none(
     pending: impl Fn(&Cluster) -> Vec<u64>,
 ) -> anyhow::Result<Cluster> {
     let deadline = Instant::now() + wait_timeout;
-    let mut progress = Progress::new(format);
+    let progress = Progress::new(format);
     loop {
         let Some(cluster) = poll_cluster(coordinators, deadline, &progress).await? else {
             continue;
@@ -390,7 +389,8 @@ async fn until_none(
         if left == 0 {
             return Ok(cluster);
         }
-        progress.update(pending.iter().sum(), &format!("{left} {label} remaining"));
+        progress.set_detail(format!("{left} {label} remaining"));
+        progress.set_left("moved", pending.iter().sum(), BYTES);
         if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
                 "{left} {label} did not finish within {} and continue in the background; see \
@@ -410,12 +410,13 @@ pub(crate) fn hosted<'a>(cluster: &'a Cluster, name: &str) -> Vec<&'a Shard> {
 }
 
 /// Shows the progress of a drain, given the shards that are still on the server `name`.
-pub(crate) fn show_drain(progress: &mut Progress, hosted: &[&Shard], name: &str) {
+pub(crate) fn show_drain(progress: &Progress, hosted: &[&Shard], name: &str) {
     let description = match hosted.len() as u64 {
         0 => format!("all shards have moved off {name}; waiting for it to drop its replicas"),
         left => format!("{} remaining on {name}", plural(count(left), "replica")),
     };
-    progress.update(hosted.iter().map(|shard| shard.unsent_bytes).sum(), &description);
+    progress.set_detail(description);
+    progress.set_left("moved", hosted.iter().map(|shard| shard.unsent_bytes).sum(), BYTES);
 }
 
 /// Waits until a server is in no in-sync set and reports that it has dropped all replicas. After
@@ -428,7 +429,7 @@ pub(crate) async fn wait_drained(
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let deadline = started + wait_timeout;
-    let mut progress = Progress::new(format);
+    let progress = Progress::new(format);
     let mut reported_stuck = BTreeSet::new();
     loop {
         let Some(cluster) = poll_cluster(coordinators, deadline, &progress).await? else {
@@ -443,11 +444,11 @@ pub(crate) async fn wait_drained(
             print_status!("{name} is drained");
             return Ok(());
         }
-        show_drain(&mut progress, &hosted, name);
+        show_drain(&progress, &hosted, name);
         let stuck = hosted.iter().filter(|shard| shard.moving.is_none());
         for Shard { job, .. } in stuck.filter(|_| started.elapsed() > STUCK_AFTER) {
             if reported_stuck.insert(job.clone()) {
-                progress.note(&format!(
+                progress.print(&format!(
                     "shards of {job} are waiting for a destination: an open server with no replica \
                      of the same shard"
                 ));

@@ -188,7 +188,7 @@ async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(String, Option<Str
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
             if let Ok((_, saving)) = coordinators.checkpoints(job).await {
-                bar.set("saved", saving.shards.into(), shards.into(), "shards");
+                bar.set("saved", saving.shards.into(), u64::from(shards), "shards");
             }
         }
     };

@@ -11,13 +11,13 @@ use arrow_array::{ArrayRef, FixedSizeListArray, Float32Array};
 use arrow_schema::{DataType, Field};
 use downpour_data::{Encoder, FileSpec, Rows, Unlabeled};
 use downpour_predict::{Drift, Output, Predictor, Report, Tally};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use self::sink::Sink;
 use crate::cli::Exit;
 use crate::output::{self, Format, count};
+use crate::progress::Progress;
 
 /// Chunks per thread that may be in progress or waiting to be written.
 const CHUNKS_PER_THREAD: usize = 4;
@@ -117,13 +117,6 @@ pub(super) fn with_flags(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// Returns a progress bar that disappears when it is dropped.
-pub(super) fn progress(length: u64, unit: &str) -> anyhow::Result<ProgressBar> {
-    let template = "{wide_bar} {human_pos}/{human_len} {msg}, {eta} left";
-    let bar = ProgressBar::new(length).with_style(ProgressStyle::with_template(template)?);
-    Ok(bar.with_message(unit.to_owned()).with_finish(ProgressFinish::AndClear))
-}
-
 /// Returns `name`, with `suffix` if that is needed to tell it from `fields`. Spark and SQL ignore
 /// the case of names.
 pub(super) fn unused_name(fields: &[Field], name: &str, suffix: &str) -> String {
@@ -149,7 +142,7 @@ struct Summary {
 }
 
 pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    let summary = args.predict().map_err(with_flags)?;
+    let summary = args.predict(format).map_err(with_flags)?;
     let printed = match format {
         Format::Json => output::json(&summary),
         Format::Table => output::line(&summary.text()),
@@ -162,7 +155,7 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
 }
 
 impl Args {
-    fn predict(&self) -> anyhow::Result<Summary> {
+    fn predict(&self, format: Format) -> anyhow::Result<Summary> {
         let (start, destination) = (Instant::now(), self.common.destination()?);
         let model = Predictor::load(&self.common.model)?;
         let outputs = self.outputs(&model)?;
@@ -190,7 +183,7 @@ impl Args {
         warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
         let columns = fields.iter().map(|field| field.name().clone()).collect();
         let mut sink = Sink::new(destination, fields)?;
-        let tally = score(&model, &data, &outputs, self.common.threads(), &mut sink)?;
+        let tally = score(&model, &data, &outputs, self.common.threads(), &mut sink, format)?;
         sink.publish()?;
         let report = model.report(&tally);
         Ok(Summary {
@@ -244,6 +237,7 @@ fn score(
     outputs: &[usize],
     threads: NonZeroUsize,
     sink: &mut Sink,
+    format: Format,
 ) -> anyhow::Result<Tally> {
     let encoder = Encoder::new(model.schema().clone());
     let score_chunk = |rows: downpour_data::Result<Rows>, tally: &mut Tally| {
@@ -254,7 +248,9 @@ fn score(
         }
         anyhow::Ok((task, chunk.rows.len(), columns))
     };
-    let (chunks, bar) = (data.rows()?, progress(data.summary().rows, "rows")?);
+    let chunks = data.rows()?;
+    let total = data.summary().rows;
+    let bar = Progress::new(format);
     // The bound on `results` also limits `jobs`.
     let (add_result, results) = mpsc::sync_channel(CHUNKS_PER_THREAD * threads.get());
     let (add_job, jobs) = mpsc::channel::<(_, mpsc::SyncSender<_>)>();
@@ -280,7 +276,7 @@ fn score(
             let (task, rows, columns) = result.recv().context("a scoring thread failed")??;
             sink.start_task(task)?;
             sink.write(columns)?;
-            bar.inc(rows as u64);
+            bar.add("scored", rows as u64, total, "rows");
         }
         let mut tally = model.tally();
         for worker in workers {

@@ -2,19 +2,19 @@
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arrow_array::{Float32Array, Int32Array, UInt32Array};
 use arrow_schema::{DataType, Field};
 use arrow_select::take::take;
 use downpour_predict::Predictor;
 use downpour_predict::recommend::{Match, Recommender, Side};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use super::predict::sink::Sink;
-use super::predict::{Common, progress, unused_name, with_flags};
+use super::predict::{Common, unused_name, with_flags};
 use crate::output::{self, Format, count};
+use crate::progress::Progress;
 
 /// A thread searches for at most this many users, or matches, before the results are written.
 const USERS_PER_THREAD: usize = 1024;
@@ -77,7 +77,7 @@ struct Summary {
 }
 
 pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    output::properties(format, &args.recommend().map_err(with_flags)?, |it| {
+    output::properties(format, &args.recommend(format).map_err(with_flags)?, |it| {
         vec![
             ("Model", format!("{}, version {}", it.job, it.version)),
             ("Output", it.to.clone()),
@@ -96,21 +96,21 @@ impl Args {
         if paths.is_empty() { &self.data } else { paths }
     }
 
-    fn read(&self, model: &Predictor) -> anyhow::Result<Recommender> {
+    fn read(&self, model: &Predictor, format: Format) -> anyhow::Result<Recommender> {
         let sides = [(&self.users, &self.user_id), (&self.items, &self.item_id)]
             .map(|(paths, id)| Side { paths: self.or_data(paths), id: id.as_deref() });
         let exclude = if self.include_seen { &[] } else { self.or_data(&self.exclude) };
-        let style = ProgressStyle::with_template("{spinner} reading: {human_pos} rows")?;
-        let bar = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
-        bar.enable_steady_tick(Duration::from_millis(200));
         let file = self.common.file_spec(model)?;
-        Ok(Recommender::new(model, sides, exclude, &file, &|rows| bar.inc(rows))?)
+        let bar = Progress::new(format);
+        Ok(Recommender::new(model, sides, exclude, &file, &|rows| {
+            bar.add("read", rows, None, "rows");
+        })?)
     }
 
-    fn recommend(&self) -> anyhow::Result<Summary> {
+    fn recommend(&self, format: Format) -> anyhow::Result<Summary> {
         let (start, destination) = (Instant::now(), self.common.destination()?);
         let model = Predictor::load(&self.common.model)?;
-        let found = self.read(&model)?;
+        let found = self.read(&model, format)?;
         let Recommender { users, items, warnings, files, .. } = &found;
         destination.check_is_none_of(files.iter().map(String::as_str))?;
         warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
@@ -129,7 +129,8 @@ impl Args {
         let mut sink = Sink::new(destination, fields)?;
         let (k, threads) = (self.k.get().min(items.ids.len()), self.common.threads());
         let step = (MATCHES_PER_THREAD / k.max(1)).clamp(1, USERS_PER_THREAD) * threads.get();
-        let (bar, mut rows) = (progress(users.ids.len() as u64, "users")?, 0);
+        let bar = Progress::new(format);
+        let mut rows = 0;
         for first in (0..users.ids.len()).step_by(step) {
             let end = users.ids.len().min(first + step);
             let matches = found.top(first..end, k, threads);
@@ -144,7 +145,7 @@ impl Args {
                 Arc::new(Float32Array::from_iter_values(matches.iter().map(|it| it.score))),
             ])?;
             rows += matches.len();
-            bar.set_position(end as u64);
+            bar.set("ranked", end as u64, users.ids.len() as u64, "users");
         }
         sink.publish()?;
         Ok(Summary {

@@ -4,12 +4,12 @@ mod storage;
 
 use anyhow::Context as _;
 use downpour_engine::{CancellationToken, Cluster, ImportOptions, OptimizerSpec, VectorFiles};
-use indicatif::ProgressBar;
 use serde::Serialize;
 
 use super::job;
 use crate::cli::{Connection, noop_yes_flag};
 use crate::output::{self, Format, count};
+use crate::progress::Progress;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -95,7 +95,7 @@ impl Command {
             print_status!("`downpour-worker init` creates a job without training it");
         })?;
         // The engine blocks, and has a runtime of its own.
-        let imported = std::thread::spawn(|| import(args)).join();
+        let imported = std::thread::spawn(move || import(args, format)).join();
         let imported = imported.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         output::properties(format, &imported, |imported| {
             let rows = if imported.dry_run { "Rows to import" } else { "Rows imported" };
@@ -110,7 +110,7 @@ impl Command {
     }
 }
 
-fn import(args: ImportArgs) -> anyhow::Result<Imported> {
+fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
     let ImportArgs { job: name, table, connection, dry_run, .. } = args;
     let cluster = Cluster::connect_timeout(
         &connection.coordinators,
@@ -130,19 +130,18 @@ fn import(args: ImportArgs) -> anyhow::Result<Imported> {
         keys: args.keys,
         whole_rows: args.whole_rows,
     };
-    let bar = ProgressBar::new_spinner();
-    let import = job
-        .import(&table, options, |rows| bar.set_message(format!("checked {} rows", count(rows))));
-    bar.finish_and_clear();
+    let bar = Progress::new(format);
+    let import = job.import(&table, options, |rows| bar.set("checked", rows, None, "rows"));
+    bar.clear();
     let import = import?;
     if !dry_run {
         // Freeze first, so that running workers cannot change the imported rows.
         if args.freeze {
             job.set_optimizer(&table, |optimizer| OptimizerSpec { frozen: true, ..optimizer })?;
         }
-        let bar = ProgressBar::new(import.rows);
-        let imported = import.run(|rows| bar.set_position(rows));
-        bar.finish_and_clear();
+        let bar = Progress::new(format);
+        let imported = import.run(|rows| bar.set("imported", rows, import.rows, "rows"));
+        bar.clear();
         imported?;
         let saved = import.save().context("the rows are imported, but not yet in a checkpoint")?;
         if let Some(checkpoint) = saved {

@@ -102,7 +102,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         let progress = |saving: &CheckpointProgress| {
             // The count returns to 0 when the checkpoint ends.
             saved = saving.shards.max(saved);
-            bar.set("saved", saved.into(), job.shards.into(), "shards");
+            bar.set("saved", saved.into(), u64::from(job.shards), "shards");
             if let Some(problem) = &saving.problem {
                 super::report_retry(&bar, &mut reported, problem);
             }

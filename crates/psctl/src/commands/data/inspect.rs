@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use downpour_data::profile::{Profile, Scan, Scanned, Statistics, TableKeys};
 use downpour_data::{Dataset as _, Files, Schema, Spec, open_all_columns};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::columns::{self, Column, approximate};
 use super::memory::{self, Estimate};
 use crate::cli::Exit;
 use crate::output::{self, Format, bytes, count};
+use crate::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     report.warn(files.summary().warnings.iter().cloned().chain(header_warning(&files, &schema)));
     let mut profile = Profile::new(&schema.spec().missing);
     if !args.estimate_only {
-        profile = report.count(args.scan(&files, &profile, "columns")?);
+        profile = report.count(args.scan(&files, &profile, "read the columns of", format)?);
         report.warn(profile.warnings());
         report.columns = profile.columns.iter().map(Column::new).collect();
     }
@@ -135,7 +135,12 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     if is_estimated {
         let files = files.with_schema(&schema)?;
         let schema = schema.clone().with_list_lengths(&files)?;
-        let keys = report.count(args.scan(&files, &TableKeys::new(schema.clone()), "keys")?);
+        let keys = report.count(args.scan(
+            &files,
+            &TableKeys::new(schema.clone()),
+            "counted the keys of",
+            format,
+        )?);
         let estimate = args.job.estimate(&schema, &keys.tables, report.sampled_rows.is_some())?;
         if format == Format::Table {
             let head = if args.estimate_only { report.text() + "\n" } else { String::new() };
@@ -193,7 +198,8 @@ impl Args {
         &self,
         files: &Files,
         empty: &S,
-        of: &str,
+        verb: &'static str,
+        format: Format,
     ) -> anyhow::Result<Scanned<S>> {
         let rows = files.summary().rows;
         let cores = || std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
@@ -201,13 +207,9 @@ impl Args {
             threads: self.threads.unwrap_or_else(cores),
             sample_rows: self.sample.filter(|sample| *sample < rows),
         };
-        let template = "reading {msg} {wide_bar} {human_pos}/{human_len} rows, {eta} left";
-        let bar = ProgressBar::new(scan.sample_rows.unwrap_or(rows))
-            .with_style(ProgressStyle::with_template(template)?)
-            .with_message(of.to_owned());
-        let scanned = scan.run(files, empty, |rows| bar.inc(rows));
-        bar.finish_and_clear();
-        Ok(scanned?)
+        let total = scan.sample_rows.unwrap_or(rows);
+        let bar = Progress::new(format);
+        Ok(scan.run(files, empty, |rows| bar.add(verb, rows, total, "rows"))?)
     }
 }
 

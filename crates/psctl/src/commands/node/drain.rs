@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::{Connection, Exit};
 use crate::output::{Format, count, plural};
-use crate::plan::{self, Options, Plan, Progress};
+use crate::plan::{self, Options, Plan};
+use crate::progress::Progress;
 
 /// Interval between polls of a partial drain. The coordinator computes a plan for each one.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -95,7 +96,7 @@ async fn wait_partial(
     format: Format,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + args.options.wait();
-    let mut progress = Progress::new(format);
+    let progress = Progress::new(format);
     while Instant::now() < deadline {
         let planned = coordinators.plan_drain(&[node]).await?;
         let cluster = coordinators.cluster().await?;
@@ -115,7 +116,7 @@ async fn wait_partial(
             print_status!("{} is drained except for {stuck} without a destination", args.name);
             return Ok(());
         }
-        plan::show_drain(&mut progress, &hosted, &args.name);
+        plan::show_drain(&progress, &hosted, &args.name);
         sleep(POLL_INTERVAL).await;
     }
     drop(progress);
