@@ -103,6 +103,13 @@ class Cluster:
     Attributes:
         address: The coordinators, in the format of `connect` and `psctl --coordinators`.
         dashboard: The URL of the dashboard if this process started the cluster, and otherwise None.
+
+    Examples:
+        >>> with downpour.connect(cluster.address) as connection:
+        ...     job = connection.job("trial")
+        ...     "trial" in connection.jobs()
+        ...     connection.delete_job("trial")
+        True
     """
 
     def __init__(

@@ -38,6 +38,18 @@ class Job:
         checkpoints: The URI of the job's checkpoint location, if it has one.
         encoding: The version of the rules by which values and strings become the job's keys
             (docs/reference/schema.md).
+
+    Examples:
+        >>> job, model = cluster.job("clicks"), Net()
+        >>> optimizer = job.optimizer(model)
+        >>> for batch in job.loader("clicks.csv", schema):
+        ...     loss = torch.nn.BCEWithLogitsLoss()(model(batch), batch.labels)
+        ...     optimizer.zero_grad()
+        ...     loss.backward()
+        ...     optimizer.step()
+        >>> job.evaluate("clicks.csv")["samples"]
+        4
+        >>> job.close()
     """
 
     def __init__(
@@ -371,7 +383,7 @@ class Job:
         The export is made from a new checkpoint, for which a job on a local cluster needs no
         location. The network is converted to ONNX, which requires the `onnx` extra, and is compared
         with PyTorch. It is also stored with the job, so that `psctl export` and `downpour-serve
-        --follow` can use later checkpoints (docs/guides/python-sdk.md#export).
+        --follow` can use later checkpoints (docs/guides/export.md).
 
         Args:
             path: A directory or an `s3://` URI, which must be empty or not exist.

@@ -44,6 +44,17 @@ class Model:
         version: The name of the checkpoint that was exported.
         inputs: The columns that a frame must have.
         outputs: The columns that the model predicts.
+
+    Examples:
+        >>> job = cluster.job("exported")
+        >>> optimizer = job.optimizer(Net())
+        >>> for batch in job.loader("clicks.csv", schema):
+        ...     pass  # Train here.
+        >>> summary = job.export("model")
+        >>> model = downpour.load("model")
+        >>> offers = {"user": ["ada", "eve"], "item": ["book", "pen"], "price": [4.5, 1.5]}
+        >>> model.predict(offers)["click"].shape
+        (2,)
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

@@ -28,6 +28,10 @@ class Storage:
 
     Raises:
         UsageError: A setting is invalid.
+
+    Examples:
+        >>> storage = downpour.Storage(precision="bf16", admit_after=3, max_bytes="20GiB")
+        >>> users = downpour.nn.Embedding("user", 32, storage=storage)
     """
 
     precision: str | None = None

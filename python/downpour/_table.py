@@ -19,6 +19,14 @@ class Table:
     Attributes:
         name: The table's name.
         dim: The number of floats in a row.
+
+    Examples:
+        >>> job = cluster.job("vectors")
+        >>> optimizer = job.optimizer(downpour.nn.Embedding("word", 2))
+        >>> table = job.table("word")
+        >>> table.write(["rain", "snow"], [[1.0, 2.0], [3.0, 4.0]])
+        >>> table.read(["snow"]).tolist()
+        [[3.0, 4.0]]
     """
 
     def __init__(self, job: "Job", name: str) -> None:

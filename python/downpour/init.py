@@ -12,7 +12,12 @@ __all__ = ["Constant", "Initializer", "Normal", "Uniform"]
 
 
 class Initializer:
-    """The base class of `Normal`, `Uniform` and `Constant`."""
+    """The base class of `Normal`, `Uniform` and `Constant`.
+
+    Examples:
+        >>> init = downpour.init.Normal(std=0.1)
+        >>> tables = downpour.nn.EmbeddingBagCollection.from_schema(schema, init=init)
+    """
 
     def _definition(self) -> tuple[str, float, float]:
         raise NotImplementedError
@@ -20,7 +25,11 @@ class Initializer:
 
 @dataclass(frozen=True)
 class Normal(Initializer):
-    """A normal distribution. `torch.nn.Embedding` corresponds to `Normal(std=1.0)`."""
+    """A normal distribution. `torch.nn.Embedding` corresponds to `Normal(std=1.0)`.
+
+    Examples:
+        >>> items = downpour.nn.Embedding("item", 16, init=downpour.init.Normal(std=1.0))
+    """
 
     mean: float = 0.0
     std: float = 0.01
@@ -31,7 +40,11 @@ class Normal(Initializer):
 
 @dataclass(frozen=True)
 class Uniform(Initializer):
-    """A uniform distribution between `low` and `high`."""
+    """A uniform distribution between `low` and `high`.
+
+    Examples:
+        >>> items = downpour.nn.Embedding("item", 16, init=downpour.init.Uniform(-0.05, 0.05))
+    """
 
     low: float
     high: float
@@ -43,7 +56,14 @@ class Uniform(Initializer):
 
 @dataclass(frozen=True)
 class Constant(Initializer):
-    """The same value in every element."""
+    """The same value in every element.
+
+    Examples:
+        >>> bias = downpour.nn.Embedding("bias", 1, init=downpour.init.Constant(0.5))
+        >>> optimizer = cluster.job("constant").optimizer(bias)
+        >>> bias(["any ID"]).tolist()
+        [[0.5]]
+    """
 
     value: float = 0.0
 

@@ -5,20 +5,21 @@ import json
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from mlflow_server import free_port
+from pages import blocks, run
 from support import PROGRAMS, start_spark, train_builtin, write_parquet
-from test_guides import ROOT, blocks, run
 from test_serve import clients, serve  # noqa: F401
 
 import downpour
 
 pytestmark = pytest.mark.full
 
+ROOT = Path(__file__).parents[2]
 EXACT_INTEGERS = "spark.sql.execution.pythonUDF.pandas.preferIntExtensionDtype"
 SCHEMA = """dim = 4
 [[key]]
@@ -63,19 +64,7 @@ def spark(mlflow_url):
 
 def test_guide_runs(spark, experiment, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    address, servers, start = f"127.0.0.1:{free_port()}", [], subprocess.Popen.__init__
-
-    def record(process, command, *args, **options):
-        servers.extend([process] * (command[0] == "downpour-serve"))
-        start(process, command, *args, **options)
-
-    monkeypatch.setattr(subprocess.Popen, "__init__", record)
-    sources = [it.replace("127.0.0.1:8080", address) for it in blocks("end-to-end.md")]
-    try:
-        scope = run("end-to-end.md", sources)
-    finally:
-        for server in servers:
-            server.kill()
+    scope = run(blocks("guides/end-to-end.md"), tmp_path)
     tracked = experiment.run()
     assert tracked.info.status == "FINISHED"
     assert tracked.data.metrics["final/auc"] == scope["report"]["auc"] > 0.75

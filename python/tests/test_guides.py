@@ -1,83 +1,112 @@
-"""Runs the code of the Python guides. test_torchrec.py runs the diff with the real TorchRec."""
+"""Runs the documentation. test_torchrec.py runs the diff with the real TorchRec."""
 
-import logging
-import re
-import shutil
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
+from pages import DOCS, Block, blocks, parse, run
 
 import downpour
 
-ROOT = Path(__file__).parents[2]
+#: A test of their own runs these pages, and checks their results.
+CHECKED = {
+    "getting-started/first-model.md",
+    "guides/end-to-end.md",
+    "guides/from-pytorch.md",
+    "guides/from-torchrec.md",
+    "guides/predict.md",
+    "guides/python-sdk.md",
+}
+#: These pages run only in the full tier, by prefix.
+SLOW = (
+    "getting-started/installation.md",
+    "getting-started/training-script.md",
+    "getting-started/your-own-data.md",
+    "guides/big-models.md",
+    "guides/early-stopping.md",
+    "guides/elastic-workers.md",
+    "guides/gpus.md",
+    "guides/hyperparameters.md",
+    "guides/resume.md",
+    "guides/serving.md",
+    "guides/tuning.md",
+    "guides/warm-start.md",
+    "operations/",
+)
 
 
-def blocks(page, side="+"):
-    """Yields the Python blocks of a page, and one side of its diffs, at their own line numbers."""
-    path = ROOT / "docs/guides" / page
-    text = path.read_text()
-    for match in re.finditer(r"^```(python|diff)\n(.*?)^```", text, re.M | re.S):
-        lines = match[2].splitlines()
-        if match[1] == "diff":
-            assert all(line[:1] in " +-" for line in lines)
-            lines = [line[1:] if line[:1] in (" ", side) else "" for line in lines]
-        if match[1] == "diff" or side == "+":
-            yield "\n" * text.count("\n", 0, match.start(2)) + "\n".join(lines)
+def other_pages():
+    for folder in ("getting-started", "guides", "operations"):
+        for path in sorted((DOCS / folder).glob("*.md")):
+            page = f"{folder}/{path.name}"
+            if page not in CHECKED and blocks(page):
+                yield pytest.param(page, marks=[pytest.mark.full] if page.startswith(SLOW) else [])
 
 
-def run(page, sources):
-    """Runs the blocks as one program, closes its connections and returns its variables."""
-    connect, clusters, scope = downpour.connect, [], {"__name__": "__main__"}
-    torch.manual_seed(0)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(downpour, "connect", lambda: clusters.append(connect()) or clusters[-1])
-        try:
-            for source in sources:
-                exec(compile(source, ROOT / "docs/guides" / page, "exec"), scope)
-        finally:
-            for cluster in clusters:
-                cluster.close()
-    return scope
+@pytest.mark.parametrize("page", list(other_pages()))
+def test_page_runs(page, tmp_path):
+    run(blocks(page), tmp_path)
 
 
-def assert_diff_learns(page, side):
+def test_first_model_learns_and_is_served(tmp_path):
+    scope = run(blocks("getting-started/first-model.md"), tmp_path)
+    assert scope["report"]["auc"] > 0.8
+    liked, other = scope["predictor"].predict(scope["offers"])["click"]
+    assert liked > other + 0.4
+    assert scope["served"] == pytest.approx([liked, other])
+
+
+def assert_diff_learns(page, side, directory):
+    program = blocks(f"guides/{page}", side)
+    # The blocks after the diff continue its new side.
+    scope = run(program if side == "+" else program[:1], directory)
     # A model that has learned nothing has a loss of 0.69.
-    assert run(page, blocks(page, side))["loss"] < 0.5
+    assert scope["loss"] < 0.5
 
 
 @pytest.mark.parametrize("side", "-+")
-def test_pytorch_diff_learns(side):
-    assert_diff_learns("from-pytorch.md", side)
+def test_pytorch_diff_learns(side, tmp_path):
+    assert_diff_learns("from-pytorch.md", side, tmp_path)
 
 
-def test_new_side_of_torchrec_diff_learns(monkeypatch):
+def test_new_side_of_torchrec_diff_learns(monkeypatch, tmp_path):
     classes = dict.fromkeys(["EmbeddingBagConfig", "KeyedJaggedTensor"], SimpleNamespace)
     monkeypatch.setitem(sys.modules, "torchrec", SimpleNamespace(**classes))
-    assert_diff_learns("from-torchrec.md", "+")
+    assert_diff_learns("from-torchrec.md", "+", tmp_path)
 
 
-def test_sdk_guide_runs(tmp_path, monkeypatch, request):
-    # The environment of test_torchrec.py imports this file too, and has no PyArrow.
-    from pyarrow import parquet
-
-    sources = [it.replace("/tmp/", f"{tmp_path}/") for it in blocks("python-sdk.md")]
-    # The test build reads and trains slowly, so the guide gets the start of each file.
-    data = tmp_path / "data/datasets/adult"
-    data.mkdir(parents=True)
-    shutil.copy(ROOT / "data/datasets/adult.toml", data.parent)
-    for name in ("train.parquet", "test.parquet"):
-        table = parquet.read_table(ROOT / "data/datasets/adult" / name)
-        parquet.write_table(table.slice(0, 2000), data / name)
-    monkeypatch.chdir(tmp_path)
+def test_sdk_guide_runs(tmp_path, monkeypatch):
     launcher = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     for name, value in launcher.items():
         monkeypatch.setenv(name, value)
-    logger = logging.getLogger("downpour")
-    request.addfinalizer(lambda level=logger.level: logger.setLevel(level))
-    scope = run("python-sdk.md", sources)
-    labels = [batch.labels for batch in downpour.Dataset(scope["TEST"], scope["schema"])]
-    assert downpour.metrics.auc(scope["scores"], torch.cat(labels)) > 0.8
-    assert (tmp_path / "downpour-sdk/shop/dense.onnx").exists()
+    scope = run(blocks("guides/python-sdk.md"), tmp_path)
+    test = downpour.Dataset(tmp_path / "project" / scope["TEST"], scope["schema"])
+    assert downpour.metrics.auc(scope["scores"], torch.cat([batch.labels for batch in test])) > 0.8
+    assert (tmp_path / "project/shop-model/dense.onnx").exists()
+
+
+@pytest.mark.full
+def test_predict_guide_scores_and_recommends(tmp_path):
+    scope = run(blocks("guides/predict.md"), tmp_path)
+    liked, other = scope["frame"]["probability"]
+    assert 0 < other < liked < 1
+    assert (tmp_path / "project/top.csv").read_text().startswith("user,item,rank,score\n")
+
+
+def test_every_unmarked_block_is_found():
+    text = (
+        "```sh\na\n```\n<!-- not tested: needs a GPU -->\n```sh\nb\n```\n```toml\nc\n```\n"
+        "[link](cluster.md#start-a-cluster)\n  ```python\n  d\n  ```\n```diff\n-e\n+f\n```\n"
+        "<!-- page not tested: needs Kubernetes -->\n```sh\ng\n```"
+    )
+    found = [getattr(item, "code", item).strip() for item in parse("page.md", text)]
+    assert found == ["a", "cluster.md#start-a-cluster", "d", "f"]
+
+
+def test_shell_keeps_its_state_and_reports_a_failure(tmp_path):
+    # The second block passes only without the programs that the wheel lacks.
+    lines = ["name=downpour-worker", 'test -z "$(command -v $name)"', "false | cat\ntrue"]
+    program = [Block("page.md", "", line, "sh", f"{code}\n") for line, code in enumerate(lines)]
+    with pytest.raises(AssertionError, match=r"page\.md:2 exited with status 1"):
+        run(program, tmp_path)

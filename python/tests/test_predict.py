@@ -20,7 +20,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from test_guides import blocks
 
 import downpour
 from downpour._programs import LAUNCHER
@@ -250,10 +249,3 @@ def test_psctl_leaves_nothing_after_a_signal(tmp_path, number):
         process.send_signal(number)
     assert process.returncode == -number
     assert list(tmp_path.iterdir()) == [source]
-
-
-@pytest.mark.full
-def test_guide_runs():
-    [source], scope = blocks("predict.md"), {}
-    exec(source.replace("models/ctr", str(MODEL)), scope)
-    assert_logits({"click": scope["frame"]["probability"]}, [1.825, -1])

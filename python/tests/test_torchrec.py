@@ -161,5 +161,5 @@ def check_variable_batch_sizes_are_refused(job):
 
 
 @pytest.mark.parametrize("side", "-+")
-def check_diff_learns(side):
-    assert_diff_learns("from-torchrec.md", side)
+def check_diff_learns(side, tmp_path):
+    assert_diff_learns("from-torchrec.md", side, tmp_path)

@@ -37,11 +37,11 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The `bin` directory of a new environment with only the wheel and its dependencies."""
+    """The `bin` directory of a new environment with only the wheel and some extras."""
     venv = tmp_path_factory.mktemp("installed") / "venv"
     subprocess.run(["uv", "venv", "--python", sys.executable, venv], check=True)
     # This version of PyTorch is already in uv's cache.
-    packages = [wheel, f"torch=={torch.__version__.partition('+')[0]}"]
+    packages = [f"{wheel}[onnx,pandas]", f"torch=={torch.__version__.partition('+')[0]}"]
     subprocess.run(["uv", "pip", "install", "--python", venv, *packages], check=True)
     return venv / "bin"
 
@@ -88,6 +88,11 @@ def test_psctl_local_runs_python_workers(programs: Path) -> None:
     output = run(programs, "psctl", "local", "--workers", "2", "--", "python", "-c", code)
     assert "worker 0 joined" in output
     assert "worker 1 joined" in output
+
+
+def test_getting_started_needs_only_the_wheel(programs: Path) -> None:
+    pages = [f"getting-started/{path.name}" for path in ROOT.glob("docs/getting-started/*.md")]
+    run(programs, "python", "python/tests/pages.py", *pages)
 
 
 def test_readme_example_reaches_its_auc(programs: Path) -> None:

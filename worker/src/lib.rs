@@ -51,7 +51,7 @@
 //! ```
 //!
 //! The built-in [`models`] use the public API and serve as further examples. See
-//! `docs/guides/rust-sdk.md` for the user guide.
+//! `docs/rust/sdk.md` for the user guide.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

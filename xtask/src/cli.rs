@@ -73,6 +73,8 @@ pub(crate) enum Command {
     Asan,
     /// Regenerate the CLI, configuration and metrics pages in docs/reference
     Reference,
+    /// Build the docs site in target/docs/site, and fail if a link is broken
+    Docs,
     /// Download LibTorch into .cache/libtorch, unless LIBTORCH is set
     Libtorch,
     /// Download ONNX Runtime into .cache/onnxruntime, unless ORT_DYLIB_PATH is set

@@ -265,6 +265,18 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     Environment::for_tests(root, "newest")?.run("pytest", &quick)
 }
 
+/// Builds the docs site from the Markdown pages and the docstrings. It compiles nothing.
+pub(crate) fn site(root: &Path) -> Result<()> {
+    let environment = Environment::pinned(root, "docs")?;
+    let directory = root.join("target/docs");
+    wheels::remove(&directory)?;
+    process::run(environment.command("python").arg("xtask/src/docs.py").arg(&directory))?;
+    let mut zensical = environment.command("zensical");
+    process::run(zensical.args(["build", "--strict"]).current_dir(&directory))?;
+    eprintln!("The site starts at {}", directory.join("site/index.html").display());
+    Ok(())
+}
+
 /// Returns a Python that has the packages of the serving benchmark.
 pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
     let environment = Environment::create(root, "fastapi")?;

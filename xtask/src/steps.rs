@@ -25,7 +25,7 @@ pub(crate) struct Step {
 }
 
 /// Fast steps come first. Each step builds what it needs, so `--only` can run it alone.
-pub(crate) static STEPS: [Step; 11] = [
+pub(crate) static STEPS: [Step; 12] = [
     Step {
         name: "fmt",
         tier: Tier::Default,
@@ -43,6 +43,12 @@ pub(crate) static STEPS: [Step; 11] = [
         tier: Tier::Default,
         description: "dependency licenses, sources and duplicates (deny.toml)",
         run: |root, _| deny(root),
+    },
+    Step {
+        name: "site",
+        tier: Tier::Default,
+        description: "the docs site builds, and no link or anchor is broken",
+        run: |root, _| sdk::site(root),
     },
     Step {
         name: "build",

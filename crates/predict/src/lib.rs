@@ -49,7 +49,7 @@ pub use predictor::{Predictions, Predictor};
 pub use table::RowType;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/predict.md")]
+#[doc = include_str!("../../../docs/rust/predict.md")]
 struct Guide;
 
 /// An error from exporting, loading or scoring.

@@ -61,6 +61,13 @@ class Batch:
         weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
         users: The hashed user IDs with shape `[batch]`, if the schema has a `user` column.
         epoch: The epoch that the samples belong to, counted from 0.
+
+    Examples:
+        >>> [batch] = downpour.Dataset("clicks.csv", schema)
+        >>> batch.labels
+        tensor([1., 0., 0., 1.])
+        >>> batch["item"].shape, batch.ids().shape, batch.numbers.shape
+        (torch.Size([4]), torch.Size([4, 2]), torch.Size([4, 1]))
     """
 
     def __init__(self, schema: Schema, arrays: dict[str, Any]) -> None:

@@ -44,6 +44,11 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
 
     Raises:
         DataError: During iteration, if a file is missing or does not match the schema.
+
+    Examples:
+        >>> dataset = downpour.Dataset("clicks.csv", schema, batch_size=3)
+        >>> [len(batch) for batch in torch.utils.data.DataLoader(dataset, batch_size=None)]
+        [3, 1]
     """
 
     def __init__(

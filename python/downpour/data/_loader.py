@@ -44,6 +44,19 @@ class Validation:
         keep_best: Whether to checkpoint each best model, and to restore it when training ends.
         plateau_factor: If set, multiplies all learning rates by this factor when more than
             `plateau_patience` validations in a row bring no improvement.
+
+    Examples:
+        >>> job, model = cluster.job("validated", checkpoints="checkpoints"), Net()
+        >>> optimizer = job.optimizer(model)
+        >>> validation = downpour.Validation(lambda: job.evaluate("clicks.csv"), patience=1)
+        >>> loader = job.loader("clicks.csv", schema, epochs=2, validation=validation)
+        >>> for batch in loader:
+        ...     loss = torch.nn.BCEWithLogitsLoss()(model(batch), batch.labels)
+        ...     optimizer.zero_grad()
+        ...     loss.backward()
+        ...     optimizer.step()
+        >>> loader.best["metric"]
+        'auc'
     """
 
     evaluate: Callable[[], Mapping[str, Any]]
@@ -89,6 +102,13 @@ class Loader:
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
+
+    Examples:
+        >>> job = cluster.job("epochs")
+        >>> optimizer = job.optimizer(Net())
+        >>> loader = job.loader("clicks.csv", schema, batch_size=4, epochs=2)
+        >>> [(batch.epoch, len(batch)) for batch in loader]
+        [(0, 4), (1, 4)]
     """
 
     def __init__(

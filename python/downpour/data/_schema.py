@@ -39,6 +39,14 @@ class Schema:
 
     Raises:
         UsageError: The schema is invalid.
+
+    Examples:
+        >>> keys = [{"column": "item"}, {"column": "history", "table": "item", "pool": "mean"}]
+        >>> schema = downpour.Schema({"dim": 8, "key": keys, "label": [{"column": "click"}]})
+        >>> [(feature.name, feature.table) for feature in schema.features]
+        [('item', 'item'), ('history', 'item')]
+        >>> schema.labels
+        ('click',)
     """
 
     def __init__(self, source: "SchemaSource") -> None:

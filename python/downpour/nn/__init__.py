@@ -104,6 +104,14 @@ class Embedding(_SingleTable):
     Shape:
         - Input: `[*]`, integers or strings.
         - Output: `[*, embedding_dim]`.
+
+    Examples:
+        >>> items = downpour.nn.Embedding("item", 8)
+        >>> optimizer = cluster.job("embedding").optimizer(items)
+        >>> items(torch.tensor([[3, 2**62], [-5, 3]])).shape
+        torch.Size([2, 2, 8])
+        >>> items(["book", "pen", "lamp"]).shape
+        torch.Size([3, 8])
     """
 
     def __init__(
@@ -154,6 +162,14 @@ class EmbeddingBag(_SingleTable):
         - `offsets`: `[batch]`, the start of each bag in `input`.
         - `per_sample_weights`: the shape of `input`. Requires `mode="sum"`.
         - Output: `[batch, embedding_dim]`.
+
+    Examples:
+        >>> tags = downpour.nn.EmbeddingBag("tag", 2, mode="sum", init=downpour.init.Constant(1.0))
+        >>> optimizer = cluster.job("bags").optimizer(tags)
+        >>> tags(torch.tensor([4, 9, 2]), offsets=torch.tensor([0, 2])).tolist()
+        [[2.0, 2.0], [1.0, 1.0]]
+        >>> tags([["red", "blue", "new"], []]).tolist()
+        [[3.0, 3.0], [0.0, 0.0]]
     """
 
     def __init__(
@@ -226,6 +242,11 @@ class EmbeddingBagConfig:
             divides by their sum and "sqrtn" by the root of the sum of their squares.
         init: The initial values. Default: `downpour.init.Normal(std=0.01)`.
         storage: The precision, admission and eviction of the rows, as for `Embedding`.
+
+    Examples:
+        >>> config = downpour.nn.EmbeddingBagConfig("item", 16, feature_names=["item", "history"])
+        >>> downpour.nn.EmbeddingBagCollection([config]).output_dim
+        32
     """
 
     name: str
@@ -273,6 +294,16 @@ class EmbeddingBagCollection(EmbeddingModule):
           `keys`, `values`, `lengths` and optionally `weights`. Features of no table are ignored.
         - Output: a `KeyedTensor`, whose `values()` has shape `[batch, output_dim]`. A feature that
           several tables use is named `feature@table`.
+
+    Examples:
+        >>> from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
+        >>> configs = [EmbeddingBagConfig("user", 4), EmbeddingBagConfig("item", 8)]
+        >>> tables = EmbeddingBagCollection(configs)
+        >>> optimizer = cluster.job("collection").optimizer(tables)
+        >>> [batch] = downpour.Dataset("clicks.csv", schema)
+        >>> pooled = tables(batch.sparse)
+        >>> pooled.values().shape, pooled["item"].shape
+        (torch.Size([4, 12]), torch.Size([4, 8]))
     """
 
     def __init__(

@@ -13,7 +13,14 @@ from downpour.nn._rows import Found
 
 
 class KeyedTensor:
-    """The pooled embeddings of several features, with the accessors of TorchRec's `KeyedTensor`."""
+    """The pooled embeddings of several features, with the accessors of TorchRec's `KeyedTensor`.
+
+    Examples:
+        >>> values = torch.tensor([[1.0, 2.0, 3.0]])
+        >>> pooled = downpour.nn.KeyedTensor(["user", "item"], [1, 2], values)
+        >>> pooled["item"]
+        tensor([[2., 3.]])
+    """
 
     def __init__(self, keys: list[str], length_per_key: list[int], values: Tensor) -> None:
         self._keys, self._lengths, self._values = keys, length_per_key, values

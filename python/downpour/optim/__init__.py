@@ -25,6 +25,10 @@ class Rule:
 
     Attributes:
         options: The hyperparameters, under the keys that they have in a parameter group.
+
+    Examples:
+        >>> downpour.optim.SGD(lr=0.1, clip_row_norm=1.0).options["clip_row_norm"]
+        1.0
     """
 
     _tables_only: ClassVar[bool] = False
@@ -70,7 +74,12 @@ class Rule:
 
 
 class SGD(Rule):
-    """Stochastic gradient descent with optional momentum, like `torch.optim.SGD`."""
+    """Stochastic gradient descent with optional momentum, like `torch.optim.SGD`.
+
+    Examples:
+        >>> rule = downpour.optim.SGD(lr=0.1, momentum=0.9)
+        >>> optimizer = cluster.job("sgd").optimizer(Net(), sparse=rule, dense=rule)
+    """
 
     def __init__(
         self,
@@ -87,7 +96,12 @@ class SGD(Rule):
 
 
 class Adagrad(Rule):
-    """Adagrad (Duchi et al., 2011), like `torch.optim.Adagrad`. The usual choice for tables."""
+    """Adagrad (Duchi et al., 2011), like `torch.optim.Adagrad`. The usual choice for tables.
+
+    Examples:
+        >>> rule = downpour.optim.Adagrad(lr=0.05, initial_accumulator_value=0.01)
+        >>> optimizer = cluster.job("adagrad").optimizer(Net(), sparse=rule)
+    """
 
     def __init__(
         self,
@@ -111,13 +125,22 @@ class RowwiseAdagrad(Adagrad):
     """Adagrad with one accumulator per row, which nearly halves a table's memory. For tables only.
 
     It matches FBGEMM's `EXACT_ROWWISE_ADAGRAD` if `eps` is the same; FBGEMM's default is 1e-8.
+
+    Examples:
+        >>> rule = downpour.optim.RowwiseAdagrad(lr=0.05, eps=1e-8)
+        >>> optimizer = cluster.job("rowwiseadagrad").optimizer(Net(), sparse=rule)
     """
 
     _tables_only = True
 
 
 class RMSprop(Rule):
-    """RMSprop (Tieleman and Hinton, 2012), like `torch.optim.RMSprop`."""
+    """RMSprop (Tieleman and Hinton, 2012), like `torch.optim.RMSprop`.
+
+    Examples:
+        >>> rule = downpour.optim.RMSprop(lr=0.001, alpha=0.9)
+        >>> optimizer = cluster.job("rmsprop").optimizer(Net(), dense=rule)
+    """
 
     def __init__(
         self,
@@ -137,6 +160,10 @@ class Adam(Rule):
     """Adam (Kingma and Ba, 2015), like `torch.optim.Adam`. The usual choice for dense weights.
 
     `torch.optim.SparseAdam` applies `eps` differently, which matters for very small gradients.
+
+    Examples:
+        >>> rule = downpour.optim.Adam(lr=0.001, betas=(0.9, 0.99))
+        >>> optimizer = cluster.job("adam").optimizer(Net(), dense=rule)
     """
 
     def __init__(
@@ -151,7 +178,12 @@ class Adam(Rule):
 
 
 class AdamW(Rule):
-    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019), like `torch.optim.AdamW`."""
+    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019), like `torch.optim.AdamW`.
+
+    Examples:
+        >>> rule = downpour.optim.AdamW(lr=0.001, weight_decay=0.1)
+        >>> optimizer = cluster.job("adamw").optimizer(Net(), dense=rule)
+    """
 
     def __init__(
         self,
@@ -168,6 +200,12 @@ class Ftrl(Rule):
     """FTRL-Proximal (McMahan et al., 2013), for sparse linear models that start at zero.
 
     `lr`, `beta`, `l1` and `l2` are the paper's alpha, beta, lambda 1 and lambda 2.
+
+    Examples:
+        >>> zeros = downpour.init.Constant(0.0)
+        >>> weights = downpour.nn.EmbeddingBag("weight", 1, mode="sum", init=zeros)
+        >>> rule = downpour.optim.Ftrl(lr=0.1, l1=1.0)
+        >>> optimizer = cluster.job("ftrl").optimizer(weights, sparse=rule)
     """
 
     def __init__(

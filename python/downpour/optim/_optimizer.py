@@ -130,6 +130,15 @@ class Optimizer(torch.optim.Optimizer):
     Between `backward()` and `step()`, a table's parameter has one row for each distinct ID of the
     step, with shape `[ids, dim]`. The optimizer's state is on the servers and in the job's
     checkpoints, so `state_dict()` has only the groups.
+
+    Examples:
+        >>> job = cluster.job("descent")
+        >>> items = downpour.nn.Embedding("item", 2, init=downpour.init.Constant(1.0))
+        >>> optimizer = job.optimizer(items, sparse=downpour.optim.SGD(lr=0.25))
+        >>> items(torch.tensor([7])).sum().backward()
+        >>> optimizer.step()
+        >>> job.table("item").read([7, 8]).tolist()
+        [[0.75, 0.75], [1.0, 1.0]]
     """
 
     # A gradient scaler then calls `step` after an overflow too, which lets it discard the rows.

@@ -1,4 +1,5 @@
-//! Runs the shell commands of the documentation. CONTRIBUTING.md describes the rules.
+//! Runs the shell commands of the README and of `docs/rust`. python/tests/test_guides.py runs the
+//! other pages. CONTRIBUTING.md describes the rules.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -12,28 +13,11 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const DIRECTORIES: [&str; 3] = ["docs/getting-started", "docs/guides", "docs/operations"];
-/// Pages that run only in the full tier, by prefix.
-const SLOW: &[&str] = &[
-    "docs/getting-started/installation.md",
-    "docs/getting-started/your-own-data.md",
-    "docs/guides/big-models.md",
-    "docs/guides/early-stopping.md",
-    ELASTIC,
-    "docs/guides/gpus.md",
-    "docs/guides/predict.md",
-    "docs/guides/resume.md",
-    "docs/guides/rust-sdk.md",
-    "docs/guides/serving.md",
-    "docs/guides/tuning.md",
-    "docs/guides/warm-start.md",
-    "docs/operations/",
-];
+const DIRECTORY: &str = "docs/rust";
+/// The other pages run only in the full tier.
+const QUICK: [&str; 2] = ["README.md", "docs/rust/worker.md"];
 /// Rows kept of each bundled dataset, because the test build trains slowly.
 const ROWS: usize = 1000;
-/// This page replaces a worker during training, so its data must last longer.
-const ELASTIC: &str = "docs/guides/elastic-workers.md";
-const ELASTIC_ROWS: usize = 10_000;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A comment with this start and a reason exempts the next block.
@@ -72,8 +56,10 @@ fn read(path: &str) -> String {
 /// Returns the commands in a page's shell blocks. `start_cluster` is inserted before the first
 /// block that follows a link to it.
 fn commands(page: &str, mut start_cluster: &str) -> String {
-    let (mut script, mut lines) = (String::new(), page.lines());
-    let (mut skip, mut needs_cluster) = (false, false);
+    let mut script = String::new();
+    let mut lines = page.lines();
+    let mut skip = false;
+    let mut needs_cluster = false;
     while let Some(line) = lines.next() {
         let text = line.trim_start();
         if text.starts_with(SKIP_PAGE) {
@@ -107,7 +93,8 @@ fn copy_samples(from: &Path, to: &Path, rows: usize) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let name = entry.unwrap().file_name();
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         if from.is_dir() {
             copy_samples(&from, &to, rows);
         } else if from.extension().is_some_and(|extension| extension == "parquet") {
@@ -134,9 +121,6 @@ fn run(script: &str, number: usize, rows: usize) -> Result<(), String> {
         fs::create_dir(at(name)).unwrap();
     }
     symlink(binaries, at("target/demo")).unwrap();
-    for name in ["python", "worker", "crates/data/tests"] {
-        symlink(Path::new(ROOT).join(name), at(name)).unwrap();
-    }
     copy_samples(&Path::new(ROOT).join("data/datasets"), &at("data/datasets"), rows);
     // Each page has its own loopback address, so its fixed ports collide with nothing.
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -176,17 +160,15 @@ fn run(script: &str, number: usize, rows: usize) -> Result<(), String> {
 
 fn run_pages(slow: bool) {
     let mut pages = vec!["README.md".to_owned()];
-    for directory in DIRECTORIES {
-        let files = fs::read_dir(Path::new(ROOT).join(directory)).unwrap();
-        pages.extend(files.map(|it| format!("{directory}/{}", it.unwrap().file_name().display())));
-    }
+    let files = fs::read_dir(Path::new(ROOT).join(DIRECTORY)).unwrap();
+    pages.extend(files.map(|file| format!("{DIRECTORY}/{}", file.unwrap().file_name().display())));
     pages.sort();
     let only = std::env::var("DOCS_PAGE").unwrap_or_default();
     pages.retain(|page| page.ends_with(".md") && page.contains(&only));
     assert!(!pages.is_empty(), "DOCS_PAGE matches no page");
-    pages.retain(|page| SLOW.iter().any(|prefix| page.starts_with(prefix)) == slow);
+    pages.retain(|page| QUICK.contains(&page.as_str()) != slow);
     let cluster_page = read("docs/operations/cluster.md");
-    let section = cluster_page.split("\n## ").find(|it| it.starts_with("Start a cluster"));
+    let section = cluster_page.split("\n## ").find(|text| text.starts_with("Start a cluster"));
     let start_cluster = commands(section.unwrap(), "");
     let mut failures = Vec::new();
     for (number, page) in pages.iter().enumerate() {
@@ -195,7 +177,7 @@ fn run_pages(slow: bool) {
         if script.is_empty() {
             continue;
         }
-        let result = run(&script, number, if page == ELASTIC { ELASTIC_ROWS } else { ROWS });
+        let result = run(&script, number, ROWS);
         eprintln!("{page}: {:.1?}", started.elapsed());
         failures.extend(result.err().map(|failure| format!("{page}: {failure}")));
     }

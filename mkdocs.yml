@@ -1,0 +1,114 @@
+# The docs site. Build it with `cargo xtask docs`, which runs Zensical on a copy of this file and of
+# docs/ in target/docs. Do not run Zensical here: it treats .cache/ as its own, and may empty it.
+site_name: Downpour
+site_description: A parameter-server cluster for PyTorch models with huge embedding tables
+# The pages then also work from the file system.
+use_directory_urls: false
+
+theme:
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.sections]
+
+validation:
+  invalid_links: true
+  invalid_link_anchors: true
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The anchors are those of GitHub, so that a link works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../../python]
+          options:
+            # Read the source, so that the build needs neither the native module nor PyTorch.
+            allow_inspection: false
+            docstring_options: { warn_missing_types: false }
+            docstring_section_style: list
+            filters: ["!^_", "^__getitem__$"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Getting started:
+      - Installation: getting-started/installation.md
+      - Your first model: getting-started/first-model.md
+      - A training script: getting-started/training-script.md
+      - Your own data: getting-started/your-own-data.md
+  - Concepts:
+      - Overview: concepts/overview.md
+      - Sharding and replication: concepts/sharding-and-replication.md
+      - Consistency: concepts/consistency.md
+      - Checkpoints: concepts/checkpoints.md
+      - Glossary: concepts/glossary.md
+  - Guides:
+      - Read data: guides/data.md
+      - Train a PyTorch model: guides/python-sdk.md
+      - From plain PyTorch: guides/from-pytorch.md
+      - From TorchRec: guides/from-torchrec.md
+      - Launchers: guides/launchers.md
+      - Elastic workers: guides/elastic-workers.md
+      - Change hyperparameters: guides/hyperparameters.md
+      - Resume training: guides/resume.md
+      - Early stopping: guides/early-stopping.md
+      - Warm start: guides/warm-start.md
+      - Export a model: guides/export.md
+      - Predict: guides/predict.md
+      - Serve a model: guides/serving.md
+      - Detect drift: guides/drift.md
+      - MLflow: guides/mlflow.md
+      - From Spark to serving: guides/end-to-end.md
+      - GPUs: guides/gpus.md
+      - Tracing: guides/tracing.md
+      - Big models: guides/big-models.md
+      - Tuning: guides/tuning.md
+  - Operations:
+      - Run a cluster: operations/cluster.md
+      - Kubernetes: operations/kubernetes.md
+      - Secure a cluster: guides/security.md
+      - Sizing: operations/sizing.md
+      - Plan a large cluster: guides/capacity.md
+      - Scaling: operations/scaling.md
+      - Backup and restore: operations/backup-and-restore.md
+      - Monitoring: operations/monitoring.md
+      - Troubleshooting: operations/troubleshooting.md
+  - Rust:
+      - Build the Rust programs: rust/installation.md
+      - Train a built-in model: rust/worker.md
+      - Options of the worker: rust/worker-options.md
+      - Write a training loop: rust/sdk.md
+      - Score rows: rust/predict.md
+  - Reference:
+      - Python API: reference/api.md
+      - Python reference: reference/python.md
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - Metrics: reference/metrics.md
+      - Schema and data formats: reference/schema.md
+      - Evaluation reports: reference/evaluation.md
+      - Checkpoint format: reference/checkpoint-format.md
+      - Export format: reference/export-format.md
+      - Benchmarks: benchmarks.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Protocol: internals/protocol.md
+      - Simulation: internals/simulation.md
+      - Optimizations: internals/optimizations.md
