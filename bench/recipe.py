@@ -90,7 +90,7 @@ def cluster(binaries, directory, seed):
         --hidden {",".join(map(str, HIDDEN))} --norm batch --dropout {DROPOUT} --batch-size {BATCH_SIZE} --seed {seed}
         --optimizer-table adam --lr-table {RATE} --lr-dense {RATE} --decay-table {PENALTY} --epochs {EPOCHS}
         --eval-data {directory}/validation.parquet --eval-every 1epoch --min-delta 1e-5 --patience {PATIENCE}
-        --plateau-patience 0 --checkpoint-to file://{directory}/checkpoints-{seed}"""
+        --plateau-patience 0 --checkpoint-to {directory}/checkpoints-{seed}"""
     return downpour(binaries, 4, arguments)["test_auc"]
 
 

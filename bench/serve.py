@@ -216,7 +216,7 @@ def background_load(port, bodies):
 
 
 def follow(args, directory, rows, bodies, train):
-    psctl, uri = args.bin_dir / "psctl", f"file://{directory}/checkpoints"
+    psctl, uri = args.bin_dir / "psctl", f"{directory}/checkpoints"
     run(psctl, "checkpoint", "schedule", JOB, "--to", uri, "--every=1s", "--full-every=60")
     row = next(row for row in rows if row[14])
     probe, update, delays = body_of([row]), directory / "update.csv", []
@@ -307,7 +307,7 @@ def measure(args, directory):
             size: [body_of(rows[at : at + size]) for at in range(0, len(rows) - size + 1, size)]
             for size in (1, 100)
         }
-        export, uri = directory / "export", f"file://{directory}/checkpoints"
+        export, uri = directory / "export", f"{directory}/checkpoints"
         run(psctl, "export", JOB, "--take", "--from", uri, "--to", export, "--unseen=zero")
         report = compare(args, export, bodies) | follow(args, directory, rows, bodies, train)
     return report | (time_to_ready(args, export, bodies[100][0]) if args.large_gb else {})

@@ -44,10 +44,10 @@ def cluster(binaries, directory, days, test):
     for day, data in enumerate(days, 1):
         fields, table_rate, dense_rate = settings(day)
         write_schema(directory / "schema.toml", fields, DIM)
-        job = "--job v1" if day < 3 else f"--job v2 --warm-start file://{directory}/checkpoints/v1"
+        job = "--job v1" if day < 3 else f"--job v2 --warm-start {directory}/checkpoints/v1"
         arguments = f"""{job} --schema {directory}/schema.toml --train {data} --test {test} --hidden {HIDDEN}
             --batch-size {BATCH_SIZE} --lr-table {table_rate} --lr-dense {dense_rate} --seed 1
-            --checkpoint-to file://{directory}/checkpoints"""
+            --checkpoint-to {directory}/checkpoints"""
         yield downpour(binaries, 1, arguments)["test_auc"]
 
 

@@ -211,7 +211,7 @@ impl Service {
             Failure::NoJob(_) | Failure::Store(StoreError::Missing(_)) => {
                 Status::not_found(failure.to_string())
             }
-            Failure::Invalid(_) | Failure::Store(StoreError::Uri { .. }) => {
+            Failure::Invalid(_) | Failure::Store(StoreError::Uri(_)) => {
                 Status::invalid_argument(failure.to_string())
             }
             Failure::Store(StoreError::Store { .. }) => {

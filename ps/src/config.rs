@@ -40,10 +40,10 @@ pub struct Config {
     /// server, in milliseconds. 0 stops without saving
     #[arg(long, value_name = "MS")]
     pub save_timeout_ms: u64,
-    /// Checkpoint location (file:///directory or s3://bucket/prefix) for a job that has none of its
-    /// own, used if this server stops with the last replica of one of its shards. If empty, those
-    /// shards are discarded with a warning
-    #[arg(long, value_name = "URI")]
+    /// Checkpoint location (a directory or s3://bucket/prefix) for a job that has none of its own,
+    /// used if this server stops with the last replica of one of its shards. If empty, those shards
+    /// are discarded with a warning
+    #[arg(long, value_name = "LOCATION")]
     pub save_to: String,
     /// Exit with status 0 once the named job has been deleted and this server has no replicas of
     /// other jobs. Empty disables this

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwapOption;
-use downpour_checkpoint::store::Access;
+use downpour_checkpoint::store::{Access, Location};
 use downpour_node::process::Node;
 use downpour_node::trace;
 use downpour_proto::transport::grpc::server_builder;
@@ -53,7 +53,7 @@ const ACCEPTED_MAX: usize = 1024;
 ///
 /// # Errors
 /// Fails if a coordinator address is invalid or the coordinators permanently reject this server.
-pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
+pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
     let address = match &config.common.advertise {
         Some(address) => address.clone(),
         None => {
@@ -68,6 +68,8 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     };
     // Report a bad location now: at shutdown it would cost the data that it is meant to save.
     if !config.save_to.is_empty() {
+        config.save_to =
+            Location::parse(&config.save_to).context("invalid --save-to")?.uri().into();
         checkpoint::catalog(&config.save_to, Access::Write).await.context("invalid --save-to")?;
     }
     let bound = listener.local_addr().context("cannot read the listen address")?;

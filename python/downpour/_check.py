@@ -3,9 +3,11 @@
 import math
 import numbers
 import os
-import re
 from collections.abc import Iterable
 from typing import Any, TypeVar
+
+from downpour import _native
+from downpour.errors import UsageError
 
 T = TypeVar("T")
 
@@ -61,7 +63,7 @@ def paths(name: str, value: object) -> list[str]:
     if not found:
         raise ValueError(f"{name} must name at least one file, directory or glob pattern")
     # `pathlib.Path` collapses the two slashes of a URI.
-    return [re.sub(r"^(s3a?|gs|az|abfss?):/(?!/)", r"\1://", one) for one in found]
+    return [_native.restore_slashes(one) for one in found]
 
 
 def address(name: str, value: object) -> str | None:
@@ -74,7 +76,10 @@ def address(name: str, value: object) -> str | None:
     return joined
 
 
-def location(name: str, value: object) -> str:
-    """Returns the URI of a checkpoint location, which may be given as a local directory."""
-    text = path(name, value)
-    return text if "://" in text else f"file://{os.path.abspath(os.path.expanduser(text))}"
+def location(name: str, value: object) -> _native.Location:
+    """Parses a directory or an `s3://` URI."""
+    text = os.path.expanduser(path(name, value))
+    try:
+        return _native.Location(text)
+    except ValueError as error:
+        raise UsageError(f"{name}: {error}") from None

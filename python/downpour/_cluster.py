@@ -189,7 +189,7 @@ class Cluster:
             return None if value is None else _check.integer(argument, value, low, high)
 
         worker = _environment.worker_index() if worker is None else worker
-        location = None if checkpoints is None else _check.location("checkpoints", checkpoints)
+        location = None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
         every = _check.instance("checkpoint_every", checkpoint_every, str)
         keep = _check.integer("keep_checkpoints", keep_checkpoints)
         if isinstance(warm_start_variables, str):
@@ -246,7 +246,7 @@ class Cluster:
         Raises:
             NotFoundError: There is no such job.
         """
-        source = None if checkpoint is None else _check.location("checkpoint", checkpoint)
+        source = None if checkpoint is None else _check.location("checkpoint", checkpoint).uri()
         return self._open(name, timeout, {"evaluator": True, "from_checkpoint": source}, None)
 
     def _open(self, name: str, timeout: float, given: dict[str, Any], location: str | None) -> Job:
@@ -286,6 +286,7 @@ class Cluster:
         self.__exit__(None, None, None)
 
     def _is_on_this_machine(self) -> bool:
+        # tidy: not a location: these are the addresses of coordinators.
         hosts = (one.strip().removeprefix("http://") for one in self.address.split(","))
         return all(host.startswith(("127.", "localhost:", "[::1]")) for host in hosts)
 

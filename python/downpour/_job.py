@@ -359,7 +359,7 @@ class Job:
         """
         if location is None and self.checkpoints is None:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
-        uri = _check.location("location", location or self.checkpoints)
+        uri = _check.location("location", location or self.checkpoints).uri()
         name = self._native.save(uri)
         self._is_changed &= uri != self.checkpoints
         return name

@@ -5,7 +5,7 @@ import os
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour import _check, _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour.data import _frames
 from downpour.errors import ModelError, UsageError
 
@@ -58,8 +58,8 @@ class Model:
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        path = os.fspath(path)
-        self.path = path if "://" in path else os.path.abspath(path)
+        location = _check.location("path", path)
+        self.path = location.directory() or location.uri()
         self._native = _native.Model(self.path)
         described = json.loads(self._native.describe())
         self._encoding: int = described["encoding"]

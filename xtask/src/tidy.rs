@@ -67,6 +67,14 @@ const LIBRARIES: [&str; 9] = [
 /// A library may quote a whole command of these programs, which every user can run.
 const QUOTED_COMMANDS: [&str; 2] = ["`psctl ", "`mlflow "];
 
+/// The only module that may take the scheme of a location apart, or put one together.
+const LOCATION_MODULE: &str = "crates/store/src/location.rs";
+/// A comment with this marker and a reason exempts the lines after it, for example those that check
+/// an HTTP endpoint.
+const ENDPOINT_MARKER: &str = concat!("tidy: ", "not a location: ");
+/// The number of lines that [`ENDPOINT_MARKER`] exempts.
+const ENDPOINT_LINES: usize = 3;
+const SCHEME_END: &str = concat!(":", "//");
 /// Code after this line is compiled only for tests.
 const CFG_TEST: &str = "#[cfg(test)]";
 
@@ -160,10 +168,8 @@ fn problems_of<'a>(path: &'a Path, content: &'a [u8]) -> impl Iterator<Item = St
         found.map(move |(word, advice)| format!(":{}: `{word}`: {advice}", index + 1))
     });
     let file = size.into_iter().chain(length).chain(overview);
-    file.chain(words)
-        .chain(unsimulated(path, text))
-        .chain(flags(path, text))
-        .chain(too_long(path, text))
+    let code = unsimulated(path, text).chain(flags(path, text)).chain(parsed_locations(path, text));
+    file.chain(words).chain(code).chain(too_long(path, text))
 }
 
 /// Reports comment lines, Markdown prose lines and test names that exceed their limits.
@@ -186,7 +192,7 @@ fn too_long(path: &Path, text: &str) -> Vec<String> {
             }
         } else if (extension == "rs" || extension == "proto") && content.starts_with("//") {
             let comment = content.trim_start_matches(['/', '!', ' ']);
-            if !comment.starts_with('|') && !comment.contains("://") {
+            if !comment.starts_with('|') && !comment.contains(SCHEME_END) {
                 check(number, "comment", line, COMMENT_COLUMNS_MAX);
             }
         }
@@ -202,7 +208,7 @@ fn is_link(line: &str) -> bool {
     let line = line.trim_start_matches(['-', '*', ' ', '!']);
     match line.split_once("](").or_else(|| line.split_once("]: ")) {
         Some((_, target)) => line.starts_with('[') && !target.contains(' '),
-        None => line.contains("://") && !line.contains(' '),
+        None => line.contains(SCHEME_END) && !line.contains(' '),
     }
 }
 
@@ -248,7 +254,43 @@ fn flags(path: &Path, text: &str) -> Vec<String> {
 }
 
 fn is_test(path: &Path) -> bool {
-    path.iter().any(|part| part == "tests" || part == "tests.rs")
+    let names = ["tests", "tests.rs", "testing", "testing.rs", "chaos-tests"];
+    path.iter().any(|part| names.iter().any(|name| part == *name))
+}
+
+/// Reports production code that parses or builds the URI of a location by itself.
+fn parsed_locations(path: &Path, text: &str) -> Vec<String> {
+    let is_code = path.extension().is_some_and(|extension| extension == "rs" || extension == "py");
+    if !is_code || is_test(path) || path == Path::new(LOCATION_MODULE) {
+        return Vec::new();
+    }
+    let mut problems = Vec::new();
+    let mut exempt_until = 0;
+    for (number, line) in (1..).zip(text.lines().take_while(|line| *line != CFG_TEST)) {
+        let is_comment = ["//", "#"].iter().any(|start| line.trim_start().starts_with(start));
+        if line.contains(ENDPOINT_MARKER) {
+            exempt_until = number + ENDPOINT_LINES;
+        } else if !is_comment && number > exempt_until && handles_scheme(line) {
+            problems.push(format!(
+                ":{number}: only {LOCATION_MODULE} handles schemes; use `Location` or add \
+                 `{ENDPOINT_MARKER}…`"
+            ));
+        }
+    }
+    problems
+}
+
+/// Returns true if `line` has a string that is only a scheme, or formats a `file` URI. Messages and
+/// examples, which have more text, do not count.
+fn handles_scheme(line: &str) -> bool {
+    line.match_indices(SCHEME_END).any(|(at, _)| {
+        let before = &line[..at];
+        let after = &line[at + SCHEME_END.len()..];
+        let quotes = ['"', '\''];
+        let starts_string = before.trim_end_matches(char::is_alphanumeric).ends_with(quotes);
+        let ends_string = after.trim_start_matches('/').starts_with(quotes);
+        (starts_string && ends_string) || (before.ends_with("file") && after.starts_with('{'))
+    })
 }
 
 /// Returns true if `line` contains `word` other than as the suffix of a longer word.
@@ -312,6 +354,22 @@ mod tests {
         for path in ["crates/psctl/src/a.rs", "crates/data/src/bin/a.rs", "proto/src/a/tests.rs"] {
             assert_eq!(problems(path, text), [""; 0]);
         }
+    }
+
+    #[test]
+    fn only_one_module_handles_the_schemes_of_locations() {
+        let none = [""; 0];
+        let lines = [r#"a.contains("://")"#, "a.startswith('file:///')", r#"f"file://{a}""#];
+        for line in lines {
+            for path in ["ps/src/a.rs", "python/downpour/a.py"] {
+                assert_eq!(problems(path, line).len(), 1, "{line}");
+            }
+            assert_eq!(problems(LOCATION_MODULE, line), none);
+            assert_eq!(problems("python/tests/a.py", line), none);
+            let marked = format!("// {ENDPOINT_MARKER}a reason\n{line}\n\n\n{line}");
+            assert!(matches!(&problems("a.rs", &marked)[..], [one] if one.starts_with(":5: ")));
+        }
+        assert_eq!(problems("a.rs", r#"f("use s3:// or gs://", "http://{a}", "s3://b")"#), none);
     }
 
     #[test]

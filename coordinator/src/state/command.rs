@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::Location;
 use downpour_core::cluster::checkpoint::{RestoreSpec, Rollback};
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{
@@ -865,13 +866,7 @@ fn check_checkpoint(name: &str) -> Result<(), Invalid> {
 /// Checks the syntax of a checkpoint location. Reachability is checked when the location is used.
 fn check_uri(uri: &str) -> Result<(), Invalid> {
     bounded("uri", uri, URI_BYTES_MAX)?;
-    if uri.starts_with("file:///") || uri.starts_with("s3://") {
-        return Ok(());
-    }
-    Err(Invalid::new(
-        "uri",
-        format!("{uri:?} must have the form file:///directory or s3://bucket/prefix"),
-    ))
+    Location::from_uri(uri).map(drop).map_err(|error| Invalid::new("uri", error.to_string()))
 }
 
 pub(crate) fn request_id(id: String) -> Result<String, Invalid> {

@@ -9,6 +9,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use prost::Message;
 
@@ -52,10 +53,7 @@ impl CheckpointRef {
 /// Normalizes a URI, such as `file:///a//b/./` to `file:///a/b`, so that a checkpoint in use cannot
 /// be deleted through another spelling.
 fn normalize_uri(uri: &str) -> String {
-    let (scheme, path) = uri.split_once("://").unwrap_or(("", uri));
-    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
-    let root = if path.starts_with('/') { "/" } else { "" };
-    format!("{scheme}://{root}{}", parts.collect::<Vec<_>>().join("/"))
+    Location::from_uri(uri).map_or_else(|_| uri.into(), |location| location.uri().into())
 }
 
 /// The checkpoints that are marked for deletion or pinned.

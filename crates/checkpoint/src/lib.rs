@@ -40,13 +40,8 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum Error {
     /// The store URI is invalid.
-    #[error("{uri}: {problem}; expected file:///directory or s3://bucket/prefix")]
-    Uri {
-        /// The URI as given.
-        uri: String,
-        /// The reason it is invalid.
-        problem: String,
-    },
+    #[error(transparent)]
+    Uri(#[from] downpour_store::InvalidLocation),
     /// The checkpoint or object does not exist.
     #[error("{0}: not found")]
     Missing(String),

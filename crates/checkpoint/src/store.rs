@@ -11,19 +11,21 @@ mod probe;
 mod upload;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
-use downpour_store::{Kind, Problem};
+use downpour_store::{BucketPath, Kind, Problem};
 use futures::{StreamExt, stream};
 use object_store::local::LocalFileSystem;
+use object_store::memory::InMemory;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use tracing::info;
+
+pub use downpour_store::{InvalidLocation, Location, Place};
 
 pub(crate) use self::download::Download;
 pub use self::upload::{Extent, Upload};
@@ -77,75 +79,65 @@ pub struct Stored {
 }
 
 impl Store {
-    /// Opens `file:///directory` or `s3://bucket/prefix`. A bucket's credentials, region and
-    /// endpoint come from the environment (`AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
-    /// `AWS_REGION`, `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …). Unlike [`Store::connect`], this sends no
-    /// request.
+    /// Opens the [URI of a location](Location::uri). A bucket's credentials, region and endpoint
+    /// come from the environment (`AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`,
+    /// `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …). Unlike [`Store::connect`], this sends no request.
     ///
     /// # Errors
     /// Fails if the URI is invalid or the directory does not exist.
     pub fn open(uri: &str, access: Access) -> Result<Store, Error> {
-        let invalid = |problem: &str| Error::Uri { uri: uri.into(), problem: problem.into() };
-        if let Some(dir) = uri.strip_prefix("file://") {
-            if !dir.starts_with('/') {
-                return Err(invalid("the directory must be an absolute path"));
-            }
-            return Self::open_dir(uri, PathBuf::from(dir), access);
+        let location = Location::from_uri(uri)?;
+        match location.place() {
+            Place::Directory(dir) => Self::open_dir(location.uri(), dir, access),
+            Place::Bucket(path) => Self::open_bucket(location.uri(), path),
         }
-        #[cfg(downpour_sim)]
-        if uri.starts_with("s3://") {
+    }
+
+    fn open_bucket(uri: &str, path: BucketPath<'_>) -> Result<Store, Error> {
+        if cfg!(downpour_sim) {
             // The simulation has one bucket, which outlives the simulated processes.
-            static OBJECTS: std::sync::LazyLock<Arc<object_store::memory::InMemory>> =
-                std::sync::LazyLock::new(Arc::default);
+            static OBJECTS: LazyLock<Arc<InMemory>> = LazyLock::new(Arc::default);
             return Ok(Self::in_memory(uri, Arc::clone(&OBJECTS)));
-        }
-        let Some(location) = uri.strip_prefix("s3://") else {
-            return Err(invalid("unsupported scheme"));
-        };
-        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        if bucket.is_empty() {
-            return Err(invalid("the bucket name is missing"));
         }
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let bucket = downpour_store::s3(bucket, retry).map_err(|message| Error::Store {
-            object: trimmed(uri),
+        let misconfigured = |message| Error::Store {
+            object: uri.into(),
             problem: Problem { kind: Kind::Misconfigured, message },
-        })?;
-        let prefix =
-            Path::parse(prefix.trim_matches('/')).map_err(|error| invalid(&error.to_string()))?;
+        };
+        let bucket = downpour_store::s3(path.bucket, retry).map_err(misconfigured)?;
+        let prefix = Path::parse(path.key).map_err(|error| misconfigured(error.to_string()))?;
         let objects = Arc::new(bucket);
         let backend = Backend::Bucket(Arc::clone(&objects) as _);
-        Ok(Store { uri: trimmed(uri), objects, prefix, backend })
+        Ok(Store { uri: uri.into(), objects, prefix, backend })
     }
 
-    fn open_dir(uri: &str, dir: PathBuf, access: Access) -> Result<Store, Error> {
+    fn open_dir(uri: &str, dir: &std::path::Path, access: Access) -> Result<Store, Error> {
         let failed = |problem| Error::Store { object: uri.into(), problem };
         if access == Access::Write {
-            fs::create_dir_all(&dir).map_err(|error| failed(Problem::of(&error)))?;
+            fs::create_dir_all(dir).map_err(|error| failed(Problem::of(&error)))?;
         } else if !dir.is_dir() {
             return Err(Error::Missing(uri.into()));
         }
-        let files = LocalFileSystem::new_with_prefix(&dir)
+        let files = LocalFileSystem::new_with_prefix(dir)
             .map_err(|error| failed(Problem::of(&error)))?
             .with_fsync(true)
             .with_automatic_cleanup(true);
-        let (files, prefix) = (Arc::new(files), Path::default());
+        let files = Arc::new(files);
         Ok(Store {
-            uri: trimmed(uri),
+            uri: uri.into(),
             objects: Arc::clone(&files) as _,
-            prefix,
+            prefix: Path::default(),
             backend: Backend::Directory(files),
         })
     }
 
-    #[cfg(any(test, downpour_sim))]
-    fn in_memory(uri: &str, objects: Arc<object_store::memory::InMemory>) -> Store {
+    fn in_memory(uri: &str, objects: Arc<InMemory>) -> Store {
         let backend = Backend::Bucket(Arc::clone(&objects) as _);
-        Store { uri: trimmed(uri), objects, prefix: Path::default(), backend }
+        Store { uri: uri.into(), objects, prefix: Path::default(), backend }
     }
 
     /// Returns the store's URI without a trailing slash.
@@ -309,7 +301,8 @@ impl Store {
     }
 
     fn map_error(&self, object: &str, source: object_store::Error) -> Error {
-        let (name, problem) = (self.full_name(object), Problem::of(&source));
+        let name = self.full_name(object);
+        let problem = Problem::of(&source);
         match source {
             // A missing bucket must not look like a missing object.
             _ if matches!(problem.kind, Kind::Misconfigured | Kind::Unreachable) => {
@@ -321,10 +314,6 @@ impl Store {
             _ => Error::Store { object: name, problem },
         }
     }
-}
-
-fn trimmed(uri: &str) -> String {
-    uri.trim_end_matches('/').to_owned()
 }
 
 /// Implements [`Store::delete_files`] for a directory, and removes it if it is then empty. Returns

@@ -52,6 +52,7 @@ pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
 pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
+pub use source::selector::{permanent_path, selected_path};
 pub use source::task::{BatchReader, Chunk, Dataset, Part, Task, prefetching};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 

@@ -1,7 +1,7 @@
 //! Finds data files, splits them into tasks and decodes them into Arrow batches.
 //!
-//! `discover` expands paths into files, with `delta` and `filter`. `survey` examines each file, and
-//! `files` plans and opens the tasks. All I/O goes through `storage`.
+//! `discover` expands paths into files, with `selector`, `delta` and `filter`. `survey` examines
+//! each file, and `files` plans and opens the tasks. All I/O goes through `storage`.
 
 mod bucket;
 mod csv;
@@ -17,6 +17,7 @@ pub(crate) mod lines;
 pub(crate) mod nested;
 mod parquet;
 pub(crate) mod safetensors;
+pub(crate) mod selector;
 pub(crate) mod storage;
 mod survey;
 pub(crate) mod task;

@@ -208,9 +208,9 @@ impl JobBuilder {
     /// # Errors
     /// Fails if an option that was set conflicts with the existing job, if the cluster cannot write
     /// to the checkpoint location, if a restore fails, or if the cluster is unreachable.
-    pub fn open(self) -> Result<Job> {
-        if let Some(Checkpoints { to, .. }) = &self.checkpoints {
-            temporary::check_uri(to)?;
+    pub fn open(mut self) -> Result<Job> {
+        if let Some(Checkpoints { to, .. }) = &mut self.checkpoints {
+            *to = temporary::parse_location(to)?.uri().into();
         }
         if self.session.kind == SessionKind::Worker {
             downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
@@ -750,10 +750,10 @@ impl Job {
     /// # Errors
     /// Fails as [`Job::save`] does.
     pub fn save_to(&self, to: &str) -> Result<String> {
-        temporary::check_uri(to)?;
+        let to = temporary::parse_location(to)?;
         self.wait_for_pushes()?;
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
-        Ok(self.cluster().block_on(resume::save(coordinators, session.job(), to))??)
+        Ok(self.cluster().block_on(resume::save(coordinators, session.job(), to.uri()))??)
     }
 
     pub(crate) fn open_steps(&self) -> &Arc<AtomicUsize> {

@@ -5,7 +5,7 @@ use std::io::{self, Cursor, Read};
 use std::time::Duration;
 
 use downpour_checkpoint::manifest::RUN_LABEL;
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use futures::future::BoxFuture;
 use reqwest::{Body, Certificate, Method, RequestBuilder, StatusCode, Url};
 use serde_json::{Value, json};
@@ -326,6 +326,7 @@ impl Client {
     fn destination(&self, root: &str) -> Result<Destination> {
         let is_set = |name: &&str| self.setting(name).is_some();
         let has_endpoint = ["AWS_ENDPOINT", "AWS_ENDPOINT_URL"].iter().any(is_set);
+        let store = |text: &str| Some(Destination::Store(Location::parse(text).ok()?.uri().into()));
         let url = Url::parse(root).ok();
         let found = match url.as_ref().map(|url| (url.scheme(), url)) {
             Some(("mlflow-artifacts", url)) => {
@@ -340,10 +341,10 @@ impl Client {
                 let fix = "set AWS_ENDPOINT to the value of MLFLOW_S3_ENDPOINT_URL";
                 return Err(Error::new(format!("to write artifacts to {root}, {fix}")));
             }
-            Some(("s3", _)) => Some(Destination::Store(root.into())),
-            Some(("file", url)) => (url.to_file_path().ok())
-                .map(|dir| Destination::Store(format!("file://{}", dir.display()))),
-            _ => Self::is_local(root).then(|| Destination::Store(format!("file://{root}"))),
+            Some(("s3", _)) => store(root),
+            // Unlike Downpour, MLflow escapes the special characters of a `file:` URI.
+            Some(("file", url)) => url.to_file_path().ok().and_then(|dir| store(dir.to_str()?)),
+            _ => store(root).filter(|_| Self::is_local(root)),
         };
         found.ok_or_else(|| {
             Error::new(format!(

@@ -9,7 +9,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_proto::v1::snapshot_chunk::Chunk;
@@ -40,23 +40,22 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Follows `job` at `uri` (`file:///directory` or `s3://bucket/prefix`), which need not exist
-    /// yet.
+    /// Follows `job` at `location`, a directory or `s3://bucket/prefix`, which need not exist yet.
     ///
     /// New versions keep the row type, the rule for unseen keys and the drift profile of `base`.
     /// `scratch_dir` needs room for three copies of the model's weights.
     ///
     /// # Errors
-    /// Fails if `uri` is invalid or `scratch_dir` cannot be written.
+    /// Fails if `location` is invalid or `scratch_dir` cannot be written.
     pub fn new(
-        uri: &str,
+        location: &str,
         job: &str,
         base: Option<Arc<Predictor>>,
         scratch_dir: &Path,
     ) -> Result<Self> {
         tempfile::tempfile_in(scratch_dir).map_err(Error::io(scratch_dir))?;
         let mut follower = Self {
-            uri: uri.into(),
+            uri: Location::parse(location).map_err(CheckpointError::from)?.uri().into(),
             job: job.into(),
             scratch: scratch_dir.into(),
             catalog: None,

@@ -43,7 +43,7 @@ pub use downpour_data::Encoded;
 pub use drift::{Drift, Report, Tally};
 pub use features::{Column, ColumnKind, Unseen};
 pub use follow::Follower;
-pub use location::{Interruptible, Location};
+pub use location::Interruptible;
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor};
 pub use table::RowType;

@@ -8,7 +8,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use downpour_checkpoint::store::{Access, Store, Stored};
+use downpour_checkpoint::store::{Access, Location, Store, Stored};
 use tempfile::TempDir;
 
 use crate::features::{FEATURES_FILE, Features, FileInfo};
@@ -23,38 +23,11 @@ enum Place {
 
 impl Place {
     fn parse(path: &str) -> Result<Self> {
-        match Location::parse(path) {
-            Some(Location::Bucket(uri)) => Ok(Self::Bucket(Store::open(uri, Access::Read)?)),
-            Some(Location::Local(directory)) => Ok(Self::Directory(directory.into())),
-            None => {
-                Err(Error::model(format!("{path:?}"), "expected a directory or s3://bucket/prefix"))
-            }
-        }
-    }
-}
-
-/// A path that a user gave for a model or an output file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Location<'a> {
-    /// A plain path, or the path of a `file://` URI.
-    Local(&'a Path),
-    /// An `s3://` URI.
-    Bucket(&'a str),
-}
-
-impl<'a> Location<'a> {
-    /// Returns `None` for an empty path, another scheme or a mistyped URI. [`Path`] would read
-    /// `s3:/bucket` as a directory named `s3:`.
-    #[must_use]
-    pub fn parse(path: &'a str) -> Option<Self> {
-        let is_scheme = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        match path.split_once(':') {
-            _ if path.is_empty() => None,
-            Some(("s3", rest)) if rest.starts_with("//") => Some(Self::Bucket(path)),
-            Some(("file", rest)) if rest.starts_with("//") => Some(Self::Local(rest[2..].as_ref())),
-            Some((scheme, _)) if scheme.eq_ignore_ascii_case("s3") => None,
-            Some((scheme, rest)) if is_scheme(scheme) && rest.starts_with('/') => None,
-            _ => Some(Self::Local(path.as_ref())),
+        let location = Location::parse(path)
+            .map_err(|error| Error::model("invalid location", error.to_string()))?;
+        match location.directory() {
+            Some(directory) => Ok(Self::Directory(directory.into())),
+            None => Ok(Self::Bucket(Store::open(location.uri(), Access::Read)?)),
         }
     }
 }
@@ -228,10 +201,9 @@ impl Destination {
                 // An existing directory may be a mount point, which a rename cannot replace.
                 Ok(mut entries) => (entries.next().is_none(), directory.clone()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    let absolute = std::path::absolute(directory).map_err(Error::io(path))?;
                     // Missing parents are created last, so that a failed export leaves none.
-                    let existing = absolute.ancestors().find(|parent| parent.exists());
-                    (true, existing.unwrap_or(&absolute).into())
+                    let existing = directory.ancestors().find(|parent| parent.exists());
+                    (true, existing.unwrap_or(directory).into())
                 }
                 Err(error) => return Err(Error::io(path)(error)),
             },

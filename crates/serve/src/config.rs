@@ -30,9 +30,9 @@ pub(crate) struct Config {
     /// Name of the model in requests (default: the name of its job)
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Checkpoint location (file:///directory or s3://bucket/prefix) from which to apply each new
+    /// Checkpoint location (a directory or s3://bucket/prefix) from which to apply each new
     /// checkpoint of the job
-    #[arg(long, value_name = "URI")]
+    #[arg(long, value_name = "LOCATION")]
     pub(crate) follow: Option<String>,
     /// The job to follow (default: the job of --model)
     #[arg(long, value_name = "NAME")]

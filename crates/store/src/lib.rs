@@ -1,8 +1,12 @@
-//! Connects to S3-compatible object stores, for both checkpoints and datasets, and turns the errors
-//! of `object_store` into short messages that name a fix.
+//! What checkpoints, exports and datasets need to reach their storage.
+//!
+//! [`Location`] parses paths and URIs, [`s3`] connects to an S3-compatible object store, and
+//! [`Problem`] turns the errors of `object_store` into short messages that name a fix.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+
+mod location;
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -15,6 +19,10 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
 use object_store::{ClientOptions, RetryConfig};
+
+pub use location::{
+    BucketPath, InvalidLocation, Location, Place, restore_slashes, strip_file_scheme,
+};
 
 /// Creates a client for the bucket `name`. Its credentials, region and endpoint come from the
 /// `AWS_*` environment variables. Sends no request.

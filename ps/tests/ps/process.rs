@@ -21,9 +21,9 @@ fn finished(args: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn invalid_save_location_is_rejected_at_startup() {
     let (status, error) =
-        finished(&["--name", "ps-0", "--coordinators", "127.0.0.1:1", "--save-to", "/no/scheme"]);
+        finished(&["--name", "ps-0", "--coordinators", "127.0.0.1:1", "--save-to", "ftp://host/x"]);
     assert_eq!(status, Some(1));
-    assert!(error.contains("--save-to") && error.contains("/no/scheme"), "{error}");
+    assert!(error.contains("--save-to") && error.contains("ftp://host/x"), "{error}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from tqdm.auto import tqdm
 
-from downpour import _native
+from downpour import _check, _native
 from downpour._export import _graph
 from downpour.errors import CheckpointError, DownpourError, UsageError
 
@@ -27,7 +27,8 @@ def export(
     job: "Job", path: str, given: tuple[Any, ...], options: dict[str, Any]
 ) -> dict[str, Any]:
     """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
-    if os.path.exists(path) and (not os.path.isdir(path) or os.listdir(path)):
+    directory = _check.location("path", path).directory()
+    if directory and _is_in_use(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
     if job.checkpoints is None and not job._cluster._is_on_this_machine():
         raise UsageError(
@@ -38,14 +39,13 @@ def export(
         job.refresh()
     network, notes = _network(job, given)
     # The system's temporary directory may be too small for a checkpoint.
-    parent = (
-        None if "://" in path else next(it for it in Path(path).resolve().parents if it.exists())
-    )
+    parents = Path(directory).parents if directory else ()
+    parent = next((folder for folder in parents if folder.exists()), None)
     with tempfile.TemporaryDirectory(prefix=".downpour-export-", dir=parent) as scratch:
         graph = None if network is None else json.dumps(network, separators=(",", ":"))
         if graph is not None:
             _store(job, graph)
-        location = job.checkpoints or f"file://{scratch}/checkpoints"
+        location = job.checkpoints or _native.Location(f"{scratch}/checkpoints").uri()
         source = {"location": location, "job": job._native.name(), "checkpoint": job.save(location)}
         with closing(_Progress()) as progress:
             try:
@@ -83,6 +83,10 @@ class _Progress:
     def close(self) -> None:
         if self._bar is not None:
             self._bar.close()
+
+
+def _is_in_use(path: str) -> bool:
+    return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 
 def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None, dict[str, str]]:

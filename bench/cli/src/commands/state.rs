@@ -239,12 +239,13 @@ impl<'a> Bench<'a> {
         let file = self.cluster.dir().join("disk-write");
         report.disk_write_s = Some(timed(|| write_to_disk(&file, mib))?);
         std::fs::remove_file(&file)?;
-        let uri = format!("file://{}", self.cluster.subdir("checkpoints")?.display());
+        let location = self.cluster.subdir("checkpoints")?.display().to_string();
         let export = self.cluster.dir().join("export").display().to_string();
-        report.checkpoint_s = Some(self.psctl(&["checkpoint", "create", JOB, "--to", &uri])?);
-        let restore = ["checkpoint", "restore", &uri, JOB, "--as", "restored"];
+        report.checkpoint_s =
+            Some(self.psctl(&["checkpoint", "create", JOB, "--to", &location])?);
+        let restore = ["checkpoint", "restore", &location, JOB, "--as", "restored"];
         report.restore_s = Some(self.psctl(&restore)?);
-        report.export_s = Some(self.psctl(&["export", JOB, "--from", &uri, "--to", &export])?);
+        report.export_s = Some(self.psctl(&["export", JOB, "--from", &location, "--to", &export])?);
         Ok(())
     }
 

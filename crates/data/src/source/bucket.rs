@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use downpour_store::{Kind, Problem};
+use downpour_store::{BucketPath, Kind, Problem};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use lru::LruCache;
@@ -41,14 +41,6 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The same for "not found" and "forbidden", which some stores answer while they start.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Splits a URL into its bucket (`s3://name`) and its key. Returns `None` for a local path.
-pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
-    let (scheme, rest) = path.split_once("://")?;
-    let key = rest.split_once('/').map_or("", |(_, key)| key);
-    let bucket = path[..path.len() - key.len()].trim_end_matches('/');
-    scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()).then_some((bucket, key))
-}
-
 /// Creates a client for the bucket of `url`. Its credentials come from the environment.
 pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
     fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
@@ -56,22 +48,21 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
     }
     // This fails if the process already has a default provider, which is fine.
     _ = rustls::crypto::ring::default_provider().install_default();
-    let bucket = split(url).map_or(url, |(bucket, _)| bucket);
+    let BucketPath { scheme, bucket, root, .. } = BucketPath::split(url).unwrap_or_default();
     let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
-    let store = match url.split("://").next().unwrap_or_default() {
+    let store = match scheme {
         "s3" | "s3a" => {
-            let name = bucket.split_once("://").map_or(bucket, |(_, name)| name);
-            let store = downpour_store::s3(name, retry);
+            let store = downpour_store::s3(bucket, retry);
             return store.map(shared).map_err(|problem| Error::file(url, problem));
         }
         "gs" => {
             let builder = GoogleCloudStorageBuilder::from_env();
-            builder.with_url(bucket).with_retry(retry).build().map(shared)
+            builder.with_url(root).with_retry(retry).build().map(shared)
         }
         "az" | "abfs" | "abfss" => {
-            MicrosoftAzureBuilder::from_env().with_url(bucket).with_retry(retry).build().map(shared)
+            MicrosoftAzureBuilder::from_env().with_url(root).with_retry(retry).build().map(shared)
         }
-        scheme => {
+        _ => {
             let fix = "use a local path, s3://, gs:// or az://";
             return Err(Error::file(url, format!("cannot read from {scheme}://; {fix}")));
         }
@@ -81,15 +72,16 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
 
 fn inaccessible(url: &str, error: &StoreError) -> Error {
     let problem = Problem::of(error);
-    if url.starts_with("s3") && problem.kind != Kind::Other {
+    let scheme = BucketPath::split(url).unwrap_or_default().scheme;
+    if matches!(scheme, "s3" | "s3a") && problem.kind != Kind::Other {
         return Error::file(url, problem);
     }
-    let settings = match url.as_bytes().first() {
-        Some(b's') => {
+    let settings = match scheme {
+        "s3" | "s3a" => {
             "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another store than \
              Amazon's, AWS_ENDPOINT and AWS_ALLOW_HTTP"
         }
-        Some(b'g') => "GOOGLE_APPLICATION_CREDENTIALS",
+        "gs" => "GOOGLE_APPLICATION_CREDENTIALS",
         _ => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
     };
     let cause = describe(error);
@@ -137,7 +129,7 @@ impl Drop for Connected {
 impl Buckets {
     pub(crate) fn open(&self, object: &Object) -> Result<Remote> {
         let url = &object.path;
-        let (bucket, key) = split(url).unwrap_or_default();
+        let BucketPath { root, key, .. } = BucketPath::split(url).unwrap_or_default();
         let key = Path::parse(key).map_err(|error| Error::file(url, error))?;
         let mut connected = self.0.lock();
         let connected = connected.get_or_insert_with(|| Connected {
@@ -154,14 +146,14 @@ impl Buckets {
                 none.insert(built.build().map_err(|error| Error::file(url, error))?)
             }
         };
-        if !connected.stores.contains_key(bucket) {
-            connected.stores.insert(bucket.into(), connect(url)?);
+        if !connected.stores.contains_key(root) {
+            connected.stores.insert(root.into(), connect(url)?);
         }
         Ok(Remote {
             object: object.clone(),
             name: url.as_str().into(),
             key,
-            store: connected.stores[bucket].clone(),
+            store: connected.stores[root].clone(),
             runtime: runtime.handle().clone(),
             requests: connected.requests.clone(),
             blocks: connected.blocks.clone(),

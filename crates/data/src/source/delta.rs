@@ -9,6 +9,7 @@ use delta_kernel::engine::arrow_conversion::TryIntoArrow as _;
 use delta_kernel::scan::state::{DvInfo, ScanFile};
 use delta_kernel::table_features::ColumnMappingMode;
 use delta_kernel_default_engine::DefaultEngineBuilder;
+use downpour_store::BucketPath;
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -90,7 +91,7 @@ impl Table {
     /// Reads the log of the table in the folder `path`, which must be canonical, up to `version` or
     /// to its end.
     pub(crate) fn open(path: &str, version: Option<u64>) -> Result<Self> {
-        let mut store: Arc<dyn ObjectStore> = match bucket::split(path) {
+        let mut store: Arc<dyn ObjectStore> = match BucketPath::split(path) {
             // The kernel has its own runtime, which cannot share connections with ours.
             Some(_) => bucket::connect(path)?,
             None => Arc::new(LocalFileSystem::new()),
@@ -179,10 +180,10 @@ impl Table {
 }
 
 fn folder_url(path: &str) -> Option<Url> {
-    let Some((bucket, key)) = bucket::split(path) else {
+    let Some(BucketPath { root, key, .. }) = BucketPath::split(path) else {
         return Url::from_directory_path(path).ok();
     };
-    let mut url = Url::parse(bucket).ok()?;
+    let mut url = Url::parse(root).ok()?;
     url.path_segments_mut().ok()?.extend(key.split('/').filter(|it| !it.is_empty())).push("");
     Some(url)
 }
@@ -192,7 +193,7 @@ fn file_path(table: &str, uri: &str) -> String {
     let path = percent_decode_str(uri).decode_utf8_lossy();
     match path.strip_prefix("file:") {
         Some(local) => format!("/{}", local.trim_start_matches('/')),
-        None if path.starts_with('/') || bucket::split(&path).is_some() => path.into(),
+        None if path.starts_with('/') || BucketPath::split(&path).is_some() => path.into(),
         None => join(table, &path),
     }
 }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::source::delta::{Table, TableSchema};
-use crate::source::filter::{self, Filter, Partitions};
+use crate::source::filter::{self, Partitions};
 use crate::source::format::{FileName, is_hidden, is_marker};
+use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
 use crate::{Error, Result};
 
@@ -63,62 +64,6 @@ impl Skipped {
             names += &format!(" and {} more", paths.len() - NAMED_MAX);
         }
         format!("not reading {names}: {reason}")
-    }
-}
-
-/// A path as a user writes it: `PATH[@vVERSION][ where CONDITION]`.
-struct Selector<'a> {
-    text: &'a str,
-    path: &'a str,
-    version: Option<u64>,
-    filter: Option<Filter>,
-}
-
-impl<'a> Selector<'a> {
-    fn parse(text: &'a str) -> Result<Self> {
-        const WHERE: &str = " where ";
-        let mut selector = Self { text, path: text, version: None, filter: None };
-        let exists = |path: &str| std::path::Path::new(path).exists();
-        let keywords =
-            Vec::from_iter(text.to_ascii_lowercase().match_indices(WHERE).map(|it| it.0));
-        // A local folder may have the keyword in its name.
-        let keyword = keywords.iter().find(|&&at| exists(&text[..at])).or_else(|| keywords.first());
-        if let Some(&at) = keyword.filter(|_| !exists(text)) {
-            let filter = Filter::parse(&text[at + WHERE.len()..]);
-            selector.filter = Some(filter.map_err(|reason| selector.error(reason))?);
-            selector.path = text[..at].trim_end();
-        }
-        if let Some((path, version)) = selector.path.trim_end_matches('/').rsplit_once("@v")
-            && let (Ok(version), false) = (version.parse(), exists(selector.path))
-        {
-            (selector.path, selector.version) = (path, Some(version));
-        }
-        selector.path = selector.path.strip_prefix("file://").unwrap_or(selector.path);
-        Ok(selector)
-    }
-
-    fn error(&self, reason: impl Into<String>) -> Error {
-        Error::NoData { path: self.text.into(), reason: reason.into() }
-    }
-
-    fn evaluate(&self, partitions: &Partitions) -> Result<Option<bool>> {
-        let Some(filter) = &self.filter else { return Ok(Some(true)) };
-        filter.evaluate(partitions).map_err(|reason| self.error(reason))
-    }
-
-    /// Decides whether a file is selected. Every column of the condition must be one of its
-    /// partitions, because the file could otherwise hold both wanted and unwanted rows.
-    fn selects(&self, file: &str, partitions: &Partitions) -> Result<bool> {
-        let names = || Vec::from_iter(partitions.iter().map(|(name, _)| name.as_str()));
-        let mut columns = self.filter.iter().flat_map(Filter::columns);
-        let Some(column) = columns.find(|column| !names().contains(column)) else {
-            return Ok(self.evaluate(partitions)? == Some(true));
-        };
-        let known = if partitions.is_empty() { "none".into() } else { names().join(", ") };
-        Err(self.error(format!(
-            "{file} is not partitioned by {column:?} (its partition columns: {known}); a condition \
-             selects whole partitions, so use only those columns, or leave this file out"
-        )))
     }
 }
 

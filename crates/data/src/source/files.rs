@@ -19,7 +19,7 @@ use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer, Parked};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Expected, Survey};
-use crate::source::{bucket, csv, libfm, task};
+use crate::source::{csv, libfm, task};
 use crate::{
     BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Task,
 };
@@ -485,7 +485,7 @@ impl Dataset for Files {
 
     fn prefetch(&self, task: &Task) {
         // Opening the task reports the same error.
-        _ = bucket::split(&task.file).map(|_| self.start_prefetch(task));
+        _ = downpour_store::BucketPath::split(&task.file).map(|_| self.start_prefetch(task));
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use downpour_store::BucketPath;
 
-use crate::source::bucket::{self, Buckets, Remote};
+use crate::source::bucket::{Buckets, Remote};
 use crate::{Error, Result};
 
 /// How far a [`Cursor`] downloads ahead of its position, in bytes.
@@ -72,8 +73,8 @@ pub(crate) fn join(folder: &str, name: &str) -> String {
 /// Returns the folder that contains `path`, or `None` for the root of a disk or bucket.
 pub(crate) fn parent(path: &str) -> Option<&str> {
     let path = path.trim_end_matches('/');
-    match (bucket::split(path), path.rsplit_once('/')) {
-        (Some((_, "")), _) => None,
+    match (BucketPath::split(path), path.rsplit_once('/')) {
+        (Some(BucketPath { key: "", .. }), _) => None,
         (_, Some(("", _))) => Some("/"),
         (_, Some((parent, _))) => Some(parent),
         (_, None) => (!path.is_empty()).then_some(""),
@@ -82,7 +83,7 @@ pub(crate) fn parent(path: &str) -> Option<&str> {
 
 /// Returns the one path under which a file or folder is known, with links resolved.
 pub(crate) fn canonical(path: &str) -> String {
-    if bucket::split(path).is_some() {
+    if BucketPath::split(path).is_some() {
         return path.trim_end_matches('/').into();
     }
     let real = fs::canonicalize(if path.is_empty() { "." } else { path });
@@ -100,7 +101,7 @@ pub(crate) struct Storage {
 impl Storage {
     /// Returns what is at `path`, if anything.
     pub(crate) fn find(&self, path: &str) -> Result<Option<Entry>> {
-        if bucket::split(path).is_some() {
+        if BucketPath::split(path).is_some() {
             return self.buckets.find(path);
         }
         match fs::symlink_metadata(path) {
@@ -112,7 +113,7 @@ impl Storage {
 
     /// Returns the entries of a folder, sorted by name. A folder that does not exist has none.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<Entry>> {
-        let mut entries = match bucket::split(folder) {
+        let mut entries = match BucketPath::split(folder) {
             Some(_) => self.buckets.list(folder)?,
             None => list_local(folder).map_err(|error| Error::file(folder, error))?,
         };
@@ -122,7 +123,7 @@ impl Storage {
 
     /// Opens a file. Reads fail if it has changed since it was listed.
     pub(crate) fn open(&self, object: &Object) -> Result<Handle> {
-        if bucket::split(&object.path).is_some() {
+        if BucketPath::split(&object.path).is_some() {
             return Ok(Handle::Remote(Arc::new(self.buckets.open(object)?)));
         }
         let failed = |error| Error::file(&object.path, error);

@@ -69,9 +69,8 @@ impl Cluster {
                 Setting::Checkpoints
             )));
         };
-        let created = std::fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
-        let dir = created.map_err(|error| Error::write(&dir, error))?;
-        Ok(format!("file://{}", dir.display()))
+        std::fs::create_dir_all(&dir).map_err(|error| Error::write(&dir, error))?;
+        Ok(super::temporary::parse_location(&dir.to_string_lossy())?.uri().into())
     }
 }
 

@@ -57,6 +57,7 @@ impl Cluster {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Error::InsideRuntime);
         }
+        // tidy: not a location: these are the addresses of coordinators.
         let plain: Vec<&str> = coordinators
             .split(',')
             .map(|address| address.trim().trim_start_matches("http://").trim_end_matches('/'))

@@ -15,8 +15,8 @@ use super::Every;
 /// The checkpoint location, schedule and retention of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoints {
-    /// The checkpoint location: `file:///dir` or `s3://bucket/prefix`. Servers and coordinators
-    /// must be able to access it.
+    /// The checkpoint location: a directory or `s3://bucket/prefix`. Servers and coordinators must
+    /// be able to access it.
     pub to: String,
     /// Interval between the starts of consecutive checkpoints. Steps are those of the fastest
     /// worker, which the servers report every two seconds.

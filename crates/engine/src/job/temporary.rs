@@ -3,7 +3,7 @@
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::Error as ClientError;
 use downpour_core::model::spec::NAME_BYTES_MAX;
 use downpour_core::setting::Setting;
@@ -40,8 +40,8 @@ impl JobBuilder {
     /// itself is not touched and need not exist. The temporary job has one replica, and is deleted
     /// when the last handle to it is dropped.
     ///
-    /// `location` is a checkpoint location (`file:///dir`, `s3://bucket/prefix` or a directory),
-    /// optionally followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
+    /// `location` is a checkpoint location (a directory or `s3://bucket/prefix`), optionally
+    /// followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
     /// checkpoint, and `best` is the one with the best validation score. The builder's job name may
     /// be empty if the location identifies one job.
     ///
@@ -86,12 +86,9 @@ impl Job {
     }
 }
 
-/// Fails if `uri` is not a valid checkpoint location. The location need not exist.
-pub(super) fn check_uri(uri: &str) -> Result<()> {
-    match Store::open(uri, Access::Read) {
-        Err(error @ StoreError::Uri { .. }) => Err(Error::usage(error.to_string())),
-        _ => Ok(()),
-    }
+/// Parses a location that the caller gave. The location need not exist.
+pub(super) fn parse_location(text: &str) -> Result<Location> {
+    Location::parse(text).map_err(|error| Error::usage(error.to_string()))
 }
 
 /// Returns the restore request for the one checkpoint that `location` names.
@@ -140,14 +137,10 @@ pub(super) async fn find(
 
 /// Like [`find`], but does not resolve `best`.
 async fn find_named(location: &str, job: &str) -> Result<(String, Vec<v1::RestoreJobRequest>)> {
-    let absolute = match std::path::absolute(location) {
-        Ok(path) if !location.contains("://") => format!("file://{}", path.display()),
-        _ => location.to_owned(),
-    };
-    let uri = absolute.trim_end_matches('/');
-    check_uri(uri)?;
+    let location = parse_location(location)?;
+    let uri = location.uri();
     // Report an unusable bucket, unless the coordinators can be asked for the named job instead.
-    if uri.starts_with("s3://")
+    if location.directory().is_none()
         && let Err(error) = Store::connect(uri, Access::Read).await
     {
         return if job.is_empty() { Err(error.into()) } else { Ok((uri.into(), Vec::new())) };

@@ -3,10 +3,8 @@
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
 //! set atomically by the run's first worker, and are in every checkpoint.
 
-use std::path::Path;
-
 use downpour_checkpoint::manifest::DATA_LABEL;
-use downpour_data::Dataset;
+use downpour_data::{Dataset, permanent_path};
 
 use super::{Job, data_id, resume};
 use crate::Result;
@@ -28,35 +26,13 @@ pub(crate) fn unversioned(id: &str) -> &str {
     id.split('@').next().unwrap_or(id)
 }
 
-/// Returns a path that selects the same rows from any working directory and after later writes to
-/// one of the Delta `tables`, which are given by their canonical paths.
-fn permanent(text: &str, directory: &Path, tables: &[(String, u64)]) -> String {
-    let text = match text.strip_prefix("file://") {
-        None if text.contains("://") => text.into(),
-        local => directory.join(local.unwrap_or(text)).to_string_lossy().into_owned(),
-    };
-    // A local folder may have the keyword in its name.
-    let lowercase = text.to_ascii_lowercase();
-    let ends = || lowercase.match_indices(" where ").map(|it| it.0).chain([text.len()]);
-    let end = ends().find(|&end| Path::new(&text[..end]).exists()).or_else(|| ends().next());
-    let (path, filter) = text.split_at(end.unwrap_or(text.len()));
-    let path = path.trim_end().trim_end_matches('/');
-    let has_version = path.rsplit_once("@v").is_some_and(|(_, it)| it.parse::<u64>().is_ok());
-    let real = Path::new(path).ancestors().find_map(|it| it.canonicalize().ok());
-    let real = real.filter(|_| !path.contains("://")).unwrap_or_else(|| path.into());
-    match tables.iter().find(|(root, _)| !has_version && real.starts_with(root)) {
-        Some((_, version)) => format!("{path}@v{version}{filter}"),
-        None => text,
-    }
-}
-
 impl Paths {
     /// Returns the value of [`DATA_LABEL`], unless it would be too long.
     fn to_label(&self) -> Option<String> {
         let (files, directory) = (self.opened()?, std::env::current_dir().ok()?);
         let mut tables = files.summary().tables.clone();
         tables.retain(|(_, version)| files.versions().contains(version));
-        let paths = self.texts().iter().map(|text| permanent(text, &directory, &tables));
+        let paths = self.texts().iter().map(|text| permanent_path(text, &directory, &tables));
         Some(serde_json::Value::from_iter(paths).to_string())
             .filter(|it| it.len() <= DATA_BYTES_MAX)
     }
@@ -115,33 +91,5 @@ impl Job {
         let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
         Ok(self.cluster().block_on_interruptible(status)?.unwrap_or_default())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recorded_paths_are_absolute_and_name_table_versions() {
-        let directory = tempfile::tempdir().unwrap();
-        let root = directory.path().canonicalize().unwrap().display().to_string();
-        std::fs::create_dir_all(format!("{root}/a where b/day=1")).unwrap();
-        std::fs::create_dir(format!("{root}/t")).unwrap();
-        let tables =
-            [(format!("{root}/t"), 3), (format!("{root}/a where b"), 4), ("s3://b/t".into(), 5)];
-        for (given, expected) in [
-            ("t2/*.csv where day > 1", "$/t2/*.csv where day > 1"),
-            ("file:///data/x.csv", "/data/x.csv"),
-            ("t/", "$/t@v3"),
-            ("t/day=*", "$/t/day=*@v3"),
-            ("t WHERE day = 'a/b'", "$/t@v3 WHERE day = 'a/b'"),
-            ("t/day=1@v1 where day > 1", "$/t/day=1@v1 where day > 1"),
-            ("a where b where day = 1", "$/a where b@v4 where day = 1"),
-            ("s3://b/t where day = 1", "s3://b/t@v5 where day = 1"),
-            ("s3://b/t2", "s3://b/t2"),
-        ] {
-            assert_eq!(permanent(given, Path::new(&root), &tables), expected.replace('$', &root));
-        }
     }
 }

@@ -74,6 +74,7 @@ impl Common {
         if let Err(error) = self.log_level.parse::<tracing_subscriber::EnvFilter>() {
             problems.push(Problem::new("log_level", format!("is not a valid log filter: {error}")));
         }
+        // tidy: not a location: this is the address of a collector.
         if let Some(endpoint) = &self.otlp_endpoint
             && !(endpoint.starts_with("http://") || endpoint.starts_with("https://"))
         {

@@ -6,7 +6,7 @@ use anyhow::{anyhow, bail};
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use serde::Serialize;
 
 use crate::cli::Exit;
@@ -56,10 +56,10 @@ impl Command {
 /// Arguments that select a checkpoint to read.
 #[derive(Debug, clap::Args)]
 struct CheckpointSelector {
-    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
     /// environment variables)
-    #[arg(value_name = "URI")]
-    from: String,
+    #[arg(value_name = "LOCATION")]
+    from: Location,
     /// Name of the job that the checkpoint belongs to
     job: String,
     /// Checkpoint name, or `best` for the one with the best validation score [default: the latest
@@ -77,11 +77,11 @@ impl CheckpointSelector {
 /// Finds the named checkpoint, or else the latest complete one. Warns about damaged checkpoints
 /// that it skips.
 pub(super) async fn find(
-    uri: &str,
+    location: &Location,
     job: &str,
     name: Option<&str>,
 ) -> anyhow::Result<(Catalog, Latest)> {
-    let catalog = open(uri).await?;
+    let catalog = open(location).await?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
         Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
@@ -94,7 +94,9 @@ pub(super) async fn find(
     };
     let found = found.map_err(|error| match error {
         downpour_checkpoint::Error::Store { .. } => error.into(),
-        _ => anyhow!("{error}; run `psctl checkpoint list {uri}` to see the available checkpoints"),
+        _ => anyhow!(
+            "{error}; run `psctl checkpoint list {location}` to see the available checkpoints"
+        ),
     })?;
     for (name, problem) in &found.damaged {
         print_status!("skipping damaged checkpoint {name}: {problem}");
@@ -102,12 +104,8 @@ pub(super) async fn find(
     Ok((catalog, found))
 }
 
-async fn open(uri: &str) -> anyhow::Result<Catalog> {
-    let opened = Store::connect(uri, Access::Read).await;
-    Ok(Catalog::new(opened.map_err(|error| match error {
-        downpour_checkpoint::Error::Uri { .. } => Exit::Usage(error.to_string()).into(),
-        error => anyhow::Error::from(error),
-    })?))
+async fn open(location: &Location) -> anyhow::Result<Catalog> {
+    Ok(Catalog::new(Store::connect(location.uri(), Access::Read).await?))
 }
 
 fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_mlflow::Registry;
 use downpour_predict::export::{Exported, Exporter, Options};
@@ -23,7 +24,7 @@ use crate::signals::Signals;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl export ctr --from file:///var/lib/downpour/checkpoints --to models/ctr
+  psctl export ctr --from /var/lib/downpour/checkpoints --to models/ctr
   psctl export ctr --take --to s3://models/ctr/v2  # create a checkpoint now and export it
   psctl export ctr --from s3://checkpoints --to models/small --rows int8 --min-count 5 --unseen zero
   MLFLOW_TRACKING_URI=http://mlflow:5000 psctl export ctr --take --register ctr --alias champion
@@ -35,9 +36,9 @@ The retention limit of scheduled checkpoints may delete the checkpoint during a 
 pub(crate) struct Args {
     /// Job name
     job: String,
-    /// Checkpoint location: file:///directory or s3://bucket/prefix
-    #[arg(long, value_name = "URI", required_unless_present = "take")]
-    from: Option<String>,
+    /// Checkpoint location: a directory or s3://bucket/prefix
+    #[arg(long, value_name = "LOCATION", required_unless_present = "take")]
+    from: Option<Location>,
     /// Checkpoint to export, or `best` for the one with the best validation score [default: the
     /// latest complete checkpoint]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
@@ -130,11 +131,11 @@ async fn prepare(
         downpour_predict::Error::Model { .. } => Exit::Usage(format!("--to {error}")).into(),
         _ => anyhow::anyhow!("--to {error}"),
     })?;
-    let (uri, checkpoint) = match args.take {
-        true => take(args, bar).await?,
-        false => (args.from.clone().unwrap_or_default(), args.checkpoint.clone()),
+    let (from, checkpoint) = match &args.from {
+        Some(from) if !args.take => (from.clone(), args.checkpoint.clone()),
+        _ => take(args, bar).await?,
     };
-    let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
+    let (catalog, Latest { manifest, .. }) = find(&from, &args.job, checkpoint.as_deref()).await?;
     Ok((exporter, catalog, manifest))
 }
 
@@ -171,16 +172,16 @@ fn properties(exported: &Exported) -> Vec<(&str, String)> {
 }
 
 /// Creates a checkpoint of the job and returns its location and name.
-async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(String, Option<String>)> {
+async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(Location, Option<String>)> {
     let coordinators = args.connection.coordinators()?;
     let cluster = args.connection.cluster().await?;
     let job = job::find(&cluster, &args.job)?;
     let shards = job.shards;
     let job = JobId(job.job);
-    let uri = match &args.from {
-        Some(uri) => uri.clone(),
+    let location = match &args.from {
+        Some(location) => location.clone(),
         None => match coordinators.checkpoints(job).await?.0.schedule {
-            Some(schedule) if !schedule.uri.is_empty() => schedule.uri,
+            Some(schedule) if !schedule.uri.is_empty() => Location::from_uri(&schedule.uri)?,
             _ => bail!("job {:?} has no scheduled checkpoint location; pass --from", args.job),
         },
     };
@@ -193,11 +194,11 @@ async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(String, Option<Str
         }
     };
     let ended = tokio::select! {
-        ended = coordinators.take_checkpoint(job, &uri, true, args.within) => ended?,
+        ended = coordinators.take_checkpoint(job, location.uri(), true, args.within) => ended?,
         never = showing => never,
     };
     match ended.error.as_str() {
-        "" => Ok((uri, Some(ended.checkpoint))),
+        "" => Ok((location, Some(ended.checkpoint))),
         error => bail!("checkpoint {} failed: {error}", ended.checkpoint),
     }
 }

@@ -70,7 +70,7 @@ Examples:
   psctl local --workers 2 --max-restarts 0 -- python train_ddp.py
   psctl local -- train --model deepfm --schema s.toml --train t.parquet --test e.parquet
   psctl local --servers 4 --workers 4 --dir run1 -- train --config run.toml
-  psctl local -- evaluate --checkpoint file:///tmp/checkpoints --data e.parquet
+  psctl local -- evaluate --checkpoint /tmp/checkpoints --data e.parquet
   psctl local  # print the cluster's addresses and run until Ctrl-C
   psctl local -o json > cluster.json
 

@@ -43,7 +43,7 @@ enum Command {
   downpour-worker train --config ctr.toml --train 's3://logs/clicks where day < 2026-12-01' \\
       --test 's3://logs/clicks where day = 2026-12-01'
   downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
-      --patience 3 --plateau-patience 1 --checkpoint-to file:///var/lib/downpour/checkpoints
+      --patience 3 --plateau-patience 1 --checkpoint-to /var/lib/downpour/checkpoints
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
 143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
@@ -68,7 +68,7 @@ Exit status: 0 success, 1 failure, 2 usage error.")]
     #[command(mut_args = options::hide_unused_by_evaluate, after_help = "\
 Examples:
   downpour-worker evaluate --coordinators 127.0.0.1:7070 --job ctr --data test.parquet
-  psctl local -- evaluate --checkpoint file:///var/lib/downpour/checkpoints --data test.parquet
+  psctl local -- evaluate --checkpoint /var/lib/downpour/checkpoints --data test.parquet
 The model and schema are stored with the job. Model flags that are given must match them.
 Accepts all options of `train`, so both commands can share a --config file.
 Options that are not listed here are ignored.
@@ -79,10 +79,10 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
         /// --train [default: the value of --test]
         #[arg(long, value_name = "PATH", num_args = 1..)]
         data: Vec<String>,
-        /// Evaluate a checkpoint instead of the job: a location (file:///dir, s3://bucket/prefix or
-        /// a directory) for its latest checkpoint, LOCATION/NAME or LOCATION/best. It is loaded
-        /// into a temporary job. --job is needed only if the location holds several jobs
-        #[arg(long, value_name = "URI[/NAME]")]
+        /// Evaluate a checkpoint instead of the job: a location (a directory or s3://bucket/prefix)
+        /// for its latest checkpoint, LOCATION/NAME or LOCATION/best. It is loaded into a temporary
+        /// job. --job is needed only if the location holds several jobs
+        #[arg(long, value_name = "LOCATION[/NAME]")]
         checkpoint: Option<String>,
         /// Also write the report to this file
         #[arg(long, value_name = "FILE")]

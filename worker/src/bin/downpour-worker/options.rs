@@ -58,10 +58,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
     pub(crate) deadline_s: Option<u64>,
 
-    /// Checkpoint location (file:///dir or s3://bucket/prefix), accessible to coordinators and
+    /// Checkpoint location (a directory or s3://bucket/prefix), accessible to coordinators and
     /// servers. If the cluster no longer has the job, training resumes from the latest checkpoint
     /// there [default: none]
-    #[arg(long, value_name = "URI", help_heading = "Checkpoints")]
+    #[arg(long, value_name = "LOCATION", help_heading = "Checkpoints")]
     pub(crate) checkpoint_to: Option<String>,
     /// Interval between the starts of consecutive checkpoints, such as 10m, 5000steps or 1epoch
     /// [default: 60s]

@@ -29,16 +29,16 @@ fn admission_keeps_only_the_regulars() {
 fn expired_rows_stay_out_of_restores_and_exports() {
     let case = growing_table("expire_after = '1run'\nprecision = 'bf16'\neviction = 'lfu'");
     for day in 1..=3 {
-        case.ok(&format!("{TRAIN} --train day{day}.csv --checkpoint-to file://$PWD/ckpt"));
+        case.ok(&format!("{TRAIN} --train day{day}.csv --checkpoint-to ckpt"));
     }
-    let listed = case.ok("psctl checkpoint list file://$PWD/ckpt").stdout;
+    let listed = case.ok("psctl checkpoint list ckpt").stdout;
     assert_contains(&listed, "incremental");
     let live = rows(&case, "growing-table");
     assert_eq!(live["user"].len(), 105);
-    case.ok("psctl checkpoint restore file://$PWD/ckpt growing-table --as copy");
+    case.ok("psctl checkpoint restore ckpt growing-table --as copy");
     assert_eq!(rows(&case, "copy"), live);
     assert_eq!(rows(&case, &case.path("ckpt").display().to_string()), live);
-    case.ok("psctl export growing-table --from file://$PWD/ckpt --to export");
+    case.ok("psctl export growing-table --from ckpt --to export");
     let exported = rows(&case, &case.path("export").display().to_string());
     assert!(exported["user"].keys().eq(live["user"].keys()));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::export::DENSE_FILE;
 use downpour_checkpoint::name::CheckpointName;
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{DIM_MAX, Variable};
 use downpour_data::TensorFile;
@@ -20,8 +20,8 @@ use crate::{Error, Result};
 impl Cluster {
     /// Opens a model for reading. `source` is one of:
     ///
-    /// - `LOCATION/JOB/CHECKPOINT`, where `LOCATION` is `file:///dir`, `s3://bucket/prefix` or a
-    ///   directory. This process must be able to read it.
+    /// - `LOCATION/JOB/CHECKPOINT`, where `LOCATION` is a directory or `s3://bucket/prefix`.
+    ///   This process must be able to read it.
     /// - `LOCATION/JOB`, or `LOCATION` if it holds one job, for the latest complete checkpoint.
     /// - `LOCATION/JOB/best` for the checkpoint with the best validation score.
     /// - The directory of an export.
@@ -31,12 +31,15 @@ impl Cluster {
     /// Fails if there is no such model, or it cannot be read.
     pub fn saved_model(&self, source: &str) -> Result<SavedModel> {
         self.block_on_interruptible(async {
-            let path = source.strip_prefix("file://").unwrap_or(source);
-            if Path::new(path).join("features.json").is_file() {
-                return self.exported(path);
+            let location = temporary::parse_location(source)?;
+            let directory = location.directory();
+            if directory.is_some_and(|directory| directory.join("features.json").is_file()) {
+                return self.exported(&location.to_string());
             }
-            let location = source.strip_suffix("/best").unwrap_or(source);
-            let is_location = location.contains("://") || Path::new(location).is_dir();
+            // `best` is not a directory, but the name of a checkpoint that a manifest records.
+            let listed = temporary::parse_location(source.strip_suffix("/best").unwrap_or(source));
+            let is_location = Location::is_uri(source)
+                || listed.is_ok_and(|listed| listed.directory().is_some_and(Path::is_dir));
             if is_location && let Some(found) = self.checkpointed(source).await? {
                 return Ok(found);
             }

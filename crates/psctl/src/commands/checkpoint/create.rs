@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
+use downpour_checkpoint::store::Location;
 use downpour_client::CheckpointProgress;
 use downpour_core::id::JobId;
 use serde::Serialize;
@@ -21,12 +22,12 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 #[derive(Debug, clap::Args)]
 #[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
-  psctl checkpoint create ctr --to file:///var/lib/downpour/checkpoints
+  psctl checkpoint create ctr --to /var/lib/downpour/checkpoints
   psctl checkpoint create ctr --to s3://models/ctr --incremental
   psctl checkpoint create ctr --barrier --within 30s
   psctl checkpoint create ctr --to s3://models/ctr --no-wait -o json
 
-Servers write the shard files and a coordinator writes the manifest, so a file:// directory must be shared by all of them.
+Servers write the shard files and a coordinator writes the manifest, so a directory must be shared by all of them.
 
 A checkpoint in the same location as the job's scheduled checkpoints counts toward their retention limit and is eventually deleted. Use --to with another location to keep it.
 
@@ -34,10 +35,9 @@ With --barrier, workers finish their started tasks (or their current step, witho
 pub(crate) struct Args {
     /// Job name
     job: String,
-    /// Destination: file:///directory or s3://bucket/prefix [default: the location of the job's
-    /// schedule]
-    #[arg(long, value_name = "URI", default_value = "", hide_default_value = true)]
-    to: String,
+    /// Destination: a directory or s3://bucket/prefix [default: the location of the job's schedule]
+    #[arg(long, value_name = "LOCATION")]
+    to: Option<Location>,
     /// Store only the changes since the job's last checkpoint in that location
     #[arg(long)]
     incremental: bool,
@@ -78,19 +78,21 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let id = JobId(job.job);
     let within =
         args.within.unwrap_or(if args.barrier { BARRIER_TIMEOUT } else { CHECKPOINT_TIMEOUT });
+    // The coordinators take an empty URI for the location of the schedule.
+    let uri = args.to.as_ref().map_or("", Location::uri);
     // Without waiting, nothing would report that the servers cannot write there.
-    if args.no_wait && !args.to.is_empty() {
-        coordinators.check_location(&args.to).await?;
+    if args.no_wait && args.to.is_some() {
+        coordinators.check_location(uri).await?;
     }
     let response = if args.barrier {
-        coordinators.create_checkpoint_with_barrier(id, &args.to, args.incremental, within).await
+        coordinators.create_checkpoint_with_barrier(id, uri, args.incremental, within).await
     } else {
-        coordinators.create_checkpoint(id, &args.to, args.incremental).await
+        coordinators.create_checkpoint(id, uri, args.incremental).await
     };
     let response = response?;
     let mut created = CreateResult {
         job: args.job,
-        uri: args.to,
+        uri: uri.into(),
         checkpoint: response.checkpoint,
         builds_on: response.chain,
         bytes: None,

@@ -3,6 +3,7 @@
 use anyhow::bail;
 use downpour_checkpoint::Error;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::Location;
 
 use super::{open, parse_name};
 use crate::cli::Exit;
@@ -16,10 +17,10 @@ Examples:
 
 A checkpoint cannot be deleted while an incremental checkpoint depends on it.")]
 pub(crate) struct Args {
-    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
     /// environment variables)
-    #[arg(value_name = "URI")]
-    from: String,
+    #[arg(value_name = "LOCATION")]
+    from: Location,
     /// Name of the job that the checkpoints belong to
     job: String,
     /// Checkpoint to delete, complete or not

@@ -10,7 +10,7 @@ use crate::output::{self, Format, Row, bytes, count, table};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl checkpoint describe file:///var/lib/downpour/checkpoints ctr
+  psctl checkpoint describe /var/lib/downpour/checkpoints ctr
   psctl checkpoint describe s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe -o json")]
 pub(crate) struct Args {
     #[command(flatten)]

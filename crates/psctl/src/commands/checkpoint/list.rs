@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::store::Location;
 
 use super::{Summary, open};
 use crate::output::{self, Format};
@@ -9,15 +10,15 @@ use crate::output::{self, Format};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl checkpoint list file:///var/lib/downpour/checkpoints
+  psctl checkpoint list /var/lib/downpour/checkpoints
   psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[-1].checkpoint'
 
 This command reads only manifests. Use `psctl checkpoint verify` to find missing or damaged files.")]
 pub(crate) struct Args {
-    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
     /// environment variables)
-    #[arg(value_name = "URI")]
-    from: String,
+    #[arg(value_name = "LOCATION")]
+    from: Location,
     /// List only the checkpoints of this job
     #[arg(long)]
     job: Option<String>,

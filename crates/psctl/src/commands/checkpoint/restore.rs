@@ -21,11 +21,11 @@ use crate::signals::Signals;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl checkpoint restore file:///var/lib/downpour/checkpoints ctr
+  psctl checkpoint restore /var/lib/downpour/checkpoints ctr
   psctl checkpoint restore s3://models/ctr ctr --as ctr-old --checkpoint 20261121T201500-123-0badcafe
   psctl checkpoint restore s3://models/ctr ctr --replace
 
-The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a file:// directory must be shared by all servers.
+The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a directory must be shared by all servers.
 
 If the restore fails or is interrupted, the partly restored job is deleted.
 
@@ -165,7 +165,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         catalog.check_files(&manifest).await?;
     }
     let mut request = v1::RestoreJobRequest {
-        uri: args.selector.from.clone(),
+        uri: args.selector.from.uri().into(),
         job: args.selector.job.clone(),
         checkpoint,
         older_than: String::new(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_proto::v1;
 
@@ -22,9 +23,9 @@ With both --every and --every-steps, a checkpoint starts when either interval ha
 pub(crate) struct Args {
     /// Job name
     job: String,
-    /// Destination: file:///directory or s3://bucket/prefix
-    #[arg(long, value_name = "URI", required_unless_present_any = ["off", "by_workers"])]
-    to: Option<String>,
+    /// Destination: a directory or s3://bucket/prefix
+    #[arg(long, value_name = "LOCATION", required_unless_present_any = ["off", "by_workers"])]
+    to: Option<Location>,
     /// Time between the starts of consecutive checkpoints
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, required_unless_present_any = ["off", "by_workers", "every_steps"])]
     every: Option<Duration>,
@@ -56,10 +57,10 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         return Err(Exit::Usage("--every must be at least 1s".into()).into());
     }
     if let Some(to) = &args.to {
-        coordinators.check_location(to).await?;
+        coordinators.check_location(to.uri()).await?;
     }
     let schedule = v1::CheckpointSchedule {
-        uri: args.to.unwrap_or_default(),
+        uri: args.to.as_ref().map_or("", Location::uri).into(),
         every_ms: args.every.map_or(0, |every| every.as_millis() as u64),
         every_steps: args.every_steps.unwrap_or(0),
         keep: if args.off { 0 } else { args.keep },

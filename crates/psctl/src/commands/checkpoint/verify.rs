@@ -12,7 +12,7 @@ use crate::progress::Progress;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl checkpoint verify file:///var/lib/downpour/checkpoints ctr
+  psctl checkpoint verify /var/lib/downpour/checkpoints ctr
   psctl checkpoint verify s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe
 
 Reads the checkpoint and all those it depends on, and checks sizes, checksums and every tensor, key, LSN and value. Without --checkpoint, the command also fails if a newer checkpoint is damaged.

@@ -132,9 +132,7 @@ pub(super) fn evaluate_args(
 /// Returns the default dataset name: the name of the directory that contains the data.
 fn dataset_of(data: &str) -> Option<String> {
     // A filter on partitions or the version of a table is not part of the name.
-    let path = data.split(" where ").next()?.trim_end();
-    let version = path.rsplit_once("@v").filter(|(_, version)| version.parse::<u64>().is_ok());
-    let path = Path::new(version.map_or(path, |(table, _)| table));
+    let path = Path::new(downpour_data::selected_path(data));
     let dir = if path.extension().is_some() { path.parent()? } else { path };
     Some(dir.file_name()?.to_string_lossy().into_owned())
 }

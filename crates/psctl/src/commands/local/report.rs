@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use downpour_checkpoint::store::Location;
 use downpour_engine::ModelSpec;
 use serde::Serialize;
 
@@ -93,7 +94,8 @@ impl Report {
     pub(super) fn add_model(&mut self, job: Job, deleted_dir: Option<&Path>) {
         let deleted_dir = deleted_dir.and_then(|dir| dir.canonicalize().ok());
         let is_deleted = |checkpoint: &mut Checkpoint| {
-            let path = checkpoint.uri.strip_prefix("file://").map(Path::new);
+            let location = Location::from_uri(&checkpoint.uri).ok();
+            let path = location.as_ref().and_then(Location::directory);
             path.zip(deleted_dir.as_ref()).is_some_and(|(path, dir)| path.starts_with(dir))
         };
         let stored = ModelSpec::from_labels(|key| job.labels.get(key).map(String::as_str));
@@ -138,8 +140,7 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
         let saved = match &report.saved {
             Some(Checkpoint { uri, checkpoint }) => format!("checkpoint {checkpoint} in {uri}"),
             None => {
-                "no, the model was discarded; to keep it, add --checkpoint-to file://$PWD/model \
-                     after `train`"
+                "no, the model was discarded; to keep it, add --checkpoint-to model after `train`"
                     .into()
             }
         };

@@ -13,10 +13,10 @@ use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, RecordBatch};
 use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
-use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_data::{Part, Task};
 use downpour_local::Interrupt;
-use downpour_predict::{Interruptible, Location};
+use downpour_predict::Interruptible;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{ArrowSchemaConverter, ArrowWriter};
 use parquet::basic::{Compression, LogicalType};
@@ -51,24 +51,25 @@ impl Destination {
             Some("tsv") => Some('\t'),
             _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
         };
-        let (place, exists) = match Location::parse(to) {
-            Some(Location::Bucket(uri)) => {
-                let split = uri.rsplit_once('/').filter(|(prefix, _)| *prefix != "s3:/");
-                let (prefix, object) = split.ok_or_else(|| usage("name a bucket"))?;
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                let store = runtime.block_on(Store::connect(prefix, Access::Write))?;
-                let exists = runtime.block_on(store.exists(object))?;
-                (Place::Bucket { store, object: object.into(), runtime: runtime.into() }, exists)
-            }
-            Some(Location::Local(path)) => {
-                let path = std::path::absolute(path)?;
+        // Only the folder is resolved, so that --force replaces a link and not the file behind it.
+        let (folder, name) = to.split_at(to.rfind('/').map_or(0, |slash| slash + 1));
+        let folder = if folder.is_empty() && !Location::is_uri(name) { "." } else { folder };
+        let folder = Location::parse(folder).map_err(|error| usage(&error.to_string()))?;
+        let (place, exists) = match folder.directory() {
+            Some(directory) => {
+                let path = directory.join(name);
                 if path.exists() && !path.is_file() {
                     bail!(usage("this is not a regular file; choose another name"));
                 }
                 let exists = path.symlink_metadata().is_ok();
                 (Place::File(path), exists)
             }
-            None => bail!(usage("the output must be a local file or s3://bucket/name")),
+            None => {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                let store = runtime.block_on(Store::connect(folder.uri(), Access::Write))?;
+                let exists = runtime.block_on(store.exists(name))?;
+                (Place::Bucket { store, object: name.into(), runtime: runtime.into() }, exists)
+            }
         };
         if exists && !replace {
             bail!(usage("the file already exists; pass --force to replace it"));
