@@ -120,7 +120,7 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
     output("psctl", "predict", f"--model={export}", f"--data={data}", "--keep=id", f"--to={out}")
     model, pyfunc = downpour.load(export), mlflow.pyfunc.load_model(uri)
     frame = table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
-    printed = output(sys.executable, ROOT / "python/score.py", "--predictions", export, data)
+    printed = output(sys.executable, ROOT / "python/tests/score.py", "--predictions", export, data)
     scores = {
         "psctl predict": pq.read_table(out).sort_by("id")["click"],
         "load, Arrow": model.predict(table)["click"],

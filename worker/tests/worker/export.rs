@@ -1,9 +1,5 @@
 //! Tests that the `Predictor` and a small standalone Python program score raw rows with an exported
 //! model as the worker does.
-//!
-//! The program uses torch if `python3`, or the Python named by `DOWNPOUR_TEST_TORCH_PYTHON`, has
-//! it. Since torch is a very large install, it otherwise falls back to the NumPy stand-in in
-//! `testdata/numpy_torch`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -96,40 +92,29 @@ column = "click"
 const RANKING: &str =
     "dim = 4\n[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\n";
 
-const SCORE_PY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/score.py");
+const SCORE_PY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/tests/score.py");
 
-/// A Python interpreter, and whether it has torch.
+/// Runs `python3` with the packages that `cargo xtask test` installs.
 struct Python {
-    program: String,
-    torch: bool,
+    packages: std::ffi::OsString,
 }
 
 impl Python {
-    /// Finds a Python environment. Returns `None` if neither torch nor the test packages are
-    /// available.
+    /// Returns `None` if the packages are not available.
     fn find() -> Option<Python> {
-        let program = std::env::var("DOWNPOUR_TEST_TORCH_PYTHON");
-        let program = program.unwrap_or_else(|_| String::from("python3"));
-        let torch = run(Command::new(&program).args(["-c", "import torch"])).status.success();
-        if !torch && std::env::var_os("DOWNPOUR_TEST_PYTHONPATH").is_none() {
+        let packages = std::env::var_os("DOWNPOUR_TEST_PYTHONPATH");
+        if packages.is_none() {
             eprintln!(
-                "SKIPPED: {program} has no torch, and DOWNPOUR_TEST_PYTHONPATH is not set to a \
-                 directory with numpy, safetensors and pyarrow; `cargo xtask test` installs them"
+                "SKIPPED: DOWNPOUR_TEST_PYTHONPATH is not set to a directory with numpy, \
+                 safetensors and pyarrow; `cargo xtask test` installs them"
             );
-            return None;
         }
-        if !torch {
-            eprintln!("{program} has no torch; using the numpy stand-in");
-        }
-        Some(Python { program, torch })
+        packages.map(|packages| Python { packages })
     }
 
     fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
-        let paths = std::env::var("DOWNPOUR_TEST_PYTHONPATH").into_iter();
-        let stand_in = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/numpy_torch");
-        let stand_in = Some(stand_in.to_owned()).filter(|_| !self.torch);
-        command.env("PYTHONPATH", paths.chain(stand_in).collect::<Vec<_>>().join(":"));
+        let mut command = Command::new("python3");
+        command.env("PYTHONPATH", &self.packages);
         command
     }
 }

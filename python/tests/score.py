@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Scores data with an exported model and prints one line per row, with one value per label.
 
+Tests compare Downpour's scores with this second implementation of the export format, which shares no code with it.
+
     score.py [--predictions] EXPORT_DIRECTORY DATA
 
 DATA is a Parquet, CSV or TSV file, or a folder of them, which may have Hive partitions.
@@ -8,15 +10,15 @@ The values are the model's raw outputs. With --predictions, the logits of binary
 See docs/reference/export-format.md for the format, and docs/reference/schema.md for how values become keys.
 """
 
-import bisect, collections, datetime, decimal, functools, json, math, pathlib, re, sys, urllib.parse, uuid
-import numpy as np, pyarrow as pa, pyarrow.parquet as pq, torch
+import bisect, collections, datetime, decimal, functools, json, math, pathlib, re, statistics, sys, urllib.parse, uuid
+import numpy as np, pyarrow as pa, pyarrow.parquet as pq
 from safetensors.numpy import load_file
 
 directory, data = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
 if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
     sys.exit(f"{directory} is not a built-in model; score it with `psctl predict`")
-dense_weights = {name[4:]: torch.from_numpy(x) for name, x in load_file(f"{directory}/dense.safetensors").items()}
+dense_weights = {name[4:]: x for name, x in load_file(f"{directory}/dense.safetensors").items()}
 if spec.get("encoding", 1) not in (1, 2):
     sys.exit(f"{directory} has encoding {spec['encoding']}; use the score.py of the version that exported it")
 CANONICAL, MASK64 = spec.get("encoding", 1) == 2, (1 << 64) - 1
@@ -370,9 +372,8 @@ def initial_rows(t, keys):
     )
     if "low" in init:
         return (init["low"] + (init["high"] - init["low"]) * ((bits >> 40) * 2.0**-24)).astype(np.float32)
-    return (
-        init["mean"] + init["std"] * torch.special.ndtri(torch.from_numpy(((bits >> 12) * 2 + 1) * 2.0**-53)).numpy()
-    ).astype(np.float32)
+    quantile = np.vectorize(statistics.NormalDist().inv_cdf, otypes=[np.float64])
+    return (init["mean"] + init["std"] * quantile(((bits >> 12) * 2 + 1) * 2.0**-53)).astype(np.float32)
 
 
 tables = {name: load_file(f"{directory}/{t['file']}") for name, t in spec["tables"].items()}
@@ -384,24 +385,36 @@ def stored_rows(table, at):
     return rows * table["scales"][at, :1] + table["scales"][at, 1:] if "scales" in table else rows
 
 
+def round_to_bf16(x):
+    """Rounds 32-bit floats to their upper 16 bits, with ties to even."""
+    bits = x.view(np.uint32)
+    return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16 << 16).view(np.float32)
+
+
 def pooled(f):
     t, key = spec["tables"][f["table"]], key_function(f)
     bags = [[(key(v), w) for v, w in bag] for bag in values(f)]
-    row = torch.tensor([i for i, bag in enumerate(bags) for _ in bag], dtype=torch.int64)
+    row = np.array([i for i, bag in enumerate(bags) for _ in bag], np.int64)
     keys, inverse = np.unique(np.array([k for bag in bags for k, _ in bag], np.uint64), return_inverse=True)
     stored_keys, rows = tables[f["table"]]["keys"], initial_rows(t, keys)
     position = np.minimum(np.searchsorted(stored_keys, keys), max(len(stored_keys) - 1, 0))
     if len(stored_keys):
         rows[stored_keys[position] == keys] = stored_rows(tables[f["table"]], position[stored_keys[position] == keys])
-    rows, weight = torch.from_numpy(rows), torch.tensor([w for bag in bags for _, w in bag])
+    weight = np.array([w for bag in bags for _, w in bag], np.float32)
     if t["bf16"]:
-        rows = rows.bfloat16().float()
-    total = lambda x: torch.zeros(len(bags)).index_add_(0, row, x)[row]
-    # A bag whose weights cancel out is pooled to zeros.
+        rows = round_to_bf16(rows)
+
+    def sum_by_bag(x):
+        sums = np.zeros((len(bags), *x.shape[1:]), np.float32)
+        np.add.at(sums, row, x)
+        return sums
+
     if f["pool"] in ("mean", "sqrtn"):
-        divisor = total(weight) if f["pool"] == "mean" else total(weight**2).sqrt()
-        weight = torch.nan_to_num(weight / divisor * (abs(divisor) > 1e-6 * total(abs(weight))))
-    return torch.zeros(len(bags), t["dim"]).index_add_(0, row, rows[inverse] * weight[:, None])
+        divisor = (sum_by_bag(weight) if f["pool"] == "mean" else np.sqrt(sum_by_bag(weight**2)))[row]
+        # A bag whose weights cancel out is pooled to zeros.
+        is_usable = abs(divisor) > 1e-6 * sum_by_bag(abs(weight))[row]
+        weight = np.divide(weight, divisor, out=np.zeros_like(weight), where=is_usable)
+    return sum_by_bag(rows[inverse] * weight[:, None])
 
 
 def numbers(n):
@@ -422,7 +435,7 @@ def numbers(n):
         n["default"] if v is None else ((np.sign(v) * np.log1p(abs(v)) if n["log"] else v) - n["mean"]) / n["std"]
         for v in x
     ]
-    return torch.tensor(x, dtype=torch.float64).float().reshape(-1, length)
+    return np.array(x, np.float64).astype(np.float32).reshape(-1, length)
 
 
 def normalize(x, name):
@@ -432,38 +445,36 @@ def normalize(x, name):
     if f"{name}.running_mean" in dense_weights:
         mean, variance = dense_weights[f"{name}.running_mean"], dense_weights[f"{name}.running_var"]
     else:
-        mean = x.sum(1, True) / x.shape[1]
-        variance = (x - mean).square().sum(1, True) / x.shape[1]
-    return (x - mean) / (variance + 1e-5).sqrt() * dense_weights[f"{name}.weight"] + dense_weights[f"{name}.bias"]
+        mean = x.mean(1, keepdims=True)
+        variance = x.var(1, keepdims=True)
+    return (x - mean) / np.sqrt(variance + 1e-5) * dense_weights[f"{name}.weight"] + dense_weights[f"{name}.bias"]
 
 
 def mlp(x, i=0):
-    x = torch.nn.functional.linear(x, dense_weights[f"deep.{i}.weight"], dense_weights[f"deep.{i}.bias"])
-    return mlp(normalize(x, f"deep.{i}.norm").relu(), i + 1) if f"deep.{i + 1}.weight" in dense_weights else x
+    x = x @ dense_weights[f"deep.{i}.weight"].T + dense_weights[f"deep.{i}.bias"]
+    return mlp(normalize(x, f"deep.{i}.norm").clip(0), i + 1) if f"deep.{i + 1}.weight" in dense_weights else x
 
 
 # If the objectives differ, only the binary labels receive the linear and pairwise terms of the keys.
 binary = [objective == "binary" for objective in spec.get("objectives", [])]
-shared = torch.tensor(binary, dtype=torch.float) if len(set(binary)) > 1 else 1
-x, dense = (
-    [pooled(f) for f in spec["features"]],
-    torch.cat([torch.zeros(row_count, 0)] + [numbers(n) for n in spec["numbers"]], 1),
-)
+shared = np.array(binary, np.float32) if len(set(binary)) > 1 else 1
+x = [pooled(f) for f in spec["features"]]
+dense = np.concatenate([np.zeros((row_count, 0), np.float32)] + [numbers(n) for n in spec["numbers"]], 1)
 if spec["model"] == "lr":
-    out = torch.cat([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]
+    out = np.concatenate([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]
 elif spec["model"] == "wide-deep":
-    out = mlp(torch.cat([v[:, 1:] for v in x] + [dense], 1)) + sum(v[:, :1] for v in x) * shared
+    out = mlp(np.concatenate([v[:, 1:] for v in x] + [dense], 1)) + sum(v[:, :1] for v in x) * shared
 elif spec["model"] == "deepfm":
-    v = torch.stack(x, 1)
-    pairs = (v[:, :, 1:].sum(1).square() - v[:, :, 1:].square().sum(1)).sum(1, True) / 2
+    v = np.stack(x, 1)
+    pairs = (v[:, :, 1:].sum(1) ** 2 - (v[:, :, 1:] ** 2).sum(1)).sum(1, keepdims=True) / 2
     out = (
-        mlp(torch.cat([v[:, :, 1:].flatten(1), dense], 1))
-        + (v[:, :, 0].sum(1, True) + pairs) * shared
+        mlp(np.concatenate([v[:, :, 1:].reshape(row_count, -1), dense], 1))
+        + (v[:, :, 0].sum(1, keepdims=True) + pairs) * shared
         + (dense @ dense_weights["numbers"] if "numbers" in dense_weights else 0)
     )
 else:  # mf-bpr
     out = (x[0] * x[1]).sum(1)
-out = out.detach().reshape(row_count, -1).numpy()
+out = out.reshape(row_count, -1)
 if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
     if not binary:
         sys.exit(f"{directory}/features.json has no objectives; export the model again, or omit --predictions")
