@@ -25,6 +25,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet as pq
+import script
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python" / "tests"))
 import seaweedfs
@@ -109,16 +110,12 @@ def medians(args, measure, inputs):
         rounds = []
         for number in range(args.rounds):
             rounds.append(measure(args, *arguments))
-            figures = ", ".join(f"{key} {show(value)}" for key, value in rounds[-1].items())
+            figures = ", ".join(f"{key} {script.show(value)}" for key, value in rounds[-1].items())
             print(f"{measure.__name__} {name}, round {number + 1}: {figures}", file=sys.stderr)
         report |= {
             f"{name}_{key}": statistics.median(it[key] for it in rounds) for key in rounds[0]
         }
     return report
-
-
-def show(value):
-    return f"{value:,.{0 if value > 100 else 2}f}"
 
 
 def compare(args, directory):
@@ -143,10 +140,7 @@ def compare(args, directory):
 
 
 def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    parser.add_argument("--bin-dir", type=Path, default="target/demo", help="Downpour's programs")
+    parser = script.parser(__doc__)
     parser.add_argument("--rows", type=int, default=1_000_000, help="default: 1,000,000")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--only", choices=["read", "train"], help="default: both")
@@ -163,11 +157,7 @@ def main():
         sys.exit(f"{error}; `bench/data.py --only read` runs without it")
     with tempfile.TemporaryDirectory() as directory:
         report = compare(args, Path(directory))
-    if args.output == "json":
-        print(json.dumps(report))
-    else:
-        for name, value in report.items():
-            print(f"{name:26}{show(value):>12}")
+    script.print_report(report, args.output)
 
 
 if __name__ == "__main__":

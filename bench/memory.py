@@ -9,12 +9,13 @@ precision and row-wise Adagrad. `memory_ratio` is the compact server's resident 
 training, divided by that of the baseline's server.
 """
 
-import argparse
 import json
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+import script
 
 LOCAL = "local --coordinators 1 --servers 1 -o json"
 IDS_PER_FIELD = 10_000_000
@@ -81,21 +82,14 @@ def compare(args, data):
 
 
 def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    parser.add_argument("--bin-dir", type=Path, default="target/demo", help="Downpour's programs")
+    parser = script.parser(__doc__)
     parser.add_argument("--admit-after", type=int, default=3, help="default: 3")
     parser.add_argument("--quick", action="store_true", help="use a tenth of the data")
     args = parser.parse_args()
     args.rows = 160_000 if args.quick else 1_600_000
     with tempfile.TemporaryDirectory() as directory:
         report = compare(args, Path(directory))
-    if args.output == "json":
-        print(json.dumps(report))
-    else:
-        for name, value in report.items():
-            print(f"{name:26}{value:>16,.{4 if value < 100 else 0}f}")
+    script.print_report(report, args.output)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytorch_e
+import script
 import torch
 import torch.nn.functional as F
 from pytorch_e import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
@@ -46,7 +47,9 @@ SCHEMA = {
 }
 
 
-class DeepFM(torch.nn.Module):
+class ClickModel(torch.nn.Module):
+    """The model of pytorch_e.py, with its table on the servers."""
+
     def __init__(self, data):
         super().__init__()
         self.embedding = downpour.nn.Embedding("ids", EMBEDDING + 1)
@@ -84,7 +87,8 @@ def ask(message):
 def work(data, kind, depth):
     torch.set_num_threads(1)
     with downpour.connect() as cluster:
-        job, model = cluster.job("clicks"), DeepFM(data)
+        job = cluster.job("clicks")
+        model = ClickModel(data)
         rules = downpour.optim.Adagrad(lr=0.02), downpour.optim.Adagrad(lr=0.005)
         optimizer = job.optimizer(model, *rules)
         if kind == "loader":
@@ -162,9 +166,7 @@ def compare(data, rounds, depth):
 
 
 def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
+    parser = script.parser(__doc__, bin_dir=False)
     parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--depth", type=int, default=1, help="the loader's pipeline depth")
@@ -178,11 +180,7 @@ def main():
         data = args.data or Path(temporary)
         prepare(data, 100 if args.quick else 500)
         report = compare(data, 1 if args.quick else args.rounds, args.depth)
-    if args.output == "json":
-        print(json.dumps(report))
-    else:
-        for name, value in report.items():
-            print(f"{name:22}{value:10,.{0 if value > 100 else 4}f}")
+    script.print_report(report, args.output)
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ and numpy.
 import argparse, json, pathlib, time
 import numpy as np, torch
 import torch.nn.functional as F
+import deepfm
 
 FIELDS, NUMBERS, EMBEDDING, BATCH_SIZE = 26, 13, 16, 1024
 LAYERS = [(FIELDS * EMBEDDING + NUMBERS, 256), (256, 128), (128, 1)]
@@ -36,11 +37,7 @@ def logits(rows, numbers, dense):
     layer, followed by the global bias.
     """
     embeddings, linear = rows.split([EMBEDDING, 1], 2)
-    pairs = 0.5 * (embeddings.sum(1).square().sum(1) - embeddings.square().sum((1, 2)))
-    hidden = torch.cat([embeddings.flatten(1), numbers], 1)
-    for layer in range(len(LAYERS)):
-        hidden = torch.addmm(dense[2 * layer + 1], hidden.relu() if layer else hidden, dense[2 * layer])
-    return dense[-1] + linear.sum((1, 2)) + pairs + hidden.squeeze(1)
+    return deepfm.logits(embeddings, linear, numbers, deepfm.relu_mlp(dense[:-1]), dense[-1])
 
 
 @torch.no_grad()

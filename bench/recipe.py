@@ -15,7 +15,8 @@ redistribution, so pip downloads it. Prints one JSON object. Requires torch, pya
 
 import argparse, json, pathlib, subprocess, sys, tempfile, zipfile
 import numpy as np, pyarrow as pa, pyarrow.compute as pc, pyarrow.csv, pyarrow.parquet as pq, torch
-from reference import ROOT, DeepFM, downpour, encode, write_schema
+from deepfm import DeepFM
+from reference import ROOT, auc_of, downpour, encode, write_schema
 
 DIM, HIDDEN, DROPOUT, BATCH_SIZE, RATE, PENALTY, EPOCHS, PATIENCE = 10, [64, 64], 0.2, 2048, 3e-3, 1e-3, 40, 2
 
@@ -75,14 +76,14 @@ def pytorch(tables, fields, seed):
             optimizer.zero_grad()
             torch.nn.functional.binary_cross_entropy_with_logits(model(ids[batch]), labels[batch]).backward()
             optimizer.step()
-        auc = model.auc(*validation)
+        auc = auc_of(model, *validation)
         plateau.step(auc)
         if auc > best + 1e-5:
             best, best_epoch, state = auc, epoch, {name: value.clone() for name, value in model.state_dict().items()}
         elif epoch - best_epoch >= PATIENCE:
             break
     model.load_state_dict(state)
-    return model.auc(*test)
+    return auc_of(model, *test)
 
 
 def cluster(binaries, directory, seed):

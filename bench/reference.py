@@ -1,48 +1,19 @@
-"""DeepFM in one PyTorch process, and the helpers that `recipe.py` and `seven_days.py` share."""
+"""The helpers that `recipe.py` and `seven_days.py` share."""
 
 import json, pathlib, subprocess
 import numpy as np, torch
 from sklearn.metrics import roc_auc_score
-from torch import nn
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 torch.set_num_threads(1)
 
 
-def linear_layer(inputs, outputs, batch_norm=False):
-    """Returns a layer that is initialized as in the built-in models."""
-    layer = nn.Linear(inputs, outputs)
-    if not batch_norm:
-        nn.init.kaiming_uniform_(layer.weight)
-    return layer
-
-
-class DeepFM(nn.Module):
-    """The built-in `deepfm` model for categorical features. Column 0 of a row is its linear weight."""
-
-    def __init__(self, rows, fields, dim, hidden, *, batch_norm=False, dropout=0.0):
-        super().__init__()
-        self.table = nn.Embedding(rows, 1 + dim)
-        nn.init.normal_(self.table.weight, std=0.01)
-        layers, width = [], fields * dim
-        for size in hidden:
-            norm = nn.BatchNorm1d(size) if batch_norm else nn.Identity()
-            layers += [linear_layer(width, size, batch_norm), norm, nn.ReLU(), nn.Dropout(dropout)]
-            width = size
-        self.deep = nn.Sequential(*layers, linear_layer(width, 1, batch_norm))
-
-    def forward(self, ids):
-        rows = self.table(ids)
-        linear, vectors = rows[..., 0].sum(1), rows[..., 1:]
-        pairs = (vectors.sum(1).square() - vectors.square().sum(1)).sum(1) / 2
-        return linear + pairs + self.deep(vectors.flatten(1)).squeeze(1)
-
-    def auc(self, ids, labels):
-        self.eval()
-        with torch.no_grad():
-            scores = torch.cat([self(batch) for batch in ids.split(8192)])
-        self.train()
-        return roc_auc_score(labels, scores)
+def auc_of(model, ids, labels):
+    model.eval()
+    with torch.no_grad():
+        scores = torch.cat([model(batch) for batch in ids.split(8192)])
+    model.train()
+    return roc_auc_score(labels, scores)
 
 
 def encode(tables, fields):

@@ -12,7 +12,6 @@ Requires NumPy, and for the baseline FastAPI, httptools, orjson, PyTorch, safete
 uvloop.
 """
 
-import argparse
 import itertools
 import json
 import multiprocessing
@@ -31,6 +30,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
+import script
 
 JOB, DIM = "ctr", 16
 INFER = f"/v2/models/{JOB}/infer"
@@ -193,7 +193,7 @@ def compare(args, export, bodies):
                     f"baseline_{p99}": b["p99_ms"],
                     f"client_cpu_{name}": a["client_cpu"],
                 }
-                print(", ".join(f"{k} {show(v)}" for k, v in figures.items()), file=sys.stderr)
+                print(", ".join(f"{k} {script.show(v)}" for k, v in figures.items()), file=sys.stderr)
                 rounds.append(figures)
             report |= {key: statistics.median(it[key] for it in rounds[1:]) for key in figures}
     return report
@@ -313,15 +313,8 @@ def measure(args, directory):
     return report | (time_to_ready(args, export, bodies[100][0]) if args.large_gb else {})
 
 
-def show(value):
-    return f"{value:,.0f}" if value > 100 else f"{value:.3g}"
-
-
 def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    parser.add_argument("--bin-dir", type=Path, default="target/demo", help="Downpour's programs")
+    parser = script.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="train less, and run one short round")
     parser.add_argument(
         "--large-gb", type=float, help="also time the start with an export this big"
@@ -333,11 +326,7 @@ def main():
     os.environ["OMP_NUM_THREADS"] = "1"
     with tempfile.TemporaryDirectory() as directory:
         report = measure(args, Path(directory))
-    if args.output == "json":
-        print(json.dumps(report))
-    else:
-        for name, value in report.items():
-            print(f"{name:30}{show(value):>12}")
+    script.print_report(report, args.output)
     if report["follow_failed_requests"] or report["follow_score_difference"]:
         sys.exit("the following server failed requests, or differs from a fresh export")
 

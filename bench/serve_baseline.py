@@ -11,6 +11,7 @@ import warnings
 from itertools import chain
 from pathlib import Path
 
+import deepfm
 import numpy as np
 import orjson
 import torch
@@ -46,24 +47,22 @@ assert all(
 )
 
 
-class DeepFM(torch.nn.Module):
+class ExportedModel(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        dense = load_file(export / "dense.safetensors")
-        self.dense = {name.removeprefix("net/"): torch.tensor(it) for name, it in dense.items()}
+        arrays = load_file(export / "dense.safetensors")
+        dense = {name: torch.tensor(array) for name, array in arrays.items()}
+        parameters = []
+        for layer in range(3):
+            parameters += [dense[f"net/deep.{layer}.weight"].T, dense[f"net/deep.{layer}.bias"]]
+        self.mlp = deepfm.relu_mlp(parameters)
+        self.numbers = dense.get("net/numbers", torch.zeros(len(NUMBER_COLUMNS))).flatten()
         self.rows = torch.from_numpy(ROWS)
 
     def forward(self, index, numbers):
-        rows = F.embedding(index, self.rows)
-        vectors, total = rows[:, :, 1:].flatten(1), rows.sum(1)
-        pairs = total[:, 1:].square().sum(1) - vectors.square().sum(1)
-        x = torch.cat([vectors, numbers], 1)
-        for layer in range(3):
-            weight, bias = (self.dense[f"deep.{layer}.{it}"] for it in ("weight", "bias"))
-            x = F.linear(x.relu() if layer else x, weight, bias)
-        if "numbers" in self.dense:
-            x = torch.addmm(x, numbers, self.dense["numbers"])
-        return (x[:, 0] + total[:, 0] + pairs / 2).sigmoid()
+        linear, embeddings = F.embedding(index, self.rows).split([1, ROWS.shape[1] - 1], 2)
+        bias = numbers @ self.numbers
+        return deepfm.logits(embeddings, linear, numbers, self.mlp, bias).sigmoid()
 
 
 torch.set_num_threads(1)
@@ -72,7 +71,7 @@ with warnings.catch_warnings(action="ignore"):
         torch.zeros(2, len(KEY_COLUMNS), dtype=torch.int64),
         torch.ones(2, len(NUMBER_COLUMNS)),
     )
-    model = torch.jit.freeze(torch.jit.trace(DeepFM().eval(), example))
+    model = torch.jit.freeze(torch.jit.trace(ExportedModel().eval(), example))
 app = FastAPI()
 
 

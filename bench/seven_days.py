@@ -10,7 +10,8 @@ JSON object with the test AUC after each day. Requires torch, pyarrow and scikit
 
 import argparse, json, pathlib, subprocess, tempfile
 import pyarrow.parquet as pq, torch
-from reference import ROOT, DeepFM, downpour, encode, linear_layer, write_schema
+from deepfm import DeepFM, linear_layer
+from reference import ROOT, auc_of, downpour, encode, write_schema
 
 FIELDS, DIM, HIDDEN, BATCH_SIZE, DAY_ROWS = [f"C{n}" for n in range(1, 7)], 8, 32, 256, 30_000
 
@@ -37,7 +38,7 @@ def pytorch(days, test):
             torch.nn.functional.binary_cross_entropy_with_logits(logits, labels[batch]).backward()
             tables.step()
             dense.step()
-        yield model.auc(test_ids[:, : len(fields)], test_labels)
+        yield auc_of(model, test_ids[:, : len(fields)], test_labels)
 
 
 def cluster(binaries, directory, days, test):

@@ -14,9 +14,9 @@
 //! (a cluster client or a baseline client). The step timings return as a line of JSON, and
 //! [`statistics`] summarizes them.
 //!
-//! This crate does not start clusters; `psctl bench` does. The baseline server, the table benchmark
-//! and the consistency study are in the `downpour-bench` binary (`bench/cli`), so that `psctl` does
-//! not link them.
+//! This crate does not start clusters; `psctl bench` does. The baseline server and the benchmarks
+//! of single parts are in the `downpour-bench` binary (`bench/cli`), so that `psctl` does not link
+//! them.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,12 +1,12 @@
 //! The `demo`, `train`, `bench` and `chaos` commands. Each builds the binaries and then executes
-//! `psctl` or `downpour-chaos`, which starts a local cluster, runs the workload and shuts down.
+//! a program that starts a local cluster, runs the workload and shuts down.
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
 use crate::cli::{Bench, Output};
-use crate::{Result, libtorch, onnxruntime, process, python};
+use crate::{Result, libtorch, onnxruntime, process, python, sdk};
 
 /// The binaries of a cluster. `psctl local` looks for the others in its own directory.
 const CLUSTER: [&str; 3] = ["downpour-coordinator", "downpour-ps", "psctl"];
@@ -45,82 +45,88 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
     process::exec(build(root, "demo", &PROGRAMS, "psctl")?.arg("local").args(args))
 }
 
-/// Uses release binaries, because the results are published.
-pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
-    let binaries: &[&str] = if bench.train { &[BENCH, BENCH_WORKER] } else { &[BENCH] };
-    let mut psctl = build(root, "release", binaries, "psctl")?;
-    if bench.output == Output::Json {
-        psctl.args(["-o", "json"]);
-    }
-    psctl.args(["bench", "all", "--local"]);
-    psctl.args(bench.quick.then_some("--quick")).args(bench.train.then_some("--train"));
-    process::exec(&mut psctl)
-}
-
-/// Uses the profile of `cargo xtask train` and of the Python package.
-pub(crate) fn bench_data(root: &Path, bench: Bench) -> Result<()> {
-    python::check()?;
-    let mut python = process::command(root, "python3");
-    python.env("PYTHONPATH", python::ensure(root)?);
-    build(root, "demo", &PROGRAMS, "psctl")?;
-    python.args(["bench/data.py", "--bin-dir"]).arg(process::binaries("demo")?);
-    if bench.quick {
-        python.args(["--rows=200000", "--rounds=1"]);
-    }
-    if bench.output == Output::Json {
-        python.args(["-o", "json"]);
-    }
-    process::exec(&mut python)
-}
-
-pub(crate) fn bench_serve(root: &Path, bench: Bench) -> Result<()> {
-    run_script(root, crate::sdk::with_fastapi(root)?, "bench/serve.py", &bench)
-}
-
-pub(crate) fn bench_memory(root: &Path, bench: Bench) -> Result<()> {
-    python::check()?;
-    run_script(root, process::command(root, "python3"), "bench/memory.py", &bench)
-}
-
-/// Uses the profile of `cargo xtask train` and of the Python package.
-fn run_script(root: &Path, mut python: Command, script: &str, bench: &Bench) -> Result<()> {
-    build(root, "demo", &PROGRAMS, "psctl")?;
-    python.args([script, "--bin-dir"]).arg(process::binaries("demo")?);
-    python.args(bench.quick.then_some("--quick"));
-    if bench.output == Output::Json {
-        python.args(["-o", "json"]);
-    }
-    process::exec(&mut python)
-}
-
-/// Uses release binaries, because the results are published.
-pub(crate) fn bench_state(root: &Path, bench: Bench) -> Result<()> {
-    let mut state = build(root, "release", &[BENCH], BENCH)?;
-    state.arg("state");
-    state.args(bench.mib.or_else(|| bench.quick.then_some(256)).map(|mib| format!("--mib={mib}")));
-    if let Some(dir) = bench.bin_dir {
-        // The benchmark runs in the root of the repository.
-        let dir =
-            std::path::absolute(dir).map_err(|error| format!("invalid --bin-dir: {error}"))?;
-        state.arg("--bin-dir").arg(dir);
-    }
-    if bench.output == Output::Json {
-        state.args(["-o", "json"]);
-    }
-    process::exec(&mut state)
-}
-
-/// Uses release binaries, because the results are published.
-pub(crate) fn bench_coordinator(root: &Path, bench: Bench) -> Result<()> {
-    let mut command = build(root, "release", &[BENCH], BENCH)?;
-    command.arg("coordinator");
-    if bench.quick {
-        command.args(["--size=50,500,1024", "--steady=4s"]);
-    }
+/// Runs the benchmark that `bench` selects.
+pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<()> {
+    let mut command = match bench {
+        Bench { python: true, .. } => sdk::bench(root, bench)?,
+        Bench { data: true, .. } => bench_data(root, bench)?,
+        Bench { serve: true, .. } => bench_serve(root, bench)?,
+        Bench { memory: true, .. } => bench_memory(root, bench)?,
+        Bench { state: true, .. } => bench_state(root, bench)?,
+        Bench { coordinator: true, .. } => bench_coordinator(root, bench)?,
+        _ => bench_throughput(root, bench)?,
+    };
     if bench.output == Output::Json {
         command.args(["-o", "json"]);
     }
     process::exec(&mut command)
+}
+
+fn bench_throughput(root: &Path, bench: &Bench) -> Result<Command> {
+    let binaries: &[&str] = if bench.train { &[BENCH, BENCH_WORKER] } else { &[BENCH] };
+    let mut command = downpour_bench(root, binaries, "all")?;
+    command.arg("--local");
+    command.args(bench.quick.then_some("--quick")).args(bench.train.then_some("--train"));
+    Ok(command)
+}
+
+fn bench_data(root: &Path, bench: &Bench) -> Result<Command> {
+    python::check()?;
+    let mut python = process::command(root, "python3");
+    python.env("PYTHONPATH", python::ensure(root)?);
+    let mut command = script(root, python, "bench/data.py")?;
+    if bench.quick {
+        command.args(["--rows=200000", "--rounds=1"]);
+    }
+    Ok(command)
+}
+
+fn bench_serve(root: &Path, bench: &Bench) -> Result<Command> {
+    let mut command = script(root, sdk::with_fastapi(root)?, "bench/serve.py")?;
+    command.args(bench.quick.then_some("--quick"));
+    Ok(command)
+}
+
+fn bench_memory(root: &Path, bench: &Bench) -> Result<Command> {
+    python::check()?;
+    let mut command = script(root, process::command(root, "python3"), "bench/memory.py")?;
+    command.args(bench.quick.then_some("--quick"));
+    Ok(command)
+}
+
+fn bench_state(root: &Path, bench: &Bench) -> Result<Command> {
+    let mut command = downpour_bench(root, &[BENCH], "state")?;
+    let mib = bench.mib.or_else(|| bench.quick.then_some(256));
+    command.args(mib.map(|mib| format!("--mib={mib}")));
+    if let Some(dir) = &bench.bin_dir {
+        // The benchmark runs in the root of the repository.
+        let dir =
+            std::path::absolute(dir).map_err(|error| format!("invalid --bin-dir: {error}"))?;
+        command.arg("--bin-dir").arg(dir);
+    }
+    Ok(command)
+}
+
+fn bench_coordinator(root: &Path, bench: &Bench) -> Result<Command> {
+    let mut command = downpour_bench(root, &[BENCH], "coordinator")?;
+    if bench.quick {
+        command.args(["--size=50,500,1024", "--steady=4s"]);
+    }
+    Ok(command)
+}
+
+/// Uses release binaries, because the results are published.
+fn downpour_bench(root: &Path, binaries: &[&str], subcommand: &str) -> Result<Command> {
+    let mut command = build(root, "release", binaries, BENCH)?;
+    command.arg(subcommand);
+    Ok(command)
+}
+
+/// Uses the profile of `cargo xtask train` and of the Python package.
+fn script(root: &Path, mut python: Command, path: &str) -> Result<Command> {
+    build(root, "demo", &PROGRAMS, "psctl")?;
+    python.args([path, "--bin-dir"]).arg(process::binaries("demo")?);
+    Ok(python)
 }
 
 /// Uses release binaries, so that timing matches production.

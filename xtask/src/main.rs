@@ -53,13 +53,7 @@ fn run(command: Command) -> Result<()> {
         Command::Demo { python: true, output } => sdk::demo(root, output)?,
         Command::Demo { output, .. } => cluster::demo(root, output)?,
         Command::Train { args } => cluster::train(root, &args)?,
-        Command::Bench(bench) if bench.python => sdk::bench(root, bench)?,
-        Command::Bench(bench) if bench.data => cluster::bench_data(root, bench)?,
-        Command::Bench(bench) if bench.serve => cluster::bench_serve(root, bench)?,
-        Command::Bench(bench) if bench.memory => cluster::bench_memory(root, bench)?,
-        Command::Bench(bench) if bench.state => cluster::bench_state(root, bench)?,
-        Command::Bench(bench) if bench.coordinator => cluster::bench_coordinator(root, bench)?,
-        Command::Bench(bench) => cluster::bench(root, bench)?,
+        Command::Bench(bench) => cluster::bench(root, &bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {
             process::exec(process::command(root, sim::build(root)?).args(args))?;

@@ -300,13 +300,10 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
+pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<Command> {
     let mut python = Environment::with_wheel(root)?.command("python");
     python.arg("bench/python_sdk.py").args(bench.quick.then_some("--quick"));
-    if bench.output == Output::Json {
-        python.args(["-o", "json"]);
-    }
-    process::exec(&mut python)
+    Ok(python)
 }
 
 #[cfg(test)]

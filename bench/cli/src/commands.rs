@@ -2,5 +2,4 @@
 
 pub(crate) mod all;
 pub(crate) mod baseline;
-pub(crate) mod consistency;
 pub(crate) mod state;

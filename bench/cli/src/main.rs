@@ -1,5 +1,4 @@
 //! `downpour-bench`: the benchmarks that need code which the shipped binaries do not contain.
-//! `psctl bench all|baseline|table|consistency` run this program.
 
 #![deny(unsafe_code)]
 
@@ -16,16 +15,14 @@ use downpour_psctl::output::Format;
 
 mod baseline;
 mod commands;
-mod consistency;
 mod coordinator;
-mod plot;
 mod table;
 
 /// The allocator of `psctl`, so that benchmark workers perform the same under both programs.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Compare Downpour with baselines, and compare its consistency modes
+/// Compare Downpour with baselines, and measure its parts
 #[derive(Debug, Parser)]
 #[command(name = "downpour-bench", version, max_term_width = 120)]
 struct Cli {
@@ -40,7 +37,6 @@ struct Cli {
 enum Command {
     All(commands::all::Args),
     Baseline(commands::baseline::Args),
-    Consistency(commands::consistency::Args),
     State(commands::state::Args),
     Coordinator(coordinator::Args),
     Table(table::Args),
@@ -55,7 +51,6 @@ fn main() -> ExitCode {
     let result = match command {
         Command::All(args) => commands::all::run(&args, output),
         Command::Baseline(args) => commands::baseline::run(&args, output),
-        Command::Consistency(args) => commands::consistency::run(&args, output),
         Command::State(args) => commands::state::run(&args, output),
         Command::Coordinator(args) => coordinator::run(&args, output),
         Command::Table(args) => table::run(&args, output),

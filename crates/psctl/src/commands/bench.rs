@@ -7,7 +7,6 @@ use downpour_local::is_embedded;
 use crate::output::Format;
 
 pub mod dense;
-mod external;
 pub mod sparse;
 pub mod target;
 pub mod train;
@@ -18,19 +17,8 @@ pub(crate) enum Command {
     Sparse(sparse::Args),
     /// Benchmark pulls and pushes of one large dense tensor
     Dense(dense::Args),
-    /// Benchmark a server's embedding table in isolation, without networking
-    Table(external::TableArgs),
     /// Benchmark training of a click model with two workers
     Train(train::Args),
-    /// Compare consistency modes with workers of different speeds
-    #[command(after_help = "Examples:\n  psctl bench consistency --local --stalls rotating")]
-    Consistency(external::Args),
-    /// Benchmark the baseline, a minimal server that gives an upper bound on throughput
-    #[command(after_help = "Examples:\n  psctl bench baseline S-16 D")]
-    Baseline(external::Args),
-    /// Run the standard workloads and compare Downpour with the baseline
-    #[command(after_help = "Examples:\n  psctl bench all --local --quick")]
-    All(external::Args),
     /// Run as a child process of another benchmark (internal)
     #[command(
         hide = true,
@@ -54,13 +42,7 @@ impl Command {
             ),
             Self::Sparse(args) => sparse::run(args, format),
             Self::Dense(args) => dense::run(&args, format),
-            Self::Table(args) => {
-                external::run("table", &args.options, args.bin_dir.as_deref(), format)
-            }
             Self::Train(args) => train::run(&args, format),
-            Self::Consistency(args) => external::run("consistency", &args.options, None, format),
-            Self::Baseline(args) => external::run("baseline", &args.options, None, format),
-            Self::All(args) => external::run("all", &args.options, None, format),
             Self::Child => match worker::main(worker::run_on_cluster) {
                 Ok(()) => Ok(()),
                 // The error has already been sent to the parent.

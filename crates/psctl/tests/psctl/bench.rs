@@ -1,5 +1,4 @@
-//! Tests `psctl bench` with the real binaries, including the commands that run `downpour-bench`.
-//! Build the binaries first with `cargo build --bins`.
+//! Tests `psctl bench` with the real binaries. Build them first with `cargo build --bins`.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -7,7 +6,6 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use downpour_local::testing::{self, wait_until};
-use downpour_local::{LocalCluster, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -70,52 +68,6 @@ fn dense_bench_verifies_and_reports_throughput() {
     let report = json("-o json bench dense --local --mb 1 --steps 3 --block-floats 1000");
     assert!(number(&report, "pull_gb_s") > 0.0 && number(&report, "push_gb_s") > 0.0, "{report}");
     assert!(number(&report, "check_err") < 1e-6, "{report}");
-}
-
-#[test]
-#[ignore = "slow"]
-fn baseline_is_correct_with_one_worker() {
-    let reports = json("-o json bench baseline S-16 --repeats 1");
-    assert_eq!(reports[0]["workload"], "S-16");
-    assert!(number(&reports[0], "check_err") < 1e-4, "{reports}");
-}
-
-#[test]
-#[ignore = "slow"]
-fn bench_all_reports_ratio_to_baseline() {
-    let all = json("-o json bench all --local --workload D --repeats 1");
-    for system in ["floor", "ours"] {
-        assert!(number(&all[system]["D"], "check_err") < 1e-4, "{all}");
-    }
-    for direction in ["pull", "push"] {
-        let [baseline, ours] =
-            ["floor", "ours"].map(|system| number(&all[system]["D"], &format!("{direction}_gb_s")));
-        let share = number(&all["share"], &format!("D-{direction}"));
-        assert!(baseline > 0.0 && (share - ours / baseline).abs() < 1e-9, "{all}");
-    }
-}
-
-#[test]
-fn table_bench_runs_without_a_cluster() {
-    let line = "-o json bench table -- --rows 2000 --batch 500 --batches 2 --repeats 1";
-    let report = json(line);
-    assert_eq!((&report["rows"], &report["batch"]), (&2000.into(), &500.into()));
-    let variants = report["variants"].as_array().expect("a list");
-    assert_eq!(variants.len(), 1, "{report}");
-    assert!(number(&variants[0], "lookup_share") > 0.0, "{report}");
-}
-
-#[test]
-fn missing_downpour_bench_is_named_in_the_error() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("directory");
-    let alone = dir.path().join("psctl");
-    std::fs::hard_link(env!("CARGO_BIN_EXE_psctl"), &alone).expect("link");
-    for name in ["all", "baseline", "table", "consistency"] {
-        let output = Command::new(&alone).args(["bench", name]).output().expect("psctl starts");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{error}");
-        assert!(error.contains("needs downpour-bench") && error.contains("cargo build"), "{error}");
-    }
 }
 
 /// Returns a directory with the real server binaries and the script `worker` as a fake worker.
@@ -204,9 +156,6 @@ fn invalid_option_is_named_in_the_error() {
         ("bench dense --local --mb 0", "--mb"),
         ("bench train --local --tables 25", "--tables"),
         ("bench train --local --bin-dir /dev", "--bin-dir"),
-        ("bench table --bin-dir /dev", "--bin-dir"),
-        ("bench baseline S-17", "S-17"),
-        ("bench all --local --quick --repeats 2", "--repeats"),
     ] {
         let output = run(line);
         let error = String::from_utf8_lossy(&output.stderr);
@@ -270,48 +219,4 @@ fn parent(process: &str) -> Option<String> {
 fn await_gone(processes: &[String]) {
     let is_gone = |process: &String| parent(process).is_none();
     wait_until(&format!("{processes:?} have exited"), || processes.iter().all(is_gone));
-}
-
-#[test]
-fn interrupted_consistency_bench_deletes_its_job() {
-    let options = Options { coordinators: 1, servers: 1, ..Options::default() };
-    let cluster = LocalCluster::start(options).expect("a cluster");
-    let coordinators = cluster.coordinator_addresses();
-    let list = format!("-o json job list --coordinators {coordinators}");
-    let jobs = || json(&list).as_array().map(Vec::len);
-    let temporary = tempfile::tempdir().expect("directory");
-    let line = format!(
-        "bench consistency --coordinators {coordinators} --shards 4 --modes async --duration 10m"
-    );
-    let mut psctl = psctl(&temporary, &line).stderr(Stdio::null()).spawn().expect("starts");
-    wait_until("the benchmark creates a job", || jobs() != Some(0));
-    kill_process(Pid::from_child(&psctl), Signal::INT).expect("signal");
-    assert_eq!(psctl.wait().expect("wait").code(), Some(1));
-    assert_eq!(jobs(), Some(0));
-}
-
-#[test]
-#[ignore = "slow"]
-fn workers_stay_within_the_bounds_of_each_mode() {
-    let reports = json(
-        "-o json bench consistency --local --servers 2 --shards 4 --replicas 2 --workers 3 --stalls one \
-         --modes async,ssp(1),sync,sync(1),hybrid --step 20ms --duration 1500ms",
-    );
-    let of = |at: usize| &reports[at];
-    for (at, most) in [(0, 0.0), (1, 1.0), (2, 0.0), (3, 0.0), (4, 0.0)] {
-        assert!(number(of(at), "ahead_max") <= most, "{}", of(at));
-        assert!(number(of(at), "steps_s") > 0.0, "{}", of(at));
-    }
-    let steps = |at: usize| -> Vec<u64> {
-        let steps = of(at)["steps"].as_array().expect("a list");
-        steps.iter().map(|steps| steps.as_u64().expect("a number")).collect()
-    };
-    // The first worker to reach its deadline misses the last round.
-    for together in [steps(2), steps(4)] {
-        let (most, least) = (together.iter().max(), together.iter().min());
-        assert!(most <= least.map(|least| least + 1).as_ref(), "{together:?}");
-    }
-    let dropped = of(3)["dropped"].as_array().expect("a list");
-    assert!(dropped.iter().any(|count| count.as_u64() > Some(0)), "{}", of(3));
-    assert!(steps(0)[0] > steps(2)[0], "async workers should be faster than sync workers");
 }

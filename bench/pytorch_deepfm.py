@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 r"""Single-process PyTorch DeepFM and logistic regression baselines for docs/benchmarks.md.
 
-    python worker/golden/pytorch_deepfm.py data/datasets/adult.toml \
+    python bench/pytorch_deepfm.py data/datasets/adult.toml \
         data/datasets/adult/train.parquet data/datasets/adult/test.parquet \
         --epochs 8 --seeds 1 2 3 --logistic
 
@@ -15,6 +15,7 @@ Prints one JSON object per run, then the mean. Requires torch, pandas, pyarrow a
 
 import argparse, json, pathlib, time, tomllib
 import numpy as np, pandas as pd, torch
+from deepfm import DeepFM
 from scipy.sparse import csr_matrix, hstack
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss, roc_auc_score
@@ -62,31 +63,6 @@ def load(schema, paths, holdout):
     return Features(schema, train), round(len(train) * (1 - holdout))
 
 
-class DeepFM(nn.Module):
-    """Sums the linear terms, the second-order FM term and an MLP over embeddings and numbers.
-
-    Each table row holds the key's linear weight followed by its embedding. Initialization matches
-    Downpour's (He initialization for the MLP).
-    """
-
-    def __init__(self, rows, fields, numbers, dim, hidden, init_std):
-        super().__init__()
-        self.table = nn.Embedding(rows, 1 + dim)
-        nn.init.normal_(self.table.weight, std=init_std)
-        self.numbers = nn.Parameter(torch.zeros(numbers))
-        widths = [fields * dim + numbers, *hidden, 1]
-        layers = [nn.Linear(a, b) for a, b in zip(widths, widths[1:])]
-        for layer in layers:
-            nn.init.kaiming_uniform_(layer.weight, nonlinearity="relu")
-        self.mlp = nn.Sequential(*(part for layer in layers[:-1] for part in (layer, nn.ReLU())), layers[-1])
-
-    def forward(self, keys, numbers):
-        weight, e = self.table(keys).split([1, self.table.embedding_dim - 1], 2)
-        pairs = (e.sum(1).square() - e.square().sum(1)).sum(1) / 2
-        deep = self.mlp(torch.cat([e.flatten(1), numbers], 1)).squeeze(1)
-        return weight.sum((1, 2)) + numbers @ self.numbers + pairs + deep
-
-
 def scores(label, probability):
     return {
         "test_auc": round(roc_auc_score(label, probability), 5),
@@ -97,10 +73,11 @@ def scores(label, probability):
 def deepfm(data, train, args, seed, on_epoch_end=None):
     torch.manual_seed(seed)
     keys, numbers, label = (torch.from_numpy(x) for x in (data.keys, data.numbers, data.label))
-    model = DeepFM(sum(data.sizes), keys.shape[1], numbers.shape[1], args.dim, args.hidden, args.init_std)
+    options = {"numbers": numbers.shape[1], "init_std": args.init_std}
+    model = DeepFM(sum(data.sizes), keys.shape[1], args.dim, args.hidden, **options)
     optimizers = [
         torch.optim.Adagrad([model.table.weight], args.lr_table, initial_accumulator_value=args.initial_accumulator),
-        torch.optim.Adam([model.numbers, *model.mlp.parameters()], args.lr_dense),
+        torch.optim.Adam([model.numbers, *model.deep.parameters()], args.lr_dense),
     ]
 
     @torch.no_grad()
