@@ -193,7 +193,9 @@ def compare(args, export, bodies):
                     f"baseline_{p99}": b["p99_ms"],
                     f"client_cpu_{name}": a["client_cpu"],
                 }
-                print(", ".join(f"{k} {script.show(v)}" for k, v in figures.items()), file=sys.stderr)
+                print(
+                    ", ".join(f"{k} {script.show(v)}" for k, v in figures.items()), file=sys.stderr
+                )
                 rounds.append(figures)
             report |= {key: statistics.median(it[key] for it in rounds[1:]) for key in figures}
     return report

@@ -10,7 +10,7 @@
 //! [`transport`] has the gRPC settings shared by both ends ([`transport::grpc`]), the metadata of
 //! coordinator calls ([`transport::group`]), and the sockets and threads that the simulation
 //! replaces. [`frame`] builds on it to implement the data plane over plain TCP. [`access`] says
-//! which role may make which call.
+//! which role may make which call. [`status`] is the state of the cluster as people see it.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -18,6 +18,7 @@
 pub mod access;
 pub mod convert;
 pub mod frame;
+pub mod status;
 pub mod tensor;
 pub mod transport;
 

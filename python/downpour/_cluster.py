@@ -189,7 +189,9 @@ class Cluster:
             return None if value is None else _check.integer(argument, value, low, high)
 
         worker = _environment.worker_index() if worker is None else worker
-        location = None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
+        location = (
+            None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
+        )
         every = _check.instance("checkpoint_every", checkpoint_every, str)
         keep = _check.integer("keep_checkpoints", keep_checkpoints)
         if isinstance(warm_start_variables, str):

@@ -251,7 +251,8 @@ def test_open_page_reports_failures_and_recovery(local: Cluster, browser: Browse
     with local.training():
         browser.wait_for("6 healthy")
         with frozen(*(server["pid"] for server in local.servers)):
-            browser.wait_for("3 servers are dead: ps-0, ps-1, ps-2.")
+            for index in range(3):
+                browser.wait_for(f"Node ps-{index} is dead.")
             browser.wait_for("6 of 6 shards are lost.")
         wait_until_healthy()
     with frozen(*(coordinator["pid"] for coordinator in local.coordinators[1:])):

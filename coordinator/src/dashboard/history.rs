@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use downpour_proto::status::{Health, Load, Shard};
 use serde::Serialize;
 
-use super::snapshot::{Checkpoint, Health, Job, Server, Shard, Snapshot, sum};
+use super::snapshot::{Checkpoint, Job, Snapshot, load, reported, sum};
 
 /// The span of a [`Series`], in milliseconds.
 pub(super) const SPAN_MS: u64 = 3_600_000;
@@ -108,23 +109,29 @@ pub(super) struct JobHistory {
 impl History {
     pub(super) fn record(&mut self, snapshot: &Snapshot) {
         let at_ms = snapshot.at_ms;
-        let total = |of: fn(&Shard) -> f64| sum(snapshot.shards().map(of));
-        let highest =
-            |of: fn(&Server) -> f64| snapshot.servers.iter().map(of).fold(f64::NAN, f64::max);
-        let rows = [total(|one| one.pulled_rows_per_s), total(|one| one.pushed_rows_per_s)];
+        let total =
+            |of: fn(&Shard) -> f64| sum(snapshot.shards().map(|one| reported(one, of(one))));
+        let highest = |of: fn(&Load) -> Option<f64>| {
+            let values = snapshot.nodes.iter().map(|node| load(node, of(&node.load)));
+            values.fold(f64::NAN, f64::max)
+        };
+        let rows = [total(|one| one.pull_rows_per_s), total(|one| one.rows_per_s)];
         self.rows_per_s.push(at_ms, rows);
         let pull = [highest(|one| one.pull_p50_s), highest(|one| one.pull_p99_s)];
         self.pull_latency_s.push(at_ms, pull);
         let push = [highest(|one| one.push_p50_s), highest(|one| one.push_p99_s)];
         self.push_latency_s.push(at_ms, push);
-        let count = |health| snapshot.shards().filter(|shard| shard.state == health).count() as f64;
+        let count =
+            |health| snapshot.shards().filter(|shard| shard.health() == health).count() as f64;
         self.shards.push(at_ms, [Health::Moving, Health::UnderReplicated, Health::Lost].map(count));
         let mut earlier = std::mem::take(&mut self.jobs);
         for job in &snapshot.jobs {
-            let history = earlier.remove(&job.name).filter(|one| one.id == job.id || job.restored);
+            let history = earlier
+                .remove(&job.status.name)
+                .filter(|one| one.id == job.status.job || job.restored);
             let mut history = history.unwrap_or_default();
             history.record(at_ms, job);
-            self.jobs.insert(job.name.clone(), history);
+            self.jobs.insert(job.status.name.clone(), history);
         }
     }
 
@@ -143,19 +150,19 @@ impl History {
 
 impl JobHistory {
     fn record(&mut self, at_ms: u64, job: &Job) {
-        self.id = job.id;
+        self.id = job.status.job;
         self.samples_per_s.push(at_ms, [job.samples_per_s]);
-        self.staleness.push(at_ms, [job.staleness]);
+        self.staleness.push(at_ms, [job.status.staleness.stale_clocks.unwrap_or(f64::NAN)]);
         // The step is 0 until the servers have reported to a new leader.
-        if job.step > 0 {
-            self.loss.push(job.step, job.loss);
+        if job.clock > 0 {
+            self.loss.push(job.clock, job.loss);
         }
-        if let Some(score) = &job.validation {
+        if let Some(score) = &job.last_validation {
             if self.validation_metric != score.metric {
-                (self.validation_metric, self.validation) =
-                    (score.metric.clone(), Curve::default());
+                self.validation_metric.clone_from(&score.metric);
+                self.validation = Curve::default();
             }
-            self.validation.push(score.step, score.value);
+            self.validation.push(score.clock, score.value);
         }
         let is_current = |old: &Checkpoint| job.checkpoints.iter().any(|new| new.name == old.name);
         self.checkpoints.retain(|old| old.ended_ms.is_some() && !is_current(old));

@@ -1,11 +1,13 @@
 //! The pages. All of them are in one directory and use relative URLs, so a prefix works.
 
+use downpour_proto::status::{Coordinator, Health, Node, Problem, Shard};
+
 use super::Model;
 use super::chart::{BLUE, Chart, ORANGE, RED, Window};
 use super::format::{self, age, bytes, count, latency, plural, quantity, score};
 use super::history::{History, SPAN_MS};
 use super::html::{Html, Query, html, url};
-use super::snapshot::{Checkpoint, Health, Job, Server, Shard, Snapshot, Worker, sum};
+use super::snapshot::{Checkpoint, Job, Snapshot, Worker, load, reported, sum};
 use super::table::{Cell, Table, badge};
 
 /// The path and the title of each page in the navigation bar.
@@ -50,12 +52,12 @@ pub(super) fn render(model: &Model, path: &str, query: &Query, now_ms: u64) -> O
         }
         (Some(error), None) => ("no leader", alert(true, error)),
         (None, _) => {
-            let shown = problems.iter().take(PROBLEMS_MAX).map(|it| alert(it.critical, &it.text));
+            let shown = problems.iter().take(PROBLEMS_MAX).map(problem_alert);
             let more = problems.len().saturating_sub(PROBLEMS_MAX);
             let more = (more > 0).then(|| alert(false, &plural(more, "more problem")));
             let state = |critical| if critical { "unavailable" } else { "degraded" };
             (
-                problems.first().map_or("healthy", |it| state(it.critical)),
+                problems.first().map_or("healthy", |worst| state(worst.critical)),
                 shown.chain(more).collect(),
             )
         }
@@ -89,6 +91,38 @@ fn alert(critical: bool, text: &str) -> Html {
     html!("<p class='alert {}'>{}</p>", if critical { "critical" } else { "warning" }, text)
 }
 
+fn problem_alert(problem: &Problem) -> Html {
+    let mut sentence = format!("{problem}.");
+    if let Some(first) = sentence.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    alert(problem.critical, &sentence)
+}
+
+fn coordinator_state(coordinator: &Coordinator) -> &'static str {
+    match () {
+        () if coordinator.leader => "leader",
+        () if !coordinator.reachable => "unreachable",
+        () if coordinator.learner => "learner",
+        () => "follower",
+    }
+}
+
+fn server_state(server: &Node) -> &'static str {
+    match server.admission {
+        _ if !server.alive => "dead",
+        "open" => "alive",
+        admission => admission,
+    }
+}
+
+/// Returns the tile with the number and the size of the rows in `shards`.
+fn rows_tile<'a>(shards: impl Iterator<Item = &'a Shard>) -> Html {
+    let shards: Vec<&Shard> = shards.collect();
+    let total = |of: fn(&Shard) -> u64| sum(shards.iter().map(|one| reported(one, of(one) as f64)));
+    tile("Rows", &quantity(total(|shard| shard.rows)), &bytes(total(|shard| shard.bytes)))
+}
+
 fn section(title: &str, content: Html) -> Html {
     html!("<section><h2>{}</h2>{}</section>", title, content)
 }
@@ -98,44 +132,45 @@ fn tile(title: &str, value: &str, note: &str) -> Html {
 }
 
 fn job_link(job: &Job) -> Cell {
-    Cell::link(&job.name, &url("job", "name", &job.name))
+    Cell::link(&job.status.name, &url("job", "name", &job.status.name))
 }
 
-fn servers_cell(names: &[String]) -> Cell {
-    let link = |name: &String| html!("<a href='{}'>{}</a> ", url("shards", "server", name), name);
+fn servers_cell<'a>(names: impl IntoIterator<Item = &'a String>) -> Cell {
+    let names: Vec<&str> = names.into_iter().map(String::as_str).collect();
+    let link = |name: &&str| html!("<a href='{}'>{}</a> ", url("shards", "server", name), name);
     Cell::new(&names.join(" "), names.iter().map(link).collect())
 }
 
 fn epochs(job: &Job) -> String {
-    if job.epochs.is_nan() {
-        return "–".into();
-    }
-    format!("{} of {}", score((job.epochs_done * 10.0).floor() / 10.0), count(job.epochs))
+    let Some(data) = &job.status.data else { return "–".into() };
+    format!("{} of {}", score((job.epochs_done * 10.0).floor() / 10.0), count(data.epochs as f64))
 }
 
 /// Draws one square per shard, in the color of its health.
 fn shard_map(job: &Job) -> Html {
     let size = job.shards.len().div_ceil(SQUARES_MAX).max(1);
     let squares = job.shards.chunks(size).filter_map(|shards| {
-        let worst = shards.iter().rev().max_by_key(|shard| shard.state)?;
-        let (state, primary) = (worst.state.name(), worst.primary.as_deref().unwrap_or("none"));
+        let worst = shards.iter().rev().max_by_key(|shard| shard.health())?;
+        let state = worst.health().name();
+        let primary = worst.primary.as_deref().filter(|_| !worst.lost).unwrap_or("none");
         let title = match shards {
             [first, .., last] => format!("Shards {} to {}: {state}", first.shard, last.shard),
             _ => format!("Shard {}: {state}, primary {primary}", worst.shard),
         };
         Some(html!("<i data-state='{}' title='{}'></i>", state, title))
     });
-    let all = Query::default().with("job", &job.name);
+    let all = Query::default().with("job", &job.status.name);
     let legend = Health::ALL.into_iter().map(|health| (health.name(), job.count(health)));
     let legend = legend.filter(|(_, shards)| *shards > 0).map(|(state, shards)| {
-        let (url, shards) = (all.with("state", state).url("shards"), count(shards as f64));
+        let url = all.with("state", state).url("shards");
+        let shards = count(shards as f64);
         html!("<a href='{}'><i data-state='{}'></i>{} {}</a>", url, state, shards, state)
     });
     html!(
         "<div class='map'><div class='legend'><b>{}, {} each</b>{}</div>\
          <div class='squares'>{}</div></div>",
-        format!("{}: {}", job.name, plural(job.shards.len(), "shard")),
-        plural(job.replicas as usize, "replica"),
+        format!("{}: {}", job.status.name, plural(job.shards.len(), "shard")),
+        plural(job.status.replicas as usize, "replica"),
         legend.collect::<Html>(),
         squares.collect::<Html>()
     )
@@ -150,14 +185,14 @@ struct Page<'a> {
 
 impl Page<'_> {
     fn overview(&self) -> Html {
-        let Snapshot { servers, coordinators, jobs, .. } = self.snapshot;
-        let alive = servers.iter().filter(|server| server.state != "dead").count();
-        let reachable = coordinators.iter().filter(|one| one.state != "unreachable").count();
-        let leader = coordinators.iter().find(|one| one.state == "leader");
+        let Snapshot { nodes: servers, coordinators, jobs, .. } = self.snapshot;
+        let alive = servers.iter().filter(|server| server.alive).count();
+        let reachable = coordinators.iter().filter(|one| one.leader || one.reachable).count();
+        let leader = coordinators.iter().find(|one| one.leader);
         let leader = leader.map_or_else(String::new, |one| format!("{} is the leader", one.id));
         let shards = self.snapshot.shards().count();
-        let replicated = self.snapshot.shards().filter(|it| it.state <= Health::Moving).count();
-        let total = |of: fn(&Shard) -> f64| sum(self.snapshot.shards().map(of));
+        let replicated =
+            self.snapshot.shards().filter(|shard| shard.health() <= Health::Moving).count();
         let of = |part, all| format!("{} of {}", count(part as f64), count(all as f64));
         let workers = jobs.iter().map(Job::worker_count).sum::<usize>();
         let tiles = [
@@ -166,9 +201,9 @@ impl Page<'_> {
             tile("Shards", &of(replicated, shards), "fully replicated"),
             tile("Workers", &count(workers as f64), &format!("in {}", plural(jobs.len(), "job"))),
             tile("Samples/s", &quantity(sum(jobs.iter().map(|job| job.samples_per_s))), "all jobs"),
-            tile("Rows", &quantity(total(|it| it.rows)), &bytes(total(|it| it.bytes))),
+            rows_tile(self.snapshot.shards()),
         ];
-        let featured = jobs.iter().max_by_key(|job| (job.worker_count() > 0, job.id));
+        let featured = jobs.iter().max_by_key(|job| (job.worker_count() > 0, job.status.job));
         let training = featured.map_or_else(
             || section("Jobs", self.jobs().preview(0, "jobs")),
             |job| self.training(job),
@@ -191,24 +226,24 @@ impl Page<'_> {
 
     fn job(&self) -> Html {
         let name = self.query.get("name");
-        let Some(job) = self.snapshot.jobs.iter().find(|job| job.name == name) else {
+        let Some(job) = self.snapshot.jobs.iter().find(|job| job.status.name == name) else {
             return html!("<p class='empty'>The cluster has no job named “{}”.</p>", name);
         };
-        let best = job.best_validation.as_ref().map_or_else(
+        let best = job.status.validation.as_ref().and_then(|validation| validation.best.as_ref());
+        let best = best.map_or_else(
             || tile("Best validation", "–", "not validated"),
             |best| {
-                let note = format!("{} at step {}", best.metric, count(best.step as f64));
+                let note = format!("{} at step {}", best.metric, count(best.clock as f64));
                 tile("Best validation", &score(best.value), &note)
             },
         );
-        let total = |of: fn(&Shard) -> f64| sum(job.shards.iter().map(of));
         let tiles = [
             tile("Epochs", &epochs(job), "trained"),
-            tile("Step", &count(job.step as f64), "of the fastest worker"),
-            tile("Workers", &count(job.worker_count() as f64), &job.consistency),
+            tile("Step", &count(job.clock as f64), "of the fastest worker"),
+            tile("Workers", &count(job.worker_count() as f64), &job.status.consistency),
             tile("Samples/s", &quantity(job.samples_per_s), "all workers"),
             best,
-            tile("Rows", &quantity(total(|it| it.rows)), &bytes(total(|it| it.bytes))),
+            rows_tile(job.shards.iter()),
         ];
         let checkpoints = self.history.jobs.get(name).map_or(&[][..], |job| &job.checkpoints);
         let workers = self.workers(name).preview(2 * PREVIEW_ROWS, &url("workers", "job", name));
@@ -226,9 +261,9 @@ impl Page<'_> {
         let coordinators = self.snapshot.coordinators.iter().map(|one| {
             [
                 Cell::text(&one.id.to_string()),
-                Cell::state(one.state),
+                Cell::state(coordinator_state(one)),
                 Cell::text(&one.address),
-                Cell::number(one.log_index as f64, count),
+                Cell::number(one.matched as f64, count),
             ]
         });
         let coordinators = Table::new(&["ID", "State", "Address", ">Log index"], coordinators, "");
@@ -242,23 +277,23 @@ impl Page<'_> {
     fn shards_page(&self) -> Html {
         let [job, server, state] = ["job", "server", "state"].map(|key| self.query.get(key));
         let is_selected = |shard: &Shard| {
-            let mut hosts = shard.primary.iter().chain(&shard.backups).chain(&shard.learner);
+            let mut hosts = shard.in_sync.iter().chain(&shard.learner);
             (server.is_empty() || hosts.any(|name| name == server))
-                && (state.is_empty() || state == shard.state.name())
+                && (state.is_empty() || state == shard.health().name())
         };
         let rows = self.shards(job).filter(|(_, shard)| is_selected(shard)).map(|(job, shard)| {
             [
                 job_link(job),
                 Cell::number(shard.shard.into(), count),
-                Cell::state(shard.state.name()).sorted_by(f64::from(shard.state as u8)),
-                servers_cell(shard.primary.as_slice()),
-                servers_cell(&shard.backups),
-                servers_cell(shard.learner.as_slice()),
-                Cell::number(shard.rows, count),
-                Cell::number(shard.bytes, bytes),
-                Cell::number(shard.pulled_rows_per_s, quantity),
-                Cell::number(shard.pushed_rows_per_s, quantity),
-                Cell::number(shard.staleness, quantity),
+                Cell::state(shard.health().name()).sorted_by(f64::from(shard.health() as u8)),
+                servers_cell(shard.primary.iter().filter(|_| !shard.lost)),
+                servers_cell(shard.backups()),
+                servers_cell(&shard.learner),
+                Cell::number(reported(shard, shard.rows as f64), count),
+                Cell::number(reported(shard, shard.bytes as f64), bytes),
+                Cell::number(reported(shard, shard.pull_rows_per_s), quantity),
+                Cell::number(reported(shard, shard.rows_per_s), quantity),
+                Cell::number(shard.staleness.stale_clocks.unwrap_or(f64::NAN), quantity),
             ]
         });
         let titles = &[
@@ -277,13 +312,13 @@ impl Page<'_> {
         let table = Table::new(titles, rows, "There are no such shards.").browse(self.query);
         let conditions = [(" of job ", job), (" on server ", server), (" that are ", state)];
         let conditions = conditions.iter().filter(|(_, value)| !value.is_empty());
-        let title = conditions.fold("Shards".to_owned(), |all, (words, it)| all + words + it);
+        let title = conditions.fold("Shards".to_owned(), |all, (words, value)| all + words + value);
         html!("{}{}", self.replication(job), section(&title, table))
     }
 
     /// Returns the job with this name, or all jobs if the name is empty.
     fn selected(&self, name: &str) -> impl Iterator<Item = &Job> {
-        self.snapshot.jobs.iter().filter(move |job| name.is_empty() || job.name == name)
+        self.snapshot.jobs.iter().filter(move |job| name.is_empty() || job.status.name == name)
     }
 
     fn shards(&self, job: &str) -> impl Iterator<Item = (&Job, &Shard)> {
@@ -300,7 +335,8 @@ impl Page<'_> {
 
     fn charts(&self, title: Html, charts: [Html; 4]) -> Html {
         let ranges = [("", "5 min"), ("1h", "1 h")].into_iter().map(|(range, text)| {
-            let (url, current) = (self.query.with("range", range).url(""), self.query.get("range"));
+            let url = self.query.with("range", range).url("");
+            let current = self.query.get("range");
             html!("<a href='{}' aria-current='{}'>{}</a>", url, current == range, text)
         });
         html!(
@@ -313,7 +349,7 @@ impl Page<'_> {
     }
 
     fn training(&self, job: &Job) -> Html {
-        let Some(history) = self.history.jobs.get(&job.name) else { return Html::default() };
+        let Some(history) = self.history.jobs.get(&job.status.name) else { return Html::default() };
         let chart = |title, name, format| Chart { title, lines: [(name, BLUE)], format };
         let charts = [
             chart("Training loss by step", "loss", score as fn(f64) -> String)
@@ -324,12 +360,16 @@ impl Page<'_> {
                 .by_time(&history.samples_per_s, self.window()),
             chart("Staleness", "steps", quantity).by_time(&history.staleness, self.window()),
         ];
-        let link = url("job", "name", &job.name);
-        self.charts(html!("Job <a href='{}'>{}</a> {}", link, job.name, badge(job.state)), charts)
+        let link = url("job", "name", &job.status.name);
+        self.charts(
+            html!("Job <a href='{}'>{}</a> {}", link, job.status.name, badge(job.state)),
+            charts,
+        )
     }
 
     fn cluster_charts(&self) -> Html {
-        let (history, window) = (self.history, self.window());
+        let history = self.history;
+        let window = self.window();
         let percentiles =
             |title| Chart { title, lines: [("p50", BLUE), ("p99", ORANGE)], format: latency };
         let rows = [("pulled", BLUE), ("pushed", ORANGE)];
@@ -348,9 +388,7 @@ impl Page<'_> {
     /// Returns the shard maps, with the least healthy first, and the moves in progress.
     fn replication(&self, job: &str) -> Html {
         let mut jobs: Vec<&Job> = self.selected(job).collect();
-        jobs.sort_by_cached_key(|job| {
-            std::cmp::Reverse((job.shards.iter().map(|shard| shard.state).max(), job.id))
-        });
+        jobs.sort_by_cached_key(|job| std::cmp::Reverse((job.health(), job.status.job)));
         let maps: Html = jobs.into_iter().take(PREVIEW_ROWS).map(shard_map).collect();
         if maps.is_empty() {
             return maps;
@@ -369,9 +407,9 @@ impl Page<'_> {
                 job_link(job),
                 Cell::number(shard.shard.into(), count),
                 Cell::state(step),
-                servers_cell(std::slice::from_ref(from)),
-                servers_cell(std::slice::from_ref(to)),
-                Cell::number(shard.bytes, bytes),
+                servers_cell([from]),
+                servers_cell([to]),
+                Cell::number(reported(shard, shard.bytes as f64), bytes),
             ]
         });
         let titles = &["Job", ">Shard", "Transfer", "From", "To", ">Size"];
@@ -382,9 +420,12 @@ impl Page<'_> {
 
     fn jobs(&self) -> Table {
         let rows = self.snapshot.jobs.iter().rev().map(|job| {
-            let done = job.epochs_done / job.epochs;
+            let done = job
+                .status
+                .data
+                .as_ref()
+                .map_or(f64::NAN, |data| job.epochs_done / data.epochs as f64);
             let bar = done.is_finite().then(|| html!("<progress value='{}'></progress>", done));
-            let health = job.shards.iter().map(|shard| shard.state).max();
             let saved = job.checkpoints.iter().find(|one| one.state == "complete");
             let saved_ms = saved.map(|checkpoint| checkpoint.started_ms);
             let saved = saved_ms.map_or_else(|| "none".into(), |at_ms| age(at_ms, self.now_ms));
@@ -392,12 +433,12 @@ impl Page<'_> {
                 job_link(job),
                 Cell::state(job.state),
                 Cell::new("", html!("{}{}", bar.unwrap_or_default(), epochs(job))).sorted_by(done),
-                Cell::number(job.step as f64, count),
+                Cell::number(job.clock as f64, count),
                 Cell::number(job.worker_count() as f64, count),
                 Cell::number(job.samples_per_s, quantity),
                 Cell::number(job.loss, score),
-                Cell::text(&job.consistency),
-                Cell::state(health.unwrap_or(Health::Healthy).name()),
+                Cell::text(&job.status.consistency),
+                Cell::state(job.health().name()),
                 Cell::text(&saved).sorted_by(saved_ms.unwrap_or(0) as f64),
             ]
         });
@@ -417,10 +458,11 @@ impl Page<'_> {
     }
 
     fn servers(&self) -> Table {
-        let replicas = |server: &Server| server.primaries + server.backups + server.learners;
-        let most = self.snapshot.servers.iter().map(replicas).max().unwrap_or(0).max(1);
-        let rows = self.snapshot.servers.iter().map(|server| {
-            let Server { name, primaries, backups, learners, memory_bytes, .. } = server;
+        let replicas = |server: &Node| server.primaries + server.backups + server.learners;
+        let most = self.snapshot.nodes.iter().map(replicas).max().unwrap_or(0).max(1);
+        let rows = self.snapshot.nodes.iter().map(|server| {
+            let Node { name, primaries, backups, learners, .. } = server;
+            let memory_bytes = load(server, server.load.memory_bytes as f64);
             let bar = html!(
                 "<svg class='bar' viewBox='0 0 {} 1' preserveAspectRatio='none'>\
                  <title>Primaries, backups and learners: {}, {}, {}</title>\
@@ -436,23 +478,23 @@ impl Page<'_> {
                 primaries,
                 backups
             );
-            let memory = match server.memory_limit {
-                limit if limit > 0.0 => format!("{} of {}", bytes(*memory_bytes), bytes(limit)),
-                _ => bytes(*memory_bytes),
+            let memory = match load(server, server.load.memory_limit as f64) {
+                limit if limit > 0.0 => format!("{} of {}", bytes(memory_bytes), bytes(limit)),
+                _ => bytes(memory_bytes),
             };
             [
                 Cell::link(name, &url("shards", "server", name)),
-                Cell::state(server.state),
+                Cell::state(server_state(server)),
                 Cell::text(&server.address),
                 Cell::text(&server.zone),
                 Cell::new("", bar).sorted_by(replicas(server) as f64),
-                Cell::text(&memory).sorted_by(*memory_bytes),
-                Cell::number(server.pulled_bytes_per_s, bytes),
-                Cell::number(server.pushed_bytes_per_s, bytes),
-                Cell::number(server.pull_p50_s, latency),
-                Cell::number(server.pull_p99_s, latency),
-                Cell::number(server.push_p50_s, latency),
-                Cell::number(server.push_p99_s, latency),
+                Cell::text(&memory).sorted_by(memory_bytes),
+                Cell::number(load(server, server.load.pulled_bytes_per_s), bytes),
+                Cell::number(load(server, server.load.pushed_bytes_per_s), bytes),
+                Cell::number(load(server, server.load.pull_p50_s), latency),
+                Cell::number(load(server, server.load.pull_p99_s), latency),
+                Cell::number(load(server, server.load.push_p50_s), latency),
+                Cell::number(load(server, server.load.push_p99_s), latency),
             ]
         });
         let titles = &[
@@ -474,23 +516,25 @@ impl Page<'_> {
 
     fn workers(&self, job: &str) -> Table {
         let row = |job: &Job, worker: &Worker| {
+            let status = &worker.status;
             [
-                Cell::text(&worker.name),
+                Cell::text(&status.name),
                 Cell::state(worker.state),
                 job_link(job),
-                Cell::text(worker.kind),
-                Cell::number(worker.session as f64, count),
-                Cell::number(worker.step as f64, count),
-                Cell::number(worker.samples as f64, count),
-                Cell::number(worker.samples_per_s, quantity),
-                Cell::number(worker.loss, score),
-                Cell::number(worker.step_p50_s, latency),
-                Cell::number(worker.step_p95_s, latency),
-                Cell::number(worker.tasks_done as f64, count),
+                Cell::text(status.kind),
+                Cell::number(status.session as f64, count),
+                Cell::number(status.clock as f64, count),
+                Cell::number(status.samples as f64, count),
+                Cell::number(worker.samples_per_s(), quantity),
+                Cell::number(status.loss.unwrap_or(f64::NAN), score),
+                Cell::number(status.step_p50_s.unwrap_or(f64::NAN), latency),
+                Cell::number(status.step_p95_s.unwrap_or(f64::NAN), latency),
+                Cell::number(status.tasks_done as f64, count),
             ]
         };
-        let rows =
-            self.selected(job).flat_map(|job| job.workers.iter().map(move |it| row(job, it)));
+        let rows = self
+            .selected(job)
+            .flat_map(|job| job.workers.iter().map(move |worker| row(job, worker)));
         let titles = &[
             "Worker",
             "State",

@@ -1,17 +1,15 @@
-//! The state of the cluster at one moment, with names in place of IDs.
+//! The [status](downpour_proto::status) of the cluster at one moment, with what only the dashboard
+//! adds: whether jobs and workers are making progress, recent checkpoints, and events.
 //!
 //! The field names are the output of `api/state` and must stay stable. A measurement that is
 //! unknown is NaN, which becomes `null` in JSON.
 
 use std::collections::BTreeMap;
 
-use downpour_core::protocol::consistency::Consistency;
-use downpour_core::routing::{MoveStep, ShardRoute};
+use downpour_proto::status::{self, Coordinator, Health, Node, Problem, Shard};
 use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::Value;
-
-use super::format::plural;
 
 /// Minimum time without a step after which a worker is idle. A worker that is blocked repeats its
 /// last throughput, and a dead one keeps it until its session expires.
@@ -24,81 +22,41 @@ pub(super) struct Snapshot {
     /// The most severe problem comes first.
     pub(super) problems: Vec<Problem>,
     pub(super) coordinators: Vec<Coordinator>,
-    pub(super) servers: Vec<Server>,
+    /// The servers that need attention come first, because the overview shows only a few.
+    pub(super) nodes: Vec<Node>,
     pub(super) jobs: Vec<Job>,
     /// The newest event comes first.
     pub(super) events: Vec<Event>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Problem {
-    /// True if a part of a model is unavailable.
-    pub(super) critical: bool,
-    pub(super) text: String,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Coordinator {
-    pub(super) id: u64,
-    pub(super) address: String,
-    /// One of `leader`, `follower`, `learner` and `unreachable`.
-    pub(super) state: &'static str,
-    pub(super) log_index: u64,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Server {
-    pub(super) name: String,
-    pub(super) address: String,
-    pub(super) zone: String,
-    /// One of `alive`, `cordoned`, `draining` and `dead`.
-    pub(super) state: &'static str,
-    pub(super) primaries: usize,
-    pub(super) backups: usize,
-    pub(super) learners: usize,
-    pub(super) memory_bytes: f64,
-    /// 0 means unlimited.
-    pub(super) memory_limit: f64,
-    pub(super) pulled_bytes_per_s: f64,
-    pub(super) pushed_bytes_per_s: f64,
-    pub(super) pull_p50_s: f64,
-    pub(super) pull_p99_s: f64,
-    pub(super) push_p50_s: f64,
-    pub(super) push_p99_s: f64,
-}
-
-#[derive(Debug, Serialize)]
 pub(super) struct Job {
-    pub(super) id: u64,
-    pub(super) name: String,
+    #[serde(flatten)]
+    pub(super) status: status::Job,
     /// One of `training`, `validating`, `paused`, `finished`, `stopped early`, `idle` and
     /// `unavailable`.
     pub(super) state: &'static str,
     pub(super) restored: bool,
-    pub(super) replicas: u32,
-    pub(super) consistency: String,
     /// The highest step that the servers have seen.
-    pub(super) step: u64,
+    pub(super) clock: u64,
     /// Epochs trained, with a fraction for the current one. Unknown without a task queue.
     pub(super) epochs_done: f64,
-    pub(super) epochs: f64,
     pub(super) samples_per_s: f64,
     /// Mean of the latest losses of the workers that are training.
     pub(super) loss: f64,
-    /// Mean staleness of recent pushes, in steps of the fastest worker.
-    pub(super) staleness: f64,
-    pub(super) validation: Option<Score>,
-    pub(super) best_validation: Option<Score>,
+    pub(super) last_validation: Option<Score>,
     /// The checkpoint in progress, the last complete one and the last failed one.
     pub(super) checkpoints: Vec<Checkpoint>,
+    /// In the status, `shards` is their number.
+    #[serde(rename = "shard_list")]
     pub(super) shards: Vec<Shard>,
     pub(super) workers: Vec<Worker>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct Score {
     pub(super) metric: String,
-    pub(super) step: u64,
+    pub(super) clock: u64,
     pub(super) value: f64,
 }
 
@@ -116,64 +74,12 @@ pub(super) struct Checkpoint {
     pub(super) detail: String,
 }
 
-/// The health of a shard, in order of increasing severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Health {
-    Healthy,
-    Moving,
-    UnderReplicated,
-    Lost,
-}
-
-impl Health {
-    pub(super) const ALL: [Self; 4] =
-        [Self::Healthy, Self::Moving, Self::UnderReplicated, Self::Lost];
-
-    pub(super) fn name(self) -> &'static str {
-        ["healthy", "moving", "under-replicated", "lost"][self as usize]
-    }
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Shard {
-    pub(super) shard: u32,
-    pub(super) state: Health,
-    /// The primary and the in-sync backups, as far as they are alive.
-    pub(super) primary: Option<String>,
-    pub(super) backups: Vec<String>,
-    pub(super) learner: Option<String>,
-    pub(super) moving: Option<Move>,
-    pub(super) rows: f64,
-    pub(super) bytes: f64,
-    pub(super) pulled_rows_per_s: f64,
-    pub(super) pushed_rows_per_s: f64,
-    pub(super) staleness: f64,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Move {
-    pub(super) from: String,
-    pub(super) to: String,
-    /// One of `queued`, `copying`, `promotion` and `removal`.
-    pub(super) step: &'static str,
-}
-
 #[derive(Debug, Serialize)]
 pub(super) struct Worker {
-    pub(super) session: u64,
-    pub(super) name: String,
-    /// One of `worker`, `evaluator` and `operator`.
-    pub(super) kind: &'static str,
+    #[serde(flatten)]
+    pub(super) status: status::Worker,
     /// One of `training`, `straggler`, `paused`, `idle` and, before the first report, `connected`.
     pub(super) state: &'static str,
-    pub(super) step: u64,
-    pub(super) samples: u64,
-    pub(super) samples_per_s: f64,
-    pub(super) loss: f64,
-    pub(super) step_p50_s: f64,
-    pub(super) step_p95_s: f64,
-    pub(super) tasks_done: u64,
     /// Time of the first snapshot that had this step.
     #[serde(skip)]
     advanced_ms: u64,
@@ -199,153 +105,14 @@ fn mean(weighted: impl Iterator<Item = (f64, f64)> + Clone) -> f64 {
     sum(known.clone().map(|(value, weight)| value * weight)) / sum(known.map(|(_, weight)| weight))
 }
 
-impl Snapshot {
-    pub(super) fn new(
-        at_ms: u64,
-        cluster: &v1::GetClusterResponse,
-        events: Vec<v1::ClusterEvent>,
-        previous: Option<&Snapshot>,
-    ) -> Self {
-        let earlier = previous.into_iter().flat_map(|previous| &previous.jobs);
-        let earlier = earlier.flat_map(|job| &job.workers);
-        let context = Context {
-            at_ms,
-            nodes: cluster.nodes.iter().map(|node| (node.node, node)).collect(),
-            earlier: earlier.map(|worker| (worker.session, worker)).collect(),
-        };
-        let jobs: Vec<Job> = cluster.jobs.iter().filter_map(|job| context.job(job)).collect();
-        let coordinators = cluster.members.iter().map(|member| Coordinator {
-            id: member.id,
-            address: member.address.clone(),
-            state: match () {
-                () if member.leader => "leader",
-                () if !member.reachable => "unreachable",
-                () if member.learner => "learner",
-                () => "follower",
-            },
-            log_index: member.matched,
-        });
-        let event = |event: v1::ClusterEvent| Event {
-            at_ms: event.at_ms,
-            kind: event.kind,
-            text: event.text,
-            caller: event.caller,
-        };
-        let mut snapshot = Self {
-            at_ms,
-            problems: Vec::new(),
-            coordinators: coordinators.collect(),
-            servers: servers(cluster, &jobs),
-            jobs,
-            events: events.into_iter().rev().map(event).collect(),
-        };
-        snapshot.problems = snapshot.find_problems(cluster);
-        snapshot
-    }
-
-    pub(super) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        self.jobs.iter().flat_map(|job| &job.shards)
-    }
-
-    fn find_problems(&self, cluster: &v1::GetClusterResponse) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        let mut add = |critical, text| problems.push(Problem { critical, text });
-        let dead = self.servers.iter().filter(|server| server.state == "dead");
-        match dead.map(|server| server.name.as_str()).collect::<Vec<_>>().as_slice() {
-            [] => {}
-            [name] => add(false, format!("Server {name} is dead.")),
-            names => {
-                let listed = names[..names.len().min(8)].join(", ");
-                let end = if names.len() > 8 { " and others." } else { "." };
-                add(false, format!("{} servers are dead: {listed}{end}", names.len()));
-            }
-        }
-        for member in self.coordinators.iter().filter(|member| member.state == "unreachable") {
-            add(false, format!("Coordinator {} is unreachable.", member.id));
-        }
-        for job in &self.jobs {
-            let (name, all) = (&job.name, plural(job.shards.len(), "shard"));
-            for health in [Health::Lost, Health::UnderReplicated] {
-                let (count, state) = (job.count(health), health.name());
-                if count > 0 {
-                    let verb = if count == 1 { "is" } else { "are" };
-                    let text = format!("Job {name}: {count} of {all} {verb} {state}.");
-                    add(health == Health::Lost, text);
-                }
-            }
-            let ended = job.checkpoints.iter().filter(|checkpoint| checkpoint.ended_ms.is_some());
-            let last = ended.max_by_key(|checkpoint| checkpoint.started_ms);
-            if let Some(Checkpoint { state: "failed", detail, .. }) = last {
-                add(false, format!("Job {name}: the last checkpoint failed: {detail}"));
-            }
-        }
-        for failure in cluster.jobs.iter().filter_map(|job| job.file_failures.first()) {
-            let v1::FileFailure { shard, problem, .. } = failure;
-            if let Some(Job { name, .. }) = self.jobs.iter().find(|job| job.id == failure.job) {
-                add(false, format!("Job {name}: cannot load or save shard {shard}: {problem}"));
-            }
-        }
-        problems.sort_by_key(|problem| !problem.critical);
-        problems
-    }
+/// Returns a measurement of a shard, or NaN if its current primary has not reported.
+pub(super) fn reported(shard: &Shard, value: f64) -> f64 {
+    if shard.serves && !shard.lost { value } else { f64::NAN }
 }
 
-impl Job {
-    pub(super) fn count(&self, health: Health) -> usize {
-        self.shards.iter().filter(|shard| shard.state == health).count()
-    }
-
-    /// Returns the number of sessions that are workers.
-    pub(super) fn worker_count(&self) -> usize {
-        self.workers.iter().filter(|worker| worker.kind == "worker").count()
-    }
-}
-
-fn servers(cluster: &v1::GetClusterResponse, jobs: &[Job]) -> Vec<Server> {
-    let mut replicas: BTreeMap<&str, [usize; 3]> = BTreeMap::new();
-    for shard in jobs.iter().flat_map(|job| &job.shards) {
-        let roles = [shard.primary.as_slice(), &shard.backups, shard.learner.as_slice()];
-        for (role, names) in roles.into_iter().enumerate() {
-            names.iter().for_each(|name| replicas.entry(name).or_default()[role] += 1);
-        }
-    }
-    let loads = cluster.loads.iter().filter_map(|one| Some((one.server?.incarnation, one.load?)));
-    let loads: BTreeMap<u64, v1::NodeLoad> = loads.collect();
-    let server = |node: &v1::NodeView| {
-        let load = loads.get(&node.incarnation).filter(|_| node.alive);
-        let read =
-            |field: fn(&v1::NodeLoad) -> Option<f64>| load.and_then(field).unwrap_or(f64::NAN);
-        let [primaries, backups, learners] =
-            replicas.get(node.name.as_str()).copied().unwrap_or_default();
-        Server {
-            name: node.name.clone(),
-            address: node.address.clone(),
-            zone: node.zone.clone(),
-            state: match node.admission() {
-                _ if !node.alive => "dead",
-                v1::Admission::Open => "alive",
-                v1::Admission::Cordoned => "cordoned",
-                v1::Admission::Draining => "draining",
-            },
-            primaries,
-            backups,
-            learners,
-            memory_bytes: read(|load| Some(load.memory_bytes as f64)),
-            memory_limit: read(|load| Some(load.memory_limit as f64)),
-            pulled_bytes_per_s: read(|load| Some(load.pulled_bytes_per_s)),
-            pushed_bytes_per_s: read(|load| Some(load.pushed_bytes_per_s)),
-            pull_p50_s: read(|load| load.pull_p50_s),
-            pull_p99_s: read(|load| load.pull_p99_s),
-            push_p50_s: read(|load| load.push_p50_s),
-            push_p99_s: read(|load| load.push_p99_s),
-        }
-    };
-    let mut servers: Vec<Server> = cluster.nodes.iter().map(server).collect();
-    // The servers that need attention come first, because the overview shows only a few.
-    servers.sort_by_cached_key(|one| {
-        (one.state != "dead", one.state == "alive", natural_order(&one.name))
-    });
-    servers
+/// Returns a measurement of a server, or NaN if it is dead or has not reported.
+pub(super) fn load(node: &Node, value: impl Into<Option<f64>>) -> f64 {
+    value.into().filter(|_| node.alive && node.load.replicas.is_some()).unwrap_or(f64::NAN)
 }
 
 /// Returns a key that sorts `ps-2` before `ps-10`.
@@ -354,162 +121,167 @@ pub(super) fn natural_order(name: &str) -> (String, usize, String) {
     (stem.to_owned(), name.len(), name.to_owned())
 }
 
-struct Context<'a> {
-    at_ms: u64,
-    nodes: BTreeMap<u32, &'a v1::NodeView>,
-    /// The workers of the previous snapshot, by session.
-    earlier: BTreeMap<u64, &'a Worker>,
+impl Snapshot {
+    pub(super) fn new(
+        at_ms: u64,
+        response: &v1::GetClusterResponse,
+        events: Vec<v1::ClusterEvent>,
+        previous: Option<&Snapshot>,
+    ) -> Self {
+        let cluster = status::Cluster::new(response);
+        let mut problems = cluster.problems();
+        let status::Cluster { coordinators, mut nodes, jobs, shards, workers, .. } = cluster;
+        nodes.sort_by_cached_key(|node| {
+            (node.alive, node.alive && node.admission == "open", natural_order(&node.name))
+        });
+
+        let earlier = previous.into_iter().flat_map(|previous| &previous.jobs);
+        let earlier = earlier.flat_map(|job| &job.workers);
+        let earlier: BTreeMap<u64, &Worker> =
+            earlier.map(|worker| (worker.status.session, worker)).collect();
+        let mut members: BTreeMap<String, (Vec<Shard>, Vec<Worker>)> = BTreeMap::new();
+        for shard in shards {
+            members.entry(shard.job.clone()).or_default().0.push(shard);
+        }
+        for worker in workers {
+            let earlier = earlier.get(&worker.session).copied();
+            let (_, own) = members.entry(worker.job.clone()).or_default();
+            own.push(Worker::new(worker, earlier, at_ms));
+        }
+        let jobs = jobs.into_iter().filter_map(|job| {
+            let is_own =
+                |one: &&v1::JobStatus| one.view.as_ref().is_some_and(|view| view.job == job.job);
+            let wire = response.jobs.iter().find(is_own)?;
+            let (shards, workers) = members.remove(&job.name).unwrap_or_default();
+            Some(Job::new(job, wire, shards, workers))
+        });
+        let jobs: Vec<Job> = jobs.collect();
+
+        let failures = jobs.iter().filter_map(Job::save_failure);
+        problems.extend(failures.map(|text| Problem { critical: false, text }));
+        problems.sort_by_key(|problem| !problem.critical);
+        let event = |event: v1::ClusterEvent| Event {
+            at_ms: event.at_ms,
+            kind: event.kind,
+            text: event.text,
+            caller: event.caller,
+        };
+        let events = events.into_iter().rev().map(event).collect();
+        Self { at_ms, problems, coordinators, nodes, jobs, events }
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.jobs.iter().flat_map(|job| &job.shards)
+    }
 }
 
-impl Context<'_> {
-    fn job(&self, status: &v1::JobStatus) -> Option<Job> {
-        let view = status.view.as_ref()?;
-        let spec = view.spec.as_ref()?;
-        let reports: BTreeMap<u32, &v1::ShardReport> =
-            status.reports.iter().map(|report| (report.shard, report)).collect();
-        let shard = |route: &v1::ShardRoute| {
-            self.shard(route, reports.get(&route.shard).copied(), spec.replicas)
-        };
-        let shards: Vec<Shard> = view.shards.iter().map(shard).collect();
-        let workers = status.sessions.iter().map(|session| self.worker(session, view.paused));
-        let workers: Vec<Worker> = workers.collect();
-        let training = workers.iter().filter(|worker| worker.samples_per_s > 0.0);
-        let queue = status.task_queue.as_ref();
-        let plan = queue.and_then(|queue| queue.plan.as_ref());
-        let validation = queue.and_then(|queue| queue.validation.as_ref());
-        let scores = validation.and_then(|validation| serde_json::from_str(&validation.state).ok());
-        let scores: Value = scores.unwrap_or_default();
-        let has_workers = workers.iter().any(|one| one.kind == "worker" && one.state != "idle");
-        Some(Job {
-            id: view.job,
-            name: spec.name.clone(),
+impl Job {
+    fn new(
+        mut status: status::Job,
+        wire: &v1::JobStatus,
+        shards: Vec<Shard>,
+        workers: Vec<Worker>,
+    ) -> Self {
+        // Labels hold the model and the paths of its data, and the dashboard has no access control.
+        status.labels.clear();
+        let validation = wire.task_queue.as_ref().and_then(|queue| queue.validation.as_ref());
+        let is_working = |worker: &Worker| worker.status.kind == "worker" && worker.state != "idle";
+        let training = workers.iter().filter(|worker| worker.samples_per_s() > 0.0);
+        let loss =
+            |worker: &Worker| (worker.status.loss.unwrap_or(f64::NAN), worker.samples_per_s());
+        Self {
             state: match () {
-                () if shards.iter().any(|shard| shard.state == Health::Lost) => "unavailable",
-                () if view.paused => "paused",
+                () if status.lost_shards > 0 => "unavailable",
+                () if status.paused => "paused",
                 () if validation.is_some_and(v1::Validation::is_held) => "validating",
                 () if validation.is_some_and(|validation| validation.stopped) => "stopped early",
-                () if queue.is_some_and(v1::TaskQueueView::is_finished) => "finished",
-                () if has_workers => "training",
+                () if status.data.as_ref().is_some_and(|data| data.over) => "finished",
+                () if workers.iter().any(is_working) => "training",
                 () => "idle",
             },
-            restored: view.restore.is_some(),
-            replicas: spec.replicas,
-            consistency: consistency(view),
-            step: status.reports.iter().map(|report| report.clock).max().unwrap_or(0),
-            epochs_done: queue.zip(plan).map_or(f64::NAN, |(queue, plan)| {
-                let done = queue.epoch as f64 + f64::from(queue.done) / f64::from(plan.tasks);
-                done.min(plan.epochs as f64)
-            }),
-            epochs: plan.map_or(f64::NAN, |plan| plan.epochs as f64),
-            samples_per_s: sum(workers.iter().map(|worker| worker.samples_per_s)),
-            loss: mean(training.map(|worker| (worker.loss, worker.samples_per_s))),
-            staleness: mean(shards.iter().map(|shard| (shard.staleness, shard.pushed_rows_per_s))),
-            validation: score(&scores["last"], "monitor"),
-            best_validation: score(&scores["best"], "metric"),
-            checkpoints: checkpoints(status, spec.shards),
+            restored: wire.view.as_ref().is_some_and(|view| view.restore.is_some()),
+            clock: wire.reports.iter().map(|report| report.clock).max().unwrap_or(0),
+            samples_per_s: sum(workers.iter().map(Worker::samples_per_s)),
+            loss: mean(training.map(loss)),
+            last_validation: validation.and_then(last_score),
+            epochs_done: epochs_done(wire).unwrap_or(f64::NAN),
+            checkpoints: checkpoints(wire, status.shards),
+            status,
             shards,
             workers,
-        })
-    }
-
-    fn shard(
-        &self,
-        route: &v1::ShardRoute,
-        report: Option<&v1::ShardReport>,
-        wanted: u32,
-    ) -> Shard {
-        let live_name = |server: &v1::ServerRef| {
-            let node = self.nodes.get(&server.node)?;
-            (node.alive && node.incarnation == server.incarnation).then(|| node.name.clone())
-        };
-        let primary = route.primary.as_ref().and_then(live_name);
-        let backups = route.in_sync.iter().filter(|server| Some(**server) != route.primary);
-        let backups: Vec<String> = backups.filter_map(live_name).collect();
-        let report = report.filter(|_| primary.is_some());
-        let read = |field: fn(&v1::ShardReport) -> f64| report.map_or(f64::NAN, field);
-        let moving = self.moving(route);
-        Shard {
-            shard: route.shard,
-            state: match () {
-                () if primary.is_none() => Health::Lost,
-                () if backups.len() + 1 < wanted as usize => Health::UnderReplicated,
-                () if moving.is_some() => Health::Moving,
-                () => Health::Healthy,
-            },
-            rows: read(|report| report.rows as f64),
-            bytes: read(|report| report.bytes as f64),
-            pulled_rows_per_s: read(|report| report.pull_rows_per_s),
-            pushed_rows_per_s: read(|report| report.rows_per_s),
-            staleness: read(|report| report.stale_clocks.unwrap_or(f64::NAN)),
-            learner: route.learner.as_ref().and_then(live_name),
-            primary,
-            backups,
-            moving,
         }
     }
 
-    fn moving(&self, route: &v1::ShardRoute) -> Option<Move> {
-        let v1::ShardMove { from, to } = route.moving?;
-        let name = |server: v1::ServerRef| Some(self.nodes.get(&server.node)?.name.clone());
-        let step = match ShardRoute::try_from(route.clone()).ok()?.step()? {
-            MoveStep::Queued => "queued",
-            MoveStep::Copying => "copying",
-            MoveStep::Promotion => "promotion",
-            MoveStep::Removal => "removal",
-        };
-        Some(Move { from: name(from?)?, to: name(to?)?, step })
+    pub(super) fn count(&self, health: Health) -> usize {
+        self.shards.iter().filter(|shard| shard.health() == health).count()
     }
 
-    fn worker(&self, session: &v1::SessionView, paused: bool) -> Worker {
-        let progress = session.progress.clone().unwrap_or_default();
-        let earlier = self.earlier.get(&session.session).filter(|one| one.step == progress.clock);
-        let advanced_ms = earlier.map_or(self.at_ms, |earlier| earlier.advanced_ms);
-        let idle_ms = IDLE_MS.max(progress.step_p95_us / 1000 * 3);
-        let (state, samples_per_s) = match () {
-            () if progress.clock == 0 => ("connected", f64::NAN),
-            () if paused => ("paused", 0.0),
-            () if self.at_ms.saturating_sub(advanced_ms) > idle_ms => ("idle", 0.0),
-            () if session.slow => ("straggler", progress.samples_per_s),
-            () => ("training", progress.samples_per_s),
-        };
-        let seconds = |us: u64| if us > 0 { us as f64 / 1e6 } else { f64::NAN };
-        Worker {
-            session: session.session,
-            name: session.name.clone(),
-            kind: match session.kind() {
-                v1::SessionKind::Worker | v1::SessionKind::Unspecified => "worker",
-                v1::SessionKind::Evaluator => "evaluator",
-                v1::SessionKind::Operator => "operator",
-            },
-            state,
-            step: progress.clock,
-            samples: progress.samples,
-            samples_per_s,
-            loss: if progress.clock > 0 { progress.loss } else { f64::NAN },
-            step_p50_s: seconds(progress.step_median_us),
-            step_p95_s: seconds(progress.step_p95_us),
-            tasks_done: session.tasks_done,
-            advanced_ms,
+    /// Returns the health of the least healthy shard.
+    pub(super) fn health(&self) -> Health {
+        self.shards.iter().map(Shard::health).max().unwrap_or(Health::Healthy)
+    }
+
+    /// Returns the number of sessions that are workers.
+    pub(super) fn worker_count(&self) -> usize {
+        self.workers.iter().filter(|worker| worker.status.kind == "worker").count()
+    }
+
+    /// Describes a failure to save that the status does not yet count as a problem.
+    fn save_failure(&self) -> Option<String> {
+        let name = &self.status.name;
+        let mut serving = self.shards.iter().filter(|shard| shard.serves);
+        if let Some((shard, failure)) =
+            serving.find_map(|shard| Some((shard.shard, shard.file_failure.as_ref()?)))
+        {
+            return Some(format!("job {name}: shard {shard} cannot be saved: {failure}"));
         }
+        let ended = self.checkpoints.iter().filter(|checkpoint| checkpoint.ended_ms.is_some());
+        let last = ended.max_by_key(|checkpoint| checkpoint.started_ms)?;
+        (last.state == "failed" && self.status.unsaved.is_none())
+            .then(|| format!("job {name}: the last checkpoint failed: {}", last.detail))
     }
 }
 
-/// Reads a score from the JSON that workers store for early stopping.
-fn score(stored: &Value, metric_key: &str) -> Option<Score> {
+impl Worker {
+    /// `earlier` is the same session in the previous snapshot.
+    fn new(mut status: status::Worker, earlier: Option<&Worker>, at_ms: u64) -> Self {
+        let unchanged = earlier.filter(|earlier| earlier.status.clock == status.clock);
+        let advanced_ms = unchanged.map_or(at_ms, |earlier| earlier.advanced_ms);
+        let idle_ms = IDLE_MS.max((status.step_p95_s.unwrap_or(0.0) * 3000.0) as u64);
+        let state = match () {
+            () if status.clock == 0 => "connected",
+            () if status.paused => "paused",
+            () if at_ms.saturating_sub(advanced_ms) > idle_ms => "idle",
+            () if status.slow => "straggler",
+            () => "training",
+        };
+        if state == "idle" {
+            status.samples_per_s = 0.0;
+        }
+        Self { status, state, advanced_ms }
+    }
+
+    /// Returns NaN before the first report.
+    pub(super) fn samples_per_s(&self) -> f64 {
+        if self.status.clock == 0 { f64::NAN } else { self.status.samples_per_s }
+    }
+}
+
+fn epochs_done(status: &v1::JobStatus) -> Option<f64> {
+    let queue = status.task_queue.as_ref()?;
+    let plan = queue.plan.as_ref()?;
+    let done = queue.epoch as f64 + f64::from(queue.done) / f64::from(plan.tasks);
+    Some(done.min(plan.epochs as f64))
+}
+
+/// Reads the latest score from the JSON that workers store for early stopping.
+fn last_score(validation: &v1::Validation) -> Option<Score> {
+    let state: Value = serde_json::from_str(&validation.state).ok()?;
+    let last = &state["last"];
     Some(Score {
-        metric: stored[metric_key].as_str()?.to_owned(),
-        step: stored["clock"].as_u64()?,
-        value: stored["value"].as_f64()?,
-    })
-}
-
-fn consistency(view: &v1::JobView) -> String {
-    let modes = Consistency::try_from(view.consistency.clone().unwrap_or_default());
-    let Ok(modes) = modes else { return "unknown".into() };
-    modes.with_names(|id| {
-        let variable = view.variables.iter().find(|variable| variable.id == id.0);
-        let spec = variable.and_then(|variable| variable.spec.as_ref());
-        spec.map_or_else(|| format!("variable {id}"), |spec| spec.name.clone())
+        metric: last["monitor"].as_str()?.to_owned(),
+        clock: last["clock"].as_u64()?,
+        value: last["value"].as_f64()?,
     })
 }
 

@@ -1,10 +1,10 @@
 //! Tests of the snapshot, the history and the pages, on made-up responses of the leader.
 
+use downpour_proto::status::{Health, Shard};
 use downpour_proto::v1;
 
 use super::history::{CURVE_POINTS_MAX, Curve, SPAN_MS};
 use super::html::Query;
-use super::snapshot::Health;
 use super::table::PAGE_ROWS;
 use super::{Model, format, is_local, pages};
 
@@ -36,7 +36,11 @@ fn cluster(servers: u32, shards: u32, step: u64) -> v1::GetClusterResponse {
             shards: (0..shards).map(route).collect(),
             ..Default::default()
         }),
-        sessions: vec![v1::SessionView { progress: Some(progress), ..Default::default() }],
+        sessions: vec![v1::SessionView {
+            kind: v1::SessionKind::Worker.into(),
+            progress: Some(progress),
+            ..Default::default()
+        }],
         reports: vec![v1::ShardReport { clock: step, ..Default::default() }],
         ..Default::default()
     };
@@ -49,8 +53,7 @@ fn view(cluster: &mut v1::GetClusterResponse) -> &mut v1::JobView {
 }
 
 fn validate(cluster: &mut v1::GetClusterResponse, metric: &str, step: u64, value: f64) {
-    let score =
-        serde_json::json!({"monitor": metric, "metric": metric, "clock": step, "value": value});
+    let score = serde_json::json!({"monitor": metric, "metric": metric, "clock": step, "epoch": 1, "value": value});
     let state = serde_json::json!({"last": score, "best": score}).to_string();
     let validation = Some(v1::Validation { state, ..Default::default() });
     cluster.jobs[0].task_queue = Some(v1::TaskQueueView { validation, ..Default::default() });
@@ -74,11 +77,24 @@ fn dead_servers_and_their_shards_are_reported() {
     let to = Some(v1::ServerRef { node: 1, incarnation: 1 });
     (route.moving, route.learner) = (Some(v1::ShardMove { from: route.primary, to }), to);
     let model = model(cluster);
-    let states: Vec<_> = model.snapshot.as_ref().unwrap().shards().map(|it| it.state).collect();
+    let states: Vec<_> = model.snapshot.as_ref().unwrap().shards().map(Shard::health).collect();
     assert_eq!(states, [Health::UnderReplicated, Health::Lost, Health::Moving, Health::Healthy]);
     let overview = page(&model, "", "");
-    for text in ["Server ps-1 is dead.", "1 of 4 shards is lost.", ">unavailable<", ">copying<"] {
+    for text in ["Node ps-1 is dead.", "1 of 4 shards are lost.", ">unavailable<", ">copying<"] {
         assert!(overview.contains(text), "{text} in {overview}");
+    }
+}
+
+#[test]
+fn state_has_the_fields_of_psctl_but_no_labels() {
+    let mut cluster = cluster(2, 2, 1);
+    cluster.jobs[0].labels.insert("data".into(), "s3://private".into());
+    let status = serde_json::to_value(downpour_proto::status::Cluster::new(&cluster)).unwrap();
+    let state = serde_json::to_value(model(cluster)).unwrap();
+    assert_eq!(state["nodes"], status["nodes"]);
+    for (name, value) in status["jobs"][0].as_object().unwrap() {
+        let expected = if name == "labels" { &serde_json::json!({}) } else { value };
+        assert_eq!(state["jobs"][0].get(name), Some(expected), "{name}");
     }
 }
 

@@ -51,7 +51,7 @@ async fn every_member_shows_the_cluster_or_the_lack_of_a_leader() {
     for address in &dashboards {
         let state = wait_for(address, "GET /api/state", 200, "team/ctr").await;
         let state: Value = serde_json::from_str(&state).unwrap();
-        assert_eq!(state["servers"][0]["primaries"], 4, "{state}");
+        assert_eq!(state["nodes"][0]["primaries"], 4, "{state}");
         wait_for(address, "GET /job?name=team%2Fctr", 200, "4 healthy").await;
         wait_for(address, "GET /events", 200, "ps-0 registered").await;
     }

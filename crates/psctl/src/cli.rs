@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 use downpour_client::{Coordinators, tls};
+use downpour_proto::status::Cluster;
 
 use crate::commands::{
     bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, node,
     predict, recommend, scale, shard, status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
-use crate::view::Cluster;
 
 /// Inspect and manage a Downpour cluster
 #[derive(Debug, Parser)]

@@ -1,8 +1,8 @@
 //! The implementation of `psctl`, the command-line tool for operators.
 //!
 //! Each leaf command is a file `commands/<noun>/<verb>.rs` with its arguments and a `run` function.
-//! Cluster responses are converted to the types in `view`, which [`output`] prints as JSON or as
-//! tables. Data goes to stdout and everything else to stderr.
+//! Cluster responses are converted to [`downpour_proto::status`], which [`output`] prints as JSON
+//! or as tables. Data goes to stdout and everything else to stderr.
 
 #![deny(unsafe_code, clippy::print_stderr)]
 #![warn(missing_docs)]
@@ -23,7 +23,6 @@ pub mod output;
 mod plan;
 mod progress;
 mod signals;
-mod view;
 mod wording;
 
 pub use commands::bench;

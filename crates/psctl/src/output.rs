@@ -1,5 +1,7 @@
 //! Prints data to stdout as a table or as JSON.
 
+mod rows;
+
 use std::fmt::Display;
 use std::io::{self, Write as _};
 

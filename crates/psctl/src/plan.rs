@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use downpour_client::{Coordinators, Error, TransferCost};
 use downpour_predict::export::BYTES;
+use downpour_proto::status::{Cluster, Shard};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 use serde::Serialize;
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cli::{Confirm, Exit};
 use crate::output::{self, Format, Row, bytes, count, plural, table};
 use crate::progress::Progress;
-use crate::view::{Cluster, Shard};
 
 /// Interval between polls of the moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,10 +1,10 @@
 //! `psctl job`
 
 use anyhow::Context as _;
+use downpour_proto::status::{Cluster, Job};
 
 use crate::cli::{TargetArgs, not_found};
 use crate::output::Format;
-use crate::view::{Cluster, Job};
 
 pub(crate) mod delete;
 mod describe;

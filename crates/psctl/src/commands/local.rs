@@ -14,10 +14,10 @@ use downpour_client::Coordinators;
 use downpour_local::control::Control;
 use downpour_local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
 use downpour_proto::access::Role;
+use downpour_proto::status::{Cluster, Node};
 use serde::Serialize;
 
 use crate::output::{self, Format, plural};
-use crate::view::{Cluster, Node};
 
 mod evaluate;
 mod messages;

@@ -1,10 +1,10 @@
 //! `psctl node`
 
 use anyhow::Context as _;
+use downpour_proto::status::{Cluster, Node};
 
 use crate::cli::{TargetArgs, not_found};
 use crate::output::Format;
-use crate::view::{Cluster, Node};
 
 mod cordon;
 mod describe;

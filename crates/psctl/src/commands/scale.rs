@@ -12,13 +12,13 @@ use anyhow::Context as _;
 use downpour_client::Coordinators;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
+use downpour_proto::status::Cluster;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Format, bytes, plural};
 use crate::plan::{self, Options, Plan};
-use crate::view::Cluster;
 
 mod change;
 mod owner;

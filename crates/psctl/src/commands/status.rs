@@ -1,8 +1,9 @@
 //! `psctl status`
 
+use downpour_proto::status::Cluster;
+
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, Row, table};
-use crate::view::Cluster;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -24,7 +25,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         Format::Json => output::json(&cluster)?,
         Format::Table => output::line(&text(&cluster))?,
     }
-    let problems = cluster.problems();
+    let problems = Vec::from_iter(cluster.problems().iter().map(ToString::to_string));
     if args.healthy && !problems.is_empty() {
         return Err(
             Exit::Condition(format!("the cluster is unhealthy: {}", problems.join("; "))).into()
@@ -47,7 +48,7 @@ fn text(cluster: &Cluster) -> String {
     if !cluster.workers.is_empty() {
         sections.push(section("Workers", &cluster.workers));
     }
-    let problems = cluster.problems();
+    let problems = Vec::from_iter(cluster.problems().iter().map(ToString::to_string));
     sections.push(match problems.is_empty() {
         true => "Healthy: the coordinators have a leader, all nodes are alive and all shards are \
              fully replicated"

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use downpour_proto::status::{Cluster, Load, Node, Shard, Staleness, Worker, total};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
@@ -11,7 +12,6 @@ use tokio::time::MissedTickBehavior;
 use crate::cli::{Connection, Exit};
 use crate::commands::job;
 use crate::output::{self, Format, Row, bytes, count, latency, table};
-use crate::view::{Cluster, Load, Node, Shard, Staleness, Worker, total};
 
 /// Terminal height to assume if the terminal does not report one.
 const DEFAULT_LINES: u16 = 24;
@@ -100,7 +100,7 @@ struct HotShard {
 
 impl Top {
     fn new(cluster: Cluster, job: Option<&str>, shards: usize) -> Self {
-        let problems = cluster.problems();
+        let problems = Vec::from_iter(cluster.problems().iter().map(ToString::to_string));
         let leader = cluster.coordinators.iter().find(|member| member.leader);
         let leader = leader.map(|member| member.id);
         let Cluster { version, nodes, shards: all, mut workers, .. } = cluster;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use downpour_client::Coordinators;
+use downpour_proto::status::Cluster;
 use downpour_proto::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{self, Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
-use crate::view::Cluster;
 
 /// Interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,10 +1,10 @@
 //! `psctl coordinator transfer-leader`
 
 use anyhow::Context as _;
+use downpour_proto::status::Cluster;
 
 use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
-use crate::view::Cluster;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -3,11 +3,11 @@
 use anyhow::Context as _;
 use downpour_client::{Coordinators, Error};
 use downpour_core::id::JobId;
+use downpour_proto::status::Job;
 
 use crate::cli::{Confirm, Connection};
 use crate::output::{self, Change, Format, count, plural};
 use crate::plan;
-use crate::view::Job;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -1,8 +1,9 @@
 //! `psctl job describe`
 
+use downpour_proto::status::{DataProgress, Job, Variable};
+
 use crate::cli::Connection;
 use crate::output::{self, Format, Row, table};
-use crate::view::{DataProgress, Job, Variable};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

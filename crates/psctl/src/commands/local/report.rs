@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use downpour_checkpoint::store::Location;
 use downpour_engine::ModelSpec;
+use downpour_proto::status::{Checkpoint, Job, Validation};
 use serde::Serialize;
 
 use super::TrainingTotals;
 use super::plan::Plan;
 use crate::output::{self, Format, count, plural};
-use crate::view::{Checkpoint, Job, Validation};
 
 /// The output of `downpour-worker evaluate`: metric values by name.
 pub(super) type Evaluation = serde_json::Map<String, serde_json::Value>;

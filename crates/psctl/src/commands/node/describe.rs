@@ -1,10 +1,10 @@
 //! `psctl node describe`
 
+use downpour_proto::status::{Node, Shard};
 use serde::Serialize;
 
 use crate::cli::Connection;
 use crate::output::{self, Format, Row, bytes, table};
-use crate::view::{Node, Shard};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -2,13 +2,13 @@
 
 use downpour_client::Coordinators;
 use downpour_core::id::NodeId;
+use downpour_proto::status::{Cluster, Node};
 use downpour_proto::v1;
 use serde::Serialize;
 
 use crate::cli::Exit;
 use crate::output::{self, Format, count, plural};
 use crate::plan::Plan;
-use crate::view::{Cluster, Node};
 
 /// The changes needed to reach the desired number of servers. The lists hold server names.
 #[derive(Debug, Default, Serialize)]

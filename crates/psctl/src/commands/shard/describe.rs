@@ -2,11 +2,11 @@
 
 use anyhow::Context as _;
 use downpour_core::id::Lsn;
+use downpour_proto::status::{LostPushes, Shard};
 use serde::Serialize;
 
 use crate::cli::Connection;
 use crate::output::{self, Format, bytes, count};
-use crate::view::{LostPushes, Shard};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

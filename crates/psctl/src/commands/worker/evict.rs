@@ -1,11 +1,11 @@
 //! `psctl worker evict`
 
 use downpour_core::id::{JobId, SessionId};
+use downpour_proto::status::{Cluster, Worker};
 
 use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
 use crate::plan;
-use crate::view::{Cluster, Worker};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

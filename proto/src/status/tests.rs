@@ -1,11 +1,10 @@
 use downpour_core::id::VariableId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::output::Row as _;
+use crate::v1;
 
 fn server(node: u32) -> v1::ServerRef {
     v1::ServerRef { node, incarnation: u64::from(node) + 10 }
@@ -146,6 +145,10 @@ fn cluster() -> Cluster {
     response().into()
 }
 
+fn problems(cluster: &Cluster) -> Vec<String> {
+    cluster.problems().into_iter().map(|problem| problem.text).collect()
+}
+
 fn json(value: impl Serialize) -> Value {
     serde_json::to_value(value).expect("JSON")
 }
@@ -232,13 +235,12 @@ fn paused_job_reports_zero_worker_throughput() {
     view.paused = true;
     let worker = &Cluster::from(response).workers[0];
     assert_eq!((worker.paused, worker.samples_per_s), (true, 0.0));
-    assert!(worker.cells().contains(&"paused".to_owned()));
 }
 
 #[test]
 fn problems_lists_dead_nodes_and_degraded_shards() {
     assert_eq!(
-        cluster().problems(),
+        problems(&cluster()),
         [
             "node ps-2 is dead",
             "job ctr: 1 of 3 shards are lost",
@@ -248,10 +250,21 @@ fn problems_lists_dead_nodes_and_degraded_shards() {
 }
 
 #[test]
+fn dead_backup_does_not_count_as_a_replica() {
+    let mut response = response();
+    response.nodes[0].alive = false;
+    let cluster = Cluster::from(response);
+    let health = Vec::from_iter(cluster.shards.iter().map(Shard::health));
+    assert_eq!(health, [Health::UnderReplicated, Health::Lost, Health::Lost]);
+    let critical = cluster.problems().into_iter().filter(|problem| problem.critical);
+    assert_eq!(Vec::from_iter(critical.map(|one| one.text)), ["job ctr: 2 of 3 shards are lost"]);
+}
+
+#[test]
 fn empty_response_is_an_empty_cluster() {
     let empty =
         v1::GetClusterResponse { jobs: vec![v1::JobStatus::default()], ..Default::default() };
     let cluster = Cluster::from(empty);
     assert!(cluster.jobs.is_empty() && cluster.shards.is_empty());
-    assert_eq!(cluster.problems(), ["the coordinators have no leader"]);
+    assert_eq!(problems(&cluster), ["the coordinators have no leader"]);
 }

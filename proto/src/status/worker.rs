@@ -1,52 +1,61 @@
 //! Worker sessions and the pushes that they lost to rollbacks.
 
-use downpour_proto::v1;
 use serde::Serialize;
 
 use super::job::job_name;
-use super::yes_no;
-use crate::output::{Row, count, latency};
+use crate::v1;
 
 /// An open session of a worker, evaluator or operator.
-#[derive(Debug, Serialize)]
-pub(crate) struct Worker {
-    pub(crate) job: String,
-    pub(crate) session: u64,
-    pub(crate) name: String,
-    pub(crate) kind: &'static str,
-    pub(crate) clock: u64,
-    pub(crate) samples: u64,
+#[derive(Debug, Default, Serialize)]
+pub struct Worker {
+    /// Name of the job.
+    pub job: String,
+    /// The ID of the session.
+    pub session: u64,
+    /// The name.
+    pub name: String,
+    /// `worker`, `evaluator` or `operator`.
+    pub kind: &'static str,
+    /// The worker's step.
+    pub clock: u64,
+    /// Samples that the worker has trained.
+    pub samples: u64,
     /// Throughput. 0 while the job is paused, because the last report predates the pause.
-    pub(crate) samples_per_s: f64,
+    pub samples_per_s: f64,
     /// Whether the job is paused.
-    pub(crate) paused: bool,
+    pub paused: bool,
     /// Latest loss, or `None` if it is not finite or was not reported.
-    pub(crate) loss: Option<f64>,
+    pub loss: Option<f64>,
     /// Median latency of recent steps in seconds, from a step's rows to the acknowledgment of its
     /// push. `None` if not reported.
-    pub(crate) step_p50_s: Option<f64>,
-    pub(crate) step_p95_s: Option<f64>,
+    pub step_p50_s: Option<f64>,
+    /// 95th percentile of that latency.
+    pub step_p95_s: Option<f64>,
     /// Whether the task queue considers the worker a straggler and reassigns its unstarted tasks.
-    pub(crate) slow: bool,
+    pub slow: bool,
     /// Acknowledged pushes that were lost when shards rolled back to a checkpoint.
-    pub(crate) rolled_back: Vec<RolledBack>,
+    pub rolled_back: Vec<RolledBack>,
     /// Number of tasks currently leased to the worker.
-    pub(crate) tasks_leased: u32,
-    pub(crate) tasks_done: u64,
+    pub tasks_leased: u32,
+    /// Number of tasks that the worker has completed.
+    pub tasks_done: u64,
 }
 
 /// A range of one session's pushes to one shard that a rollback discarded.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct RolledBack {
-    pub(crate) shard: u32,
+pub struct RolledBack {
+    /// Index of the shard in its job.
+    pub shard: u32,
     /// The primary epoch in which the shard resumed.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// Sequence number of the first discarded push.
-    pub(crate) first: u64,
-    pub(crate) last: u64,
+    pub first: u64,
+    /// Sequence number of the last discarded push.
+    pub last: u64,
     /// Clock of the first discarded push, if still known.
-    pub(crate) first_clock: Option<u64>,
-    pub(crate) last_clock: Option<u64>,
+    pub first_clock: Option<u64>,
+    /// Clock of the last discarded push, if still known.
+    pub last_clock: Option<u64>,
 }
 
 impl From<v1::RolledBackPushes> for RolledBack {
@@ -58,7 +67,7 @@ impl From<v1::RolledBackPushes> for RolledBack {
 
 /// A range of discarded pushes together with the session that sent them.
 #[derive(Debug, Serialize)]
-pub(crate) struct LostPushes<'a> {
+pub struct LostPushes<'a> {
     pub(super) worker: &'a str,
     pub(super) session: u64,
     #[serde(flatten)]
@@ -107,41 +116,4 @@ pub(super) fn workers(status: &v1::JobStatus) -> Vec<Worker> {
         }
     };
     status.sessions.iter().map(worker).collect()
-}
-
-impl Row for Worker {
-    const TITLES: &'static [&'static str] = &[
-        "JOB",
-        ">SESSION",
-        "NAME",
-        "KIND",
-        ">CLOCK",
-        ">SAMPLES",
-        ">SAMPLES/S",
-        ">STEP P50",
-        ">P95",
-        "SLOW",
-        ">LOSS",
-        ">ROLLED BACK",
-        ">TASKS LEASED",
-        ">DONE",
-    ];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.job.clone(),
-            self.session.to_string(),
-            self.name.clone(),
-            self.kind.to_owned(),
-            count(self.clock),
-            count(self.samples),
-            if self.paused { "paused".to_owned() } else { count(self.samples_per_s as u64) },
-            latency(self.step_p50_s),
-            latency(self.step_p95_s),
-            yes_no(self.slow),
-            self.loss.map(|loss| format!("{loss:.5}")).unwrap_or_default(),
-            count(self.rolled_back.iter().map(|pushes| pushes.last + 1 - pushes.first).sum()),
-            count(self.tasks_leased.into()),
-            count(self.tasks_done),
-        ]
-    }
 }

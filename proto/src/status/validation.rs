@@ -2,35 +2,48 @@
 
 use std::fmt;
 
-use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
+
+use crate::v1;
 
 /// The validations of a job on its current data. The workers store most fields as JSON.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(crate) struct Validation {
-    pub(crate) validations: u64,
-    pub(crate) best: Option<BestScore>,
-    pub(crate) without_improvement: u32,
+pub struct Validation {
+    /// Number of validations so far.
+    pub validations: u64,
+    /// The best score so far.
+    pub best: Option<BestScore>,
+    /// Number of validations since the last improvement.
+    pub without_improvement: u32,
     /// The multiplier of all learning rates, which plateaus lower.
-    pub(crate) lr_scale: f64,
-    pub(crate) stopped_early: bool,
-    pub(crate) best_checkpoint: Option<Checkpoint>,
+    pub lr_scale: f64,
+    /// Whether the run has stopped for lack of improvement.
+    pub stopped_early: bool,
+    /// The checkpoint of the model with the best score.
+    pub best_checkpoint: Option<Checkpoint>,
 }
 
+/// The best validation score so far.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct BestScore {
-    metric: String,
-    value: f64,
-    clock: u64,
-    epoch: u64,
+pub struct BestScore {
+    /// Name of the metric.
+    pub metric: String,
+    /// The value of the metric.
+    pub value: f64,
+    /// The step of the validation.
+    pub clock: u64,
+    /// The epoch of the validation.
+    pub epoch: u64,
 }
 
 /// The location and name of a checkpoint.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Checkpoint {
-    pub(crate) uri: String,
-    pub(crate) checkpoint: String,
+pub struct Checkpoint {
+    /// URI of the location.
+    pub uri: String,
+    /// Name of the checkpoint.
+    pub checkpoint: String,
 }
 
 impl Validation {

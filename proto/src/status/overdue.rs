@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use downpour_proto::v1;
 use humantime::format_duration;
+
+use crate::v1;
 
 /// Grace period on top of three intervals, because checkpoints of a large job can take this long.
 const GRACE_PERIOD: Duration = Duration::from_secs(30 * 60);

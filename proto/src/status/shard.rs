@@ -2,63 +2,96 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::id::Lsn;
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
-use downpour_proto::v1;
 use serde::Serialize;
 
 use super::job::job_name;
-use crate::output::{Row, bytes, count};
+use crate::v1;
 
 /// One shard of one job.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Shard {
-    pub(crate) job: String,
-    pub(crate) shard: u32,
-    pub(crate) epoch: u64,
-    pub(crate) set_version: u64,
+pub struct Shard {
+    /// Name of the job.
+    pub job: String,
+    /// Index of the shard in its job.
+    pub shard: u32,
+    /// The primary epoch, which grows with every new primary.
+    pub epoch: u64,
+    /// Version of the in-sync set.
+    pub set_version: u64,
     /// Name of the primary, or `None` if the shard is lost.
-    pub(crate) primary: Option<String>,
+    pub primary: Option<String>,
     /// Whether the primary has reported in its current epoch. Until then, it is fencing the backups
     /// and catching them up.
-    pub(crate) serves: bool,
+    pub serves: bool,
     /// Names of the servers with an in-sync replica, including the primary.
-    pub(crate) in_sync: Vec<String>,
+    pub in_sync: Vec<String>,
+    /// Number of in-sync replicas whose servers are alive.
+    #[serde(skip)]
+    live_replicas: usize,
     /// Name of the server whose replica is catching up, if any.
-    pub(crate) learner: Option<String>,
+    pub learner: Option<String>,
     /// The replica move in progress, if any.
-    pub(crate) moving: Option<ReplicaMove>,
+    pub moving: Option<ReplicaMove>,
     /// Configured number of replicas.
-    pub(crate) replicas: u32,
-    pub(crate) lost: bool,
+    pub replicas: u32,
+    /// Whether the shard has no live primary.
+    pub lost: bool,
     /// Number of rows, as last reported by the primary.
-    pub(crate) rows: u64,
-    pub(crate) bytes: u64,
+    pub rows: u64,
+    /// Size of those rows and the dense values, in bytes.
+    pub bytes: u64,
     /// Bytes that a move of this shard still has to send.
     #[serde(skip)]
-    pub(crate) unsent_bytes: u64,
-    pub(crate) last_lsn: u64,
+    pub unsent_bytes: u64,
+    /// Position of the last record in the shard's log.
+    pub last_lsn: u64,
     /// The error that prevents the primary from loading or saving the shard's checkpoint file.
-    pub(crate) file_failure: Option<String>,
+    pub file_failure: Option<String>,
     /// The last rollback to a checkpoint after all replicas were lost.
-    pub(crate) rollback: Option<Rollback>,
+    pub rollback: Option<Rollback>,
     /// Rows pushed per second.
-    pub(crate) rows_per_s: f64,
-    pub(crate) pull_rows_per_s: f64,
-    pub(crate) log_bytes_per_s: f64,
+    pub rows_per_s: f64,
+    /// Rows pulled per second.
+    pub pull_rows_per_s: f64,
+    /// Bytes written to the replication log per second.
+    pub log_bytes_per_s: f64,
     /// Mean over the last few seconds. The values are `None` if no push identified the pull it was
     /// computed from.
     #[serde(flatten)]
-    pub(crate) staleness: Staleness,
+    pub staleness: Staleness,
+}
+
+/// The health of a shard, in order of increasing severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// All replicas are in sync.
+    Healthy,
+    /// A replica is moving to another server.
+    Moving,
+    /// The shard is available, but has fewer in-sync replicas than configured.
+    UnderReplicated,
+    /// The shard has no live primary.
+    Lost,
+}
+
+impl Health {
+    /// All values, in order.
+    pub const ALL: [Self; 4] = [Self::Healthy, Self::Moving, Self::UnderReplicated, Self::Lost];
+
+    /// Returns the name in lowercase, such as `under-replicated`.
+    pub fn name(self) -> &'static str {
+        ["healthy", "moving", "under-replicated", "lost"][self as usize]
+    }
 }
 
 /// How far a shard advances between the pull and the push of a gradient.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Staleness {
+pub struct Staleness {
     /// Staleness in steps of the fastest worker.
-    pub(crate) stale_clocks: Option<f64>,
+    pub stale_clocks: Option<f64>,
     /// Staleness in records of the shard's log.
-    pub(crate) stale_records: Option<f64>,
+    pub stale_records: Option<f64>,
 }
 
 impl Staleness {
@@ -91,18 +124,22 @@ impl std::fmt::Display for Staleness {
 
 /// A replica move in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct ReplicaMove {
-    pub(crate) from: String,
-    pub(crate) to: String,
+pub struct ReplicaMove {
+    /// Name of the server that gives up its replica.
+    pub from: String,
+    /// Name of the server that receives it.
+    pub to: String,
     /// Current phase: `queued`, `copying`, `promotion` or `removal`.
-    pub(crate) step: &'static str,
+    pub step: &'static str,
 }
 
 /// A rollback of a shard to a checkpoint.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Rollback {
-    pub(crate) epoch: u64,
-    pub(crate) checkpoint: String,
+pub struct Rollback {
+    /// The primary epoch in which the shard resumed.
+    pub epoch: u64,
+    /// Name of the checkpoint.
+    pub checkpoint: String,
 }
 
 pub(super) fn shards(
@@ -127,6 +164,7 @@ pub(super) fn shards(
             primary: route.primary.as_ref().map(name),
             serves: report.is_some_and(|report| report.epoch == route.epoch),
             in_sync: route.in_sync.iter().map(name).collect(),
+            live_replicas: route.in_sync.iter().filter(|server| is_alive(server)).count(),
             learner: route.learner.as_ref().map(name),
             moving: moving(route, name),
             replicas,
@@ -172,42 +210,28 @@ fn moving(route: &v1::ShardRoute, name: impl Fn(&v1::ServerRef) -> String) -> Op
 
 impl Shard {
     /// Returns true if the shard is available but has fewer in-sync replicas than configured.
-    pub(crate) fn is_under_replicated(&self) -> bool {
-        !self.lost && self.in_sync.len() < self.replicas as usize
+    pub fn is_under_replicated(&self) -> bool {
+        !self.lost && self.live_replicas < self.replicas as usize
+    }
+
+    /// Returns the most severe condition that applies to the shard.
+    pub fn health(&self) -> Health {
+        match () {
+            () if self.lost => Health::Lost,
+            () if self.is_under_replicated() => Health::UnderReplicated,
+            () if self.moving.is_some() => Health::Moving,
+            () => Health::Healthy,
+        }
+    }
+
+    /// Returns the names of the servers with an in-sync replica, except for the primary.
+    pub fn backups(&self) -> impl Iterator<Item = &String> {
+        self.in_sync.iter().filter(|name| Some(*name) != self.primary.as_ref())
     }
 }
 
 impl std::fmt::Display for ReplicaMove {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}->{} ({})", self.from, self.to, self.step)
-    }
-}
-
-impl Row for Shard {
-    const TITLES: &'static [&'static str] = &[
-        "JOB",
-        ">SHARD",
-        ">EPOCH",
-        "PRIMARY",
-        "IN SYNC",
-        "LEARNER",
-        "MOVING",
-        ">ROWS",
-        ">BYTES",
-        ">LAST LSN",
-    ];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.job.clone(),
-            self.shard.to_string(),
-            self.epoch.to_string(),
-            self.primary.clone().unwrap_or_else(|| "lost".to_owned()),
-            self.in_sync.join(","),
-            self.learner.clone().unwrap_or_else(|| "-".to_owned()),
-            self.moving.as_ref().map_or_else(|| "-".to_owned(), ReplicaMove::to_string),
-            count(self.rows),
-            bytes(self.bytes),
-            Lsn(self.last_lsn).to_string(),
-        ]
     }
 }

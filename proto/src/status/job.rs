@@ -4,67 +4,84 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::protocol::consistency::Consistency;
-use downpour_proto::v1;
 use serde::Serialize;
 
 use super::overdue::overdue_warning;
-use super::{Checkpoint, Shard, Staleness, Validation, yes_no};
-use crate::output::{Row, bytes, count};
+use super::{Checkpoint, Shard, Staleness, Validation};
+use crate::v1;
 
 /// A job and its totals.
 #[derive(Debug, Serialize)]
-pub(crate) struct Job {
-    pub(crate) name: String,
-    pub(crate) job: u64,
-    pub(crate) shards: u32,
-    pub(crate) replicas: u32,
-    pub(crate) min_in_sync: u32,
-    pub(crate) seed: u64,
-    pub(crate) version: u64,
+pub struct Job {
+    /// The name.
+    pub name: String,
+    /// The ID, which changes when the job is restored or recreated.
+    pub job: u64,
+    /// Number of shards.
+    pub shards: u32,
+    /// Configured number of replicas per shard.
+    pub replicas: u32,
+    /// Number of in-sync replicas that a shard needs to accept pushes.
+    pub min_in_sync: u32,
+    /// The seed of the initial rows.
+    pub seed: u64,
+    /// Version of the job's view.
+    pub version: u64,
     /// Whether workers are barred from starting new steps.
-    pub(crate) paused: bool,
+    pub paused: bool,
     /// The consistency mode in the syntax of `psctl job set-consistency`, followed by per-variable
     /// overrides.
-    pub(crate) consistency: String,
+    pub consistency: String,
     /// Mean staleness of the job's pushes.
     #[serde(flatten)]
-    pub(crate) staleness: Staleness,
-    pub(crate) lost_shards: u64,
+    pub staleness: Staleness,
+    /// Number of shards without a live primary.
+    pub lost_shards: u64,
     /// Number of shards with fewer in-sync replicas than configured.
     #[serde(rename = "short_shards")]
-    pub(crate) under_replicated_shards: u64,
-    pub(crate) sessions: u64,
-    pub(crate) rows: u64,
-    pub(crate) bytes: u64,
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) variables: Vec<Variable>,
+    pub under_replicated_shards: u64,
+    /// Number of open sessions.
+    pub sessions: u64,
+    /// Number of rows in all tables.
+    pub rows: u64,
+    /// Size of those rows and the dense values, in bytes.
+    pub bytes: u64,
+    /// The labels that workers and operators have set.
+    pub labels: BTreeMap<String, String>,
+    /// The tables and dense tensors.
+    pub variables: Vec<Variable>,
     /// Progress through the data, if the job uses dynamic sharding.
-    pub(crate) data: Option<DataProgress>,
+    pub data: Option<DataProgress>,
     /// The state of early stopping, if the model has been validated on the current data.
-    pub(crate) validation: Option<Validation>,
+    pub validation: Option<Validation>,
     /// The latest complete checkpoint, or else the one that the job was restored from.
-    pub(crate) latest_checkpoint: Option<Checkpoint>,
+    pub latest_checkpoint: Option<Checkpoint>,
     /// A warning if scheduled checkpoints are overdue or failing.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) unsaved: Option<String>,
+    pub unsaved: Option<String>,
 }
 
 /// Progress of a job's task queue.
 #[derive(Debug, Serialize)]
-pub(crate) struct DataProgress {
+pub struct DataProgress {
     /// Current epoch, starting at 1.
     #[serde(rename = "pass")]
-    pub(crate) epoch: u64,
+    pub epoch: u64,
+    /// Number of epochs that the run trains for.
     #[serde(rename = "passes")]
-    pub(crate) epochs: u64,
-    pub(crate) tasks: u32,
+    pub epochs: u64,
+    /// Number of tasks per epoch.
+    pub tasks: u32,
     /// Tasks completed in the current epoch.
-    pub(crate) done: u32,
-    pub(crate) leased: u32,
-    pub(crate) pending: u32,
+    pub done: u32,
+    /// Tasks that workers hold.
+    pub leased: u32,
+    /// Tasks of the current epoch that wait for a worker.
+    pub pending: u32,
     /// Samples trained over all epochs.
-    pub(crate) samples: u64,
-    pub(crate) over: bool,
+    pub samples: u64,
+    /// Whether the run has ended.
+    pub over: bool,
 }
 
 impl DataProgress {
@@ -85,15 +102,19 @@ impl DataProgress {
 
 /// A variable of a job.
 #[derive(Debug, Serialize)]
-pub(crate) struct Variable {
-    pub(crate) id: u32,
-    pub(crate) name: String,
-    pub(crate) kind: &'static str,
+pub struct Variable {
+    /// The ID within the job.
+    pub id: u32,
+    /// The name.
+    pub name: String,
+    /// `table` or `dense`.
+    pub kind: &'static str,
     /// The row dimension of a table, or the shape of a dense tensor.
-    pub(crate) shape: Vec<u64>,
+    pub shape: Vec<u64>,
     /// Colocation group. Tables in one group store equal keys on the same shard.
-    pub(crate) group: Option<String>,
-    pub(crate) optimizer: String,
+    pub group: Option<String>,
+    /// The optimizer and its learning rate.
+    pub optimizer: String,
 }
 
 pub(super) fn job_name(status: &v1::JobStatus) -> Option<&str> {
@@ -162,51 +183,5 @@ impl Variable {
         let optimizer = spec.optimizer.and_then(|wire| OptimizerSpec::try_from(wire).ok());
         let optimizer = optimizer.map_or_else(|| "unknown".into(), |spec| spec.to_string());
         Some(Self { id: variable.id, name: spec.name.clone(), kind, shape, group, optimizer })
-    }
-}
-
-impl Row for Job {
-    const TITLES: &'static [&'static str] = &[
-        "NAME",
-        ">ID",
-        "PAUSED",
-        ">SHARDS",
-        ">LOST",
-        ">UNDER-REPLICATED",
-        ">REPLICAS",
-        ">VARIABLES",
-        ">SESSIONS",
-        ">ROWS",
-        ">BYTES",
-    ];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.job.to_string(),
-            yes_no(self.paused),
-            self.shards.to_string(),
-            self.lost_shards.to_string(),
-            self.under_replicated_shards.to_string(),
-            self.replicas.to_string(),
-            self.variables.len().to_string(),
-            self.sessions.to_string(),
-            count(self.rows),
-            bytes(self.bytes),
-        ]
-    }
-}
-
-impl Row for Variable {
-    const TITLES: &'static [&'static str] = &[">ID", "NAME", "KIND", "SHAPE", "GROUP", "OPTIMIZER"];
-    fn cells(&self) -> Vec<String> {
-        let shape: Vec<String> = self.shape.iter().map(ToString::to_string).collect();
-        vec![
-            self.id.to_string(),
-            self.name.clone(),
-            self.kind.to_owned(),
-            shape.join("x"),
-            self.group.clone().unwrap_or_default(),
-            self.optimizer.clone(),
-        ]
     }
 }
