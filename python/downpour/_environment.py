@@ -25,3 +25,9 @@ def worker_index() -> int:
 def worker_count() -> int:
     """Returns the number of workers, from `DOWNPOUR_WORKERS` or `WORLD_SIZE`. Default: 1."""
     return integer("DOWNPOUR_WORKERS", "WORLD_SIZE") or 1
+
+
+def is_under_psctl() -> bool:
+    """Returns whether `psctl local` has started this process."""
+    # A shell may export `DOWNPOUR_LOCAL` too, but only workers get `DOWNPOUR_SERVERS`.
+    return "DOWNPOUR_LOCAL" in os.environ and "DOWNPOUR_SERVERS" in os.environ

@@ -242,6 +242,7 @@ class Job:
                 example because a label's `positive` values match no row.
             log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
             progress: Whether to draw a progress bar. Default: on the chief, if it has a terminal.
+                When training under `psctl local`, psctl draws the bar instead.
 
         Raises:
             DataError: During iteration, if a file is missing or does not match the schema, or if a

@@ -49,6 +49,7 @@ mod spawner;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod workers;
 
 pub use binaries::{binary, find_executable, is_embedded, set_launcher};
 pub use error::Error;

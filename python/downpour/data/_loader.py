@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.nn.modules.batchnorm import _BatchNorm
 from tqdm.auto import tqdm
 
-from downpour import _check, _native
+from downpour import _check, _environment, _native
 from downpour._model import AttachedModel
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
@@ -184,7 +184,9 @@ class Loader:
                 stacklevel=2,
             )
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
-        hidden = None if job.is_chief else True
+        # `psctl local` draws its own for training.
+        has_other_bar = trains and _environment.is_under_psctl()
+        hidden = None if job.is_chief and not has_other_bar else True
         bar = tqdm(
             desc=job.name if trains else "evaluating",
             unit=" samples",

@@ -5,13 +5,14 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use downpour_local::testing::{psctl, run, wait_until};
+use downpour_local::workers::{Launch, WorkerFiles, WorkerReport};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -21,6 +22,7 @@ const FAIL: &str = "fail";
 const HANG: &str = "hang";
 const ONE_EVICTED: &str = "one evicted";
 const ALL_EVICTED: &str = "all evicted";
+const ALL_STOPPED: &str = "all stopped";
 
 /// Not a test: the entry point of the fake binaries, run by the scripts of [`Fixture::new`].
 #[test]
@@ -47,29 +49,34 @@ fn stand_in() {
                 let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
             }
         });
-    } else if args[0] == "evaluate" {
-        fs::write(
-            value("--report").expect("a report"),
-            "{\"auc\":0.75,\"logloss\":0.5,\"rows\":9}",
-        )
-        .expect("write");
-        std::process::exit(0);
     } else {
-        let second = value("--worker-index") == Some("1");
+        let launch = Launch::from_env().expect("psctl sets the environment");
+        let second = launch.worker == 1;
+        let exit = |status: i32, report: WorkerReport| {
+            WorkerFiles::new(&launch.dir).write_report(launch.worker, &report).expect("write");
+            std::process::exit(status)
+        };
+        let evaluation = serde_json::json!({"auc": 0.75, "logloss": 0.5, "rows": 9});
+        let finished = WorkerReport {
+            dataset: Some("census".into()),
+            model: Some("lr".into()),
+            finished: true,
+            samples: 1500,
+            has_test_data: args.contains(&"--test"),
+            ..WorkerReport::default()
+        };
         match std::env::var("STAND_IN_WORKER").expect("set by the test").as_str() {
             FAIL if second => {
-                println!("error: no such column");
+                eprintln!("error: no such column");
                 std::process::exit(3);
             }
-            ONE_EVICTED if second => std::process::exit(76),
-            ALL_EVICTED => std::process::exit(76),
-            FINISH | ONE_EVICTED => {
-                let line =
-                    "{\"clock\":7,\"samples\":1,\"total_samples\":1500,\"samples_per_s\":10}\n";
-                let out = Path::new(value("--out").expect("a directory"));
-                fs::write(out.join("metrics.jsonl"), line).expect("write");
-                std::process::exit(0);
+            ONE_EVICTED if second => exit(76, WorkerReport::default()),
+            ALL_EVICTED => exit(76, WorkerReport::default()),
+            ALL_STOPPED => exit(0, WorkerReport::default()),
+            FINISH if second => {
+                exit(0, WorkerReport { evaluation: evaluation.as_object().cloned(), ..finished });
             }
+            FINISH | ONE_EVICTED => exit(0, finished),
             _ => {}
         }
     }
@@ -95,7 +102,7 @@ impl Fixture {
         for name in ["downpour-coordinator", "downpour-ps", "downpour-worker"] {
             let this = this.display();
             let script = format!(
-                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact local::stand_in --ignored --nocapture\n"
+                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact local::stand_in --ignored --nocapture >/dev/null\n"
             );
             let path = fixture.bin.path().join(name);
             fs::write(&path, script).expect("write");
@@ -189,16 +196,16 @@ fn training_prints_one_json_object_and_cleans_up() {
     assert_eq!((&report["test_auc"], &report["test_logloss"]), (&0.75.into(), &0.5.into()));
     assert_eq!(fixture.left_in_temporary(), 0);
     assert_eq!(fixture.alive(), []);
-    assert_eq!(fixture.started().len(), 5, "coordinator, server, two workers, evaluation");
+    assert_eq!(fixture.started().len(), 4, "coordinator, server and two workers");
 }
 
 #[test]
-fn worker_failure_reports_name_status_and_log() {
+fn worker_failure_reports_name_status_and_error() {
     let fixture = Fixture::new();
     let (status, stdout, stderr) = output(fixture.psctl(FAIL, "-- train --model lr"));
     assert_eq!((status, stdout.as_str()), (Some(1), ""), "{stderr}");
     for part in
-        ["worker-1 exited (exit status: 3)", "error: no such column", "logs and metrics are in"]
+        ["worker-1 failed (exit status: 3)", "error: no such column", "logs and metrics are in"]
     {
         assert!(stderr.contains(part), "{part} in {stderr}");
     }
@@ -219,6 +226,18 @@ fn training_survives_eviction_unless_all_are_evicted() {
     assert_eq!((status, stdout.as_str()), (Some(1), ""), "{stderr}");
     assert!(stderr.contains("every worker was evicted"), "{stderr}");
     assert_eq!(fixture.alive(), []);
+}
+
+#[test]
+fn run_without_its_result_fails() {
+    let fixture = Fixture::new();
+    for (behavior, problem) in
+        [(ALL_STOPPED, "training is incomplete"), (ONE_EVICTED, "the worker that evaluated it")]
+    {
+        let (status, stdout, stderr) = output(fixture.psctl(behavior, "-- train --test test.csv"));
+        assert_eq!((status, stdout.as_str()), (Some(1), ""), "{stderr}");
+        assert!(stderr.contains(problem), "{stderr}");
+    }
 }
 
 #[test]
@@ -268,7 +287,6 @@ fn idle_cluster_prints_addresses_and_exits_cleanly() {
 #[test]
 fn exit_status_distinguishes_usage_errors_from_failures() {
     let psctl = |line: &str| run(&mut psctl(line)).failure();
-    assert_eq!(psctl("local -- evaluate").0, Some(2));
     assert_eq!(psctl("node list --coordinators ,").0, Some(2));
     assert_eq!(psctl("node list --coordinators 127.0.0.1:7070,foo").0, Some(2));
     assert_eq!(psctl("nonsense").0, Some(2));

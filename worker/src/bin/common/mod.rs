@@ -14,14 +14,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Configures memory allocation and logging.
 pub(crate) fn init() {
     downpour::keep_memory();
-    // These libraries log each step and retry, and their failures are reported as errors anyway.
-    let default = "info,delta_kernel=off,object_store=warn";
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     tracing_subscriber::fmt()
-        .with_env_filter(filter)
+        .with_env_filter(log_filter())
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
+}
+
+/// Returns the filter in `RUST_LOG`, or the default.
+pub(crate) fn log_filter() -> EnvFilter {
+    // These libraries log each step and retry, and their failures are reported as errors anyway.
+    let default = "info,delta_kernel=off,object_store=warn";
+    EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default))
 }
 
 /// Prints the error, if any, and returns the exit status: `stopped` after a signal, and `failed`
@@ -31,7 +35,8 @@ pub(crate) fn exit(outcome: anyhow::Result<()>, stopped: ExitCode, failed: ExitC
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if was_stopped(&error) => stopped,
         Err(error) => {
-            _ = writeln!(std::io::stderr(), "error: {error:#}");
+            // One write keeps the errors of workers that share a terminal apart.
+            _ = std::io::stderr().write_all(format!("error: {error:#}\n").as_bytes());
             if was_evicted(&error) { ExitCode::from(EXIT_EVICTED) } else { failed }
         }
     }

@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail};
 use downpour::Paths;
 
 use crate::data::Data;
+use crate::local::Local;
 use crate::options::{Options, Usage};
 use crate::setup::{Purpose, Setup};
 
@@ -16,6 +17,7 @@ pub(crate) fn run(
     data: &[String],
     report: Option<&Path>,
     scores: Option<&Path>,
+    local: Option<&Local>,
 ) -> anyhow::Result<()> {
     let data = match (data, &options.test) {
         ([], Some(test)) => test,
@@ -38,6 +40,9 @@ pub(crate) fn run(
         let file = File::create(path)
             .with_context(|| format!("cannot write --scores {}", path.display()))?;
         setup.scores(data, BufWriter::new(file))?;
+        if let Some(local) = local {
+            local.report.lock().scores = Some(path.display().to_string());
+        }
         return Ok(setup.job.finish()?);
     }
     let mut result = setup.final_report(data)?;
@@ -45,7 +50,10 @@ pub(crate) fn run(
     if let Some(checkpoint) = setup.job.checkpoint() {
         result["checkpoint"] = checkpoint.into();
     }
-    writeln!(std::io::stdout(), "{result}").context("cannot write to stdout")?;
+    match local {
+        Some(local) => local.report.lock().evaluation = result.as_object().cloned(),
+        None => writeln!(std::io::stdout(), "{result}").context("cannot write to stdout")?,
+    }
     if let Some(path) = report {
         std::fs::write(path, format!("{result}\n"))
             .with_context(|| format!("cannot write --report {}", path.display()))?;

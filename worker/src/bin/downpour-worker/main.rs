@@ -5,6 +5,7 @@
 mod common;
 mod data;
 mod evaluate;
+mod local;
 mod optimizers;
 mod options;
 mod setup;
@@ -17,8 +18,10 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use anyhow::ensure;
 use clap::{Parser, Subcommand};
 
+use local::Local;
 use options::{Options, Usage};
 
 #[derive(Parser)]
@@ -29,6 +32,12 @@ use options::{Options, Usage};
     arg_required_else_help = true
 )]
 struct Cli {
+    /// Run as a worker of `psctl local`
+    #[arg(long, hide = true, global = true)]
+    local: bool,
+    /// Only check the options. `psctl local` does this before it starts a cluster
+    #[arg(long, hide = true, global = true)]
+    check_options: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -47,9 +56,6 @@ enum Command {
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
 143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
-        /// Only check the options. `psctl local` does this before it starts a cluster
-        #[arg(long, hide = true)]
-        check_options: bool,
         #[command(flatten)]
         options: Box<Options>,
     },
@@ -101,37 +107,78 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
 }
 
 fn main() -> ExitCode {
-    common::init();
-    downpour_core::setting::set_wording(wording::flag);
+    let cli = Cli::parse();
     let mut stopped = ExitCode::SUCCESS;
-    let outcome = match Cli::parse().command {
-        Command::Train { check_options, options } => options.with_file().and_then(|options| {
-            if check_options {
-                return options.validation().and_then(|_| options.checkpoints()).map(drop);
-            }
-            stopped = options.stopped_status.map_or(stopped, ExitCode::from);
-            downpour::handle_signals()?;
-            train::run(&options)
-        }),
-        Command::Evaluate { data, checkpoint, report, scores, options } => {
-            // Unlike training, an evaluation cannot be resumed, so a stop leaves its output
-            // incomplete.
-            stopped = ExitCode::from(EXIT_STOPPED);
-            options.with_file().and_then(|options| {
-                downpour::handle_signals()?;
-                evaluate::run(
-                    &Options { checkpoint, ..options },
-                    &data,
-                    report.as_deref(),
-                    scores.as_deref(),
-                )
-            })
-        }
-        Command::Init { options } => options.with_file().and_then(|options| init(&options)),
-        Command::Models => models(),
+    let outcome = if cli.check_options {
+        check_options(cli.command, cli.local)
+    } else if cli.local {
+        downpour::keep_memory();
+        Local::start().and_then(|local| {
+            let outcome = run(cli.command, Some(&local), &mut stopped);
+            // An evicted or stopped worker reports too, because the others carry on.
+            let reported = local.finish();
+            reported.and(outcome)
+        })
+    } else {
+        common::init();
+        run(cli.command, None, &mut stopped)
     };
     let misused = outcome.as_ref().is_err_and(anyhow::Error::is::<Usage>);
     common::exit(outcome, stopped, if misused { EXIT_USAGE.into() } else { ExitCode::FAILURE })
+}
+
+/// Runs a command. Sets `stopped` to the exit status that applies after a signal.
+fn run(command: Command, local: Option<&Local>, stopped: &mut ExitCode) -> anyhow::Result<()> {
+    match command {
+        Command::Train { options } => {
+            let mut options = options.with_file()?;
+            if let Some(local) = local {
+                local.configure(&mut options);
+                local.configure_training(&mut options);
+            }
+            *stopped = options.stopped_status.map_or(ExitCode::SUCCESS, ExitCode::from);
+            downpour::handle_signals()?;
+            train::run(&options, local)
+        }
+        Command::Evaluate { data, checkpoint, report, scores, options } => {
+            // Unlike training, an evaluation cannot be resumed, so a stop leaves its output
+            // incomplete.
+            *stopped = ExitCode::from(EXIT_STOPPED);
+            let mut options = Options { checkpoint, ..options.with_file()? };
+            if let Some(local) = local {
+                local.configure(&mut options);
+            }
+            downpour::handle_signals()?;
+            evaluate::run(&options, &data, report.as_deref(), scores.as_deref(), local)
+        }
+        Command::Init { options } => init(&options.with_file()?),
+        Command::Models => models(),
+    }
+}
+
+/// Finds the usage errors that need neither a cluster nor the data.
+fn check_options(command: Command, is_local: bool) -> anyhow::Result<()> {
+    match command {
+        Command::Train { options } | Command::Init { options } => {
+            if is_local {
+                local::check_flags(&options)?;
+            }
+            let options = options.with_file()?;
+            options.validation()?;
+            options.checkpoints()?;
+        }
+        Command::Evaluate { checkpoint, options, .. } => {
+            if is_local {
+                local::check_flags(&options)?;
+                let problem =
+                    "`evaluate` requires --checkpoint, because the local cluster starts empty";
+                ensure!(checkpoint.is_some(), Usage(problem.into()));
+            }
+            options.with_file()?;
+        }
+        Command::Models => {}
+    }
+    Ok(())
 }
 
 /// Exit status for usage errors, matching clap.

@@ -197,10 +197,6 @@ pub(crate) struct Options {
     /// Data to evaluate on after training, given like --train. The report is printed to stdout
     #[arg(long, value_name = "PATH", num_args = 1.., help_heading = "Data")]
     pub(crate) test: Option<Vec<String>>,
-    /// Check --test, but do not evaluate on it. `psctl local` evaluates once for all its workers
-    #[arg(long, hide = true, help_heading = "Data")]
-    #[serde(skip)]
-    pub(crate) only_check_test: bool,
     /// Only warn if a model cannot learn from the training data, for example because no row is
     /// positive [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Data")]
@@ -389,8 +385,7 @@ impl Options {
                 merged[name] = value.clone();
             }
         }
-        let Self { fresh, only_check_test, .. } = self;
-        Ok(Self { fresh, only_check_test, ..serde_json::from_value(merged)? })
+        Ok(Self { fresh: self.fresh, ..serde_json::from_value(merged)? })
     }
 
     pub(crate) fn seed(&self) -> u64 {

@@ -11,9 +11,14 @@ use downpour::{
 use tch::{Kind, Tensor};
 
 use crate::data::{Data, training_checks};
+use crate::local::Local;
 use crate::options::{Options, Usage, parsed, required};
 use crate::setup::{BuiltinModel, Purpose, Setup};
 use crate::validation;
+
+/// Only the first worker of `psctl local` reports its start position. One that starts a moment
+/// later would seem to resume an earlier run.
+const START_POSITION: &str = "start position";
 
 /// The pushes of this process that have been rolled back so far.
 #[derive(Default)]
@@ -24,12 +29,12 @@ struct LostPushes {
 }
 
 /// Trains to completion, resuming from the latest checkpoint whenever the job is rolled back.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()> {
     let mut options = options.clone();
     let mut lost = LostPushes::default();
     let data = Data::for_training(&options);
     loop {
-        match train(&options, &data, &mut lost) {
+        match train(&options, &data, &mut lost, local) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
             ended => {
                 let is_refused = ended.as_ref().is_err_and(|error| {
@@ -56,7 +61,12 @@ fn is_rollback(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Error::Engine(EngineError::JobRolledBack)))
 }
 
-fn train(options: &Options, data: &Data, lost: &mut LostPushes) -> anyhow::Result<()> {
+fn train(
+    options: &Options,
+    data: &Data,
+    lost: &mut LostPushes,
+    local: Option<&Local>,
+) -> anyhow::Result<()> {
     let train = required(&data.train, "--train")?;
     let log_every = parsed(&options.log_every, "--log-every", Every::Steps(100))?;
     if let Some(norm) = options.clip_norm {
@@ -68,9 +78,9 @@ fn train(options: &Options, data: &Data, lost: &mut LostPushes) -> anyhow::Resul
     let validation = options.validation()?;
     let setup = Setup::new(options, Purpose::Train, data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
-    let trained = train_on(&setup, options, (train, log_every), validation);
+    let trained = train_on(&setup, options, (train, log_every), validation, local);
     lost.unreported = trained.is_err();
-    let ended = trained.and_then(|trained| finish_training(&setup, options, &trained));
+    let ended = trained.and_then(|trained| finish_training(&setup, options, &trained, local));
     lost.rolled_back = setup.job.rolled_back();
     ended.map_err(|error| root_cause(&setup.job, error))
 }
@@ -94,6 +104,7 @@ fn train_on(
     options: &Options,
     (train, log_every): (&Paths, Every),
     validation: Option<Validation>,
+    local: Option<&Local>,
 ) -> anyhow::Result<Steps> {
     let mut builder = setup
         .job
@@ -112,30 +123,40 @@ fn train_on(
     if let Some(out) = &options.out {
         builder = builder.out(out);
     }
-    let validation_data = || required(&setup.data.validation, "--eval-data");
     if let Some(validation) = validation {
-        let data = validation_data()?.clone();
+        let data = required(&setup.data.validation, "--eval-data")?.clone();
         let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
         builder = builder.validation(validation);
     }
-    let l2 = options.l2.unwrap_or(0.0);
     let mut steps = builder.dynamic_sharding().start()?;
     if options.worker_index.unwrap_or(0) == 0 {
         let params =
             [("dropout", options.dropout), ("l2", options.l2), ("clip_norm", options.clip_norm)];
-        let params = params.into_iter().filter_map(|(name, it)| Some((name, it?.to_string())));
+        let params =
+            params.into_iter().filter_map(|(name, value)| Some((name, value?.to_string())));
         setup.job.log_params(&Vec::from_iter(params));
     }
     let start = steps.start_position().clone();
-    print_start_position(options, &start, steps.validation_summary().stopped_early)?;
+    print_start_position(options, &start, steps.validation_summary().stopped_early, local)?;
     let clock = start.clock;
     if clock > 0 {
         // Reseed so that a resumed run does not repeat earlier dropout masks.
         tch::manual_seed(options.seed().wrapping_add(clock) as i64);
     }
+    let trained = run_steps(setup, options, &mut steps);
+    if let Some(local) = local {
+        // The samples of a worker that is evicted count too.
+        local.add_loop(&steps);
+    }
+    trained.map(|()| steps)
+}
+
+fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Result<()> {
+    let l2 = options.l2.unwrap_or(0.0);
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
-            steps.validated(&setup.evaluate(validation_data()?)?)?;
+            let data = required(&setup.data.validation, "--eval-data")?;
+            steps.validated(&setup.evaluate(data)?)?;
             continue;
         };
         let loss = loss(setup, &step, l2)?;
@@ -146,14 +167,20 @@ fn train_on(
         grads.push()?;
     }
     steps.finish()?;
-    Ok(steps)
+    Ok(())
 }
 
 /// Logs a summary, saves a checkpoint and runs the final evaluation.
-fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::Result<()> {
+fn finish_training(
+    setup: &Setup,
+    options: &Options,
+    steps: &Steps,
+    local: Option<&Local>,
+) -> anyhow::Result<()> {
     let worker = options.worker_index.unwrap_or(0);
     let rolled_back = setup.job.rolled_back();
-    let (end, stale) = (steps.position(), steps.staleness());
+    let end = steps.position();
+    let stale = steps.staleness();
     tracing::info!(
         worker,
         batches = end.batches,
@@ -182,7 +209,8 @@ fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::R
         );
     }
     let summary = steps.validation_summary();
-    if !setup.job.stopping() {
+    // The report of `psctl local` has the same summary.
+    if !setup.job.stopping() && local.is_none() {
         validation::print_summary(&summary)?;
     }
     // Save first, so that the checkpoint holds the model that is evaluated.
@@ -193,14 +221,37 @@ fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::R
     {
         tracing::info!(checkpoint = name, "saved");
     }
-    if let (Some(test), false) = (&setup.data.test, setup.job.stopping() || options.only_check_test)
-    {
-        let report = setup.final_report(test)?;
-        writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
+    if !setup.job.stopping() {
+        match (local, &setup.data.test) {
+            (Some(local), _) => report_to_psctl(setup, local)?,
+            (None, Some(test)) => {
+                let report = setup.final_report(test)?;
+                writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
+            }
+            (None, None) => {}
+        }
     }
     let stopped = setup.job.stopping();
     setup.job.finish()?;
     if stopped { Err(Error::Engine(EngineError::Stopped).into()) } else { Ok(()) }
+}
+
+/// Records that training has finished. One of the workers adds the evaluation of the model.
+fn report_to_psctl(setup: &Setup, local: &Local) -> anyhow::Result<()> {
+    let model = setup.kind.name();
+    let mut evaluation = None;
+    if let Some(test) = &setup.data.test
+        && local.wait_to_evaluate(&setup.job)?
+    {
+        let mut result = setup.evaluate(test)?;
+        result["model"] = model.into();
+        evaluation = result.as_object().cloned();
+    }
+    let mut report = local.report.lock();
+    report.finished = true;
+    report.model = Some(model.into());
+    report.evaluation = evaluation;
+    Ok(())
 }
 
 /// Prints where training starts, except for a new job without checkpoints.
@@ -208,6 +259,7 @@ fn print_start_position(
     options: &Options,
     start: &StartPosition,
     stopped_early: bool,
+    local: Option<&Local>,
 ) -> anyhow::Result<()> {
     let job = required(&options.job, "--job")?;
     let StartPosition { epoch, epochs, tasks_done, tasks, samples, checkpoint, done, .. } = start;
@@ -224,7 +276,12 @@ fn print_start_position(
             "{from}: all {epochs} epochs over {tasks} tasks are already trained ({samples} \
              samples); increase --epochs to continue, or use --fresh to start over"
         ),
-        (false, 0, None) if checkpoint.is_none() => return Ok(()),
+        (false, 0, None) if checkpoint.is_none() => {
+            if let Some(local) = local {
+                local.is_first(START_POSITION);
+            }
+            return Ok(());
+        }
         (false, 0, _) => format!("{from}: starting at the beginning of the data"),
         (false, ..) => format!(
             "resuming {from}: {tasks_done} of {tasks} tasks done in epoch {} of {epochs}, \
@@ -232,6 +289,10 @@ fn print_start_position(
             epoch + 1
         ),
     };
+    if let Some(local) = local {
+        local.show_once(START_POSITION, &line);
+        return Ok(());
+    }
     writeln!(std::io::stderr(), "{line}").context("cannot write to stderr")
 }
 

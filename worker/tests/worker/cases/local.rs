@@ -11,3 +11,39 @@ fn local_one_server_trains_with_one_replica() {
     assert_contains(&trained.stderr, "using 1 replica per shard");
     assert_eq!(trained.json()["samples"], 400);
 }
+
+#[test]
+fn local_evaluates_the_final_model_once() {
+    let case = Case::start("common");
+    // A config file may name a cluster, but `psctl local` must not train there.
+    let coordinators = case.cluster().processes.coordinator_addresses();
+    case.write("remote.toml", &format!("coordinators = '{coordinators}'"));
+    let trained = case.ok(
+        "psctl local -o json --coordinators 1 --servers 1 --workers 2 --dir run -- train --config \
+         remote.toml --model lr --schema schema.toml --shards 2 --batch-size 32 --epochs 2 --train \
+         day1.csv day2.csv --test test.csv --checkpoint-to file://$PWD/saved",
+    );
+    assert_eq!(case.cluster().psctl("job list"), serde_json::json!([]));
+    assert_eq!(trained.stderr.matches("evaluating\n").count(), 1, "{}", trained.stderr);
+    assert_contains(&case.read("run/logs/worker-1.log"), "trained");
+    let report = trained.json();
+    assert_eq!(report["samples"], 1600);
+    assert_eq!(report["model"], "lr");
+    let saved = case.ok("downpour-worker evaluate --checkpoint saved --data test.csv").json();
+    assert_eq!(report["test_logloss"], saved["logloss"]);
+}
+
+#[test]
+fn local_rejects_flags_that_do_not_suit_its_cluster() {
+    let case = Case::without_cluster("common");
+    for (command, problem) in [
+        ("evaluate", "requires --checkpoint"),
+        ("train --worker-index 2", "--worker-index is set by psctl"),
+        ("train --coordinators=a:1", "--coordinators is set by psctl"),
+        ("train --test", "--test"),
+    ] {
+        let refused = case.run(&format!("psctl local -- {command}"));
+        assert_eq!(refused.status, Some(2), "{refused:?}");
+        assert_contains(&refused.stderr, problem);
+    }
+}
