@@ -33,8 +33,7 @@ async fn serve(config: Config, node: Node, exposed: bool) -> anyhow::Result<()> 
 /// Runs a coordinator until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
-    let mut common = config.common.clone();
-    common.insecure |= config.tls_dir.is_some();
+    let common = config.common.with_tls(config.tls_dir.is_some());
     let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| serve(config, node, exposed))
 }

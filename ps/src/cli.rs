@@ -19,8 +19,7 @@ const PROGRAM: Program = Program {
 /// Runs a server until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
-    let mut common = config.common.clone();
-    common.insecure |= config.tls_dir.is_some();
+    let common = config.common.with_tls(config.tls_dir.is_some());
     let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| async move {
         trace::init(PROGRAM.name, Some(&config.name), config.common.otlp_endpoint.as_deref());

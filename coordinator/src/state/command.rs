@@ -56,7 +56,8 @@ pub struct LoggedCommand {
     /// The command.
     #[prost(
         oneof = "Body",
-        tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+        tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
+                23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event

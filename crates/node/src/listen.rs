@@ -18,7 +18,8 @@ pub enum Error {
     },
     /// The address is reachable from other machines, and `--insecure` is not set.
     #[error(
-        "{address} (--{flag}) can be reached from other machines without encryption or authentication: pass --insecure to allow that"
+        "{address} (--{flag}) can be reached from other machines without encryption or \
+         authentication: pass --insecure to allow that"
     )]
     NotLoopback {
         /// The address as configured.

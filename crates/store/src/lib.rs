@@ -30,8 +30,7 @@ pub use location::{
 /// # Errors
 /// Returns a message if the name or a variable is invalid.
 pub fn s3(name: &str, retry: RetryConfig) -> Result<AmazonS3, String> {
-    // This fails if the process already has a default provider, which is fine.
-    _ = rustls::crypto::ring::default_provider().install_default();
+    downpour_http::install_crypto_provider();
     let builder = AmazonS3Builder::from_env();
     check_settings(name, &builder)?;
     let builder = builder

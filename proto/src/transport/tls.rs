@@ -132,7 +132,7 @@ impl Credentials {
     pub fn load(dir: &Path) -> Result<Arc<Credentials>, Refusal> {
         // The working directory may change before the next reload.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-        let load = || Loaded::new(&dir, read(&dir)?);
+        let load = || Loaded::new(&dir, read(&dir)?, None);
         // A renewal may have replaced the certificate but not yet its key.
         let loaded = load().or_else(|_| {
             thread::sleep(RENEWAL_TIME);
@@ -154,9 +154,13 @@ impl Credentials {
 
     fn reload(&self) -> Result<(), Refusal> {
         let files = read(&self.dir)?;
-        if files != self.current.load().files {
-            let loaded = Loaded::new(&self.dir, files)?;
-            let (identity, role) = (&loaded.identity, self.identity().role);
+        let current = self.current.load_full();
+        if files != current.files {
+            // A new verifier makes every open connection verify its peer again.
+            let verifier = (files[0] == current.files[0]).then(|| current.verifier.clone());
+            let loaded = Loaded::new(&self.dir, files, verifier)?;
+            let identity = &loaded.identity;
+            let role = current.identity.role;
             if identity.role != role {
                 return Err(Refusal(format!("the role has changed from {role} to {identity}")));
             }
@@ -217,7 +221,12 @@ impl std::fmt::Debug for Loaded {
 }
 
 impl Loaded {
-    fn new(dir: &Path, files: [Vec<u8>; 3]) -> Result<Loaded, Refusal> {
+    /// `verifier` is that of the previous version, if the CAs are the same.
+    fn new(
+        dir: &Path,
+        files: [Vec<u8>; 3],
+        verifier: Option<Arc<Verifier>>,
+    ) -> Result<Loaded, Refusal> {
         let invalid = |file: usize, problem: String| {
             Refusal(format!("cannot use {}: {problem}", dir.join(FILES[file]).display()))
         };
@@ -227,8 +236,12 @@ impl Loaded {
             parsed.ok_or_else(|| invalid(file, "it has no certificate in PEM format".into()))
         };
         let provider = Arc::new(provider());
-        let verifier = Verifier::new(certificates(0)?, &provider);
-        let verifier = Arc::new(verifier.map_err(|error| invalid(0, error.to_string()))?);
+        let verifier = match verifier {
+            Some(verifier) => verifier,
+            None => Verifier::new(certificates(0)?, &provider)
+                .map_err(|error| invalid(0, error.to_string()))?
+                .into(),
+        };
         let chain = certificates(1)?;
         let identity = verifier.identify(&chain, false).map_err(|problem| invalid(1, problem))?;
         if matches!(identity.role, Role::Coordinator | Role::Server) {

@@ -46,8 +46,7 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
     fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
         Arc::new(store)
     }
-    // This fails if the process already has a default provider, which is fine.
-    _ = rustls::crypto::ring::default_provider().install_default();
+    downpour_http::install_crypto_provider();
     let BucketPath { scheme, bucket, root, .. } = BucketPath::split(url).unwrap_or_default();
     let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
     let store = match scheme {

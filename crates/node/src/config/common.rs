@@ -63,6 +63,13 @@ impl Default for Common {
 }
 
 impl Common {
+    /// Returns the options for a process that may use mutual TLS. With it, `--listen` and `--http`
+    /// need no `--insecure` to be reachable from other machines.
+    #[must_use]
+    pub fn with_tls(&self, has_tls: bool) -> Self {
+        Self { insecure: self.insecure || has_tls, ..self.clone() }
+    }
+
     /// Validates the options and returns all problems.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();

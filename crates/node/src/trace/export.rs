@@ -209,8 +209,7 @@ impl Settings {
                  OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
             );
         }
-        // This fails if the process already has a default provider, which is fine.
-        _ = rustls::crypto::ring::default_provider().install_default();
+        downpour_http::install_crypto_provider();
         let url = self.endpoint.as_ref().map_or_else(String::new, |base| {
             format!("{}/v1/traces", base.trim_end_matches('/').trim_end_matches("/v1/traces"))
         });

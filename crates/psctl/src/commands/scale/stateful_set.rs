@@ -88,9 +88,7 @@ impl StatefulSet {
             .map_err(|()| Exit::Usage(format!("--api-server {server} is not a valid server URL")))?
             .pop_if_empty()
             .extend(path);
-        // Building a client requires a crypto provider, even for plain HTTP. An error means that
-        // the same provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        downpour_http::install_crypto_provider();
         let mut client = Client::builder().timeout(CALL_TIMEOUT).no_proxy();
         if encrypted {
             let authority = read(&args.service_account, "ca.crt")?;
