@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 48] = [
+const IN_CHECKPOINTS: [&str; 47] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -15,7 +15,6 @@ const IN_CHECKPOINTS: [&str; 48] = [
     "OptimizerHistory",
     "Schedule",
     "StepSchedule",
-    "StalenessScaling",
     "CosineSchedule",
     "Sgd",
     "Adagrad",
@@ -52,24 +51,7 @@ const IN_CHECKPOINTS: [&str; 48] = [
     "ConsistencyMode",
 ];
 
-/// Fields that were renamed after the checkpoint format was fixed, and their stored names.
-const STORED_NAMES: [(&str, &str); 13] = [
-    ("Round.contributors", "members"),
-    ("TaskQueuePlan.epochs", "passes"),
-    ("TaskQueueRecord.epoch", "pass"),
-    ("TaskQueueHolder.sequence", "turn"),
-    ("ClockUpdate.participant_id", "seat"),
-    ("ParticipantLeft.participant_id", "seat"),
-    ("ClockTable.participants", "seats"),
-    ("ClockTable.min_clock", "floor"),
-    ("ClockTable.mode_changes", "regimes"),
-    ("SnapshotMetadata.rollback_epoch", "numbering"),
-    ("SnapshotMetadata.clock_table", "board"),
-    ("SnapshotSession.rejections", "refusals"),
-    ("SnapshotRejection.rejection", "refusal"),
-];
-
-/// Fields that were added after the checkpoint format was fixed. They are stored only if set.
+/// Fields that most jobs leave unset. Checkpoints store them only if they are set.
 const OMITTED_IF_UNSET: [&str; 9] = [
     "TaskQueueRecord.validation",
     "Variable.history",
@@ -116,10 +98,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .type_attribute(&path, "#[derive(serde::Serialize, serde::Deserialize)]")
             .message_attribute(&path, "#[serde(default, deny_unknown_fields)]")
             .enum_attribute(&path, "#[serde(rename_all = \"snake_case\")]");
-    }
-    for (field, stored) in STORED_NAMES {
-        let rename = format!("#[serde(rename = \"{stored}\")]");
-        builder = builder.field_attribute(format!(".downpour.v1.{field}"), rename);
     }
     for field in OMITTED_IF_UNSET {
         let omit = "#[serde(skip_serializing_if = \"crate::convert::is_default\")]";

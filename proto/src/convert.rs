@@ -129,7 +129,6 @@ impl From<&OptimizerSpec> for v1::Optimizer {
             clip_row_norm,
             l2_decay,
             frozen,
-            staleness: None,
         }
     }
 }
@@ -138,8 +137,7 @@ impl TryFrom<v1::Optimizer> for OptimizerSpec {
     type Error = Invalid;
 
     fn try_from(optimizer: v1::Optimizer) -> Result<Self, Invalid> {
-        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness: _, frozen } =
-            optimizer;
+        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, frozen } = optimizer;
         let optimizer = OptimizerSpec {
             rule: required("optimizer", kind)?.into(),
             schedule: schedule.map(Schedule::from).unwrap_or_default(),
@@ -734,10 +732,7 @@ mod tests {
                 let schedule = Schedule { warm_up: Length::Steps(warm_up_steps), then };
                 let spec = OptimizerSpec { schedule, clip_row_norm, ..*spec };
                 let wire = v1::Optimizer::from(&spec).encode_to_vec();
-                let mut back = v1::Optimizer::decode(wire.as_slice()).unwrap();
-                // Earlier versions stored this setting.
-                let counted = Some(v1::staleness_scaling::Counted::Clocks(2.0));
-                back.staleness = Some(v1::StalenessScaling { counted });
+                let back = v1::Optimizer::decode(wire.as_slice()).unwrap();
                 assert_eq!(OptimizerSpec::try_from(back), Ok(spec));
             }
         }

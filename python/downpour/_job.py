@@ -13,7 +13,7 @@ from downpour import _check, _export, _native
 from downpour._model import AttachedModel
 from downpour._table import Table
 from downpour.data._batch import Batch
-from downpour.data._keys import KeyKinds, default_encoding
+from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import ClosedError, UsageError
@@ -71,11 +71,7 @@ class Job:
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
                 self._key_kinds.add_hashed(feature.table)
-        self._read_encoding()
-
-    def _read_encoding(self) -> None:
-        self.encoding = self._native.encoding()
-        default_encoding.follow(self.name, self.encoding)
+        self.encoding = _native.ENCODING
 
     @property
     def _native(self) -> _native.Job:

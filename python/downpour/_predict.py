@@ -62,7 +62,6 @@ class Model:
         self.path = location.directory() or location.uri()
         self._native = _native.Model(self.path)
         described = json.loads(self._native.describe())
-        self._encoding: int = described["encoding"]
         self.job: str = described["job"]
         self.version: str = described["version"]
         self.inputs = tuple(
@@ -117,7 +116,7 @@ class Model:
 
     def _stream(self, frame: object) -> object:
         names = [column.name for column in self.inputs]
-        return _frames.select(frame, names, self._encoding).__arrow_c_stream__()
+        return _frames.select(frame, names).__arrow_c_stream__()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _reload, (self.path, self.version)

@@ -38,7 +38,7 @@ class Table:
         return f"<downpour.Table {self.name!r}, dim {self.dim}>"
 
     def _keys(self, ids: Ids) -> Keys:
-        keys = to_keys(ids, self.name, "ids", self._job.encoding)
+        keys = to_keys(ids, self.name, "ids")
         self._job._key_kinds.check(self.name, keys, "ids")
         return keys
 

@@ -64,10 +64,6 @@ impl Schema {
         wait(py, move || Ok(Self(paths.with_list_lengths(schema)?)))
     }
 
-    fn with_default_encoding(&self, py: Python<'_>, encoding: u32) -> PyResult<Self> {
-        raise(py, self.0.with_default_encoding(encoding).map(Self).map_err(Into::into))
-    }
-
     /// Returns, as JSON, the schema's source form and its features, numbers, labels and storage.
     fn describe(&self) -> String {
         let features = self.0.features().iter().map(|feature| {
@@ -104,10 +100,9 @@ pub(crate) fn hash<'py>(
     py: Python<'py>,
     table: &str,
     values: Vec<PyBackedBytes>,
-    encoding: u32,
 ) -> PyResult<Array<'py, i64>> {
     let salt = Salt::new(table);
-    let keys = values.iter().map(|value| Ok(salt.encode(value, encoding)?.unwrap_or(PADDING_KEY)));
+    let keys = values.iter().map(|value| Ok(salt.encode(value)?.unwrap_or(PADDING_KEY)));
     let keys = keys.collect::<Result<_, String>>().map_err(PyValueError::new_err)?;
     Ok(key_array(py, keys))
 }

@@ -261,10 +261,6 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
-    fn encoding(&self, py: Python<'_>) -> PyResult<u32> {
-        Ok(self.0.get(py)?.job.encoding())
-    }
-
     fn warnings(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         Ok(self.0.get(py)?.job.warnings())
     }

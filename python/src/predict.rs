@@ -26,13 +26,12 @@ impl Model {
         Ok(Self { predictor })
     }
 
-    /// Returns the job, version, encoding, inputs and outputs as JSON.
+    /// Returns the job, version, inputs and outputs as JSON.
     fn describe(&self) -> String {
         let model = &self.predictor;
         let described = json!({
             "job": model.job(),
             "version": model.version(),
-            "encoding": model.schema().encoding(),
             "inputs": model.columns(),
             "outputs": model.outputs(),
         });

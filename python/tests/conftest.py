@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import downpour
-from downpour.data._keys import default_encoding
 
 _numbers = itertools.count()
 
@@ -39,7 +38,6 @@ def job(cluster: downpour.Cluster) -> Iterator[downpour.Job]:
     name = f"test-{next(_numbers)}"
     with cluster.job(name, shards=4) as job:
         yield job
-    default_encoding.of_last_job = None
     if name in cluster.jobs():
         cluster.delete_job(name)
 

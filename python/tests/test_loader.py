@@ -215,14 +215,17 @@ def test_weights_of_a_map_reach_the_model(job, tmp_path):
     assert not collection(empty.sparse)["m"].any()
 
 
-def test_everything_follows_the_encoding_of_the_job(job, tmp_path):
+def test_everything_has_the_keys_of_encoding_2(job, tmp_path):
     path = write_parquet(tmp_path / "ids.parquet", t=["7.0"])
     schema, module = {"dim": DIM, "key": [{"column": "t"}]}, downpour.nn.Embedding("t", DIM)
     job.optimizer(module)
     assert job.encoding == 2
-    list(job.loader(path, {**schema, "encoding": 1}))
-    key = downpour.hash_ids("t", ["7.0"])
-    assert job.encoding == 1 and key != downpour.hash_ids("t", ["7.0"], encoding=2)
+    with pytest.raises(downpour.DownpourError, match="encoding 1 is not supported"):
+        job.loader(path, {**schema, "encoding": 1})
+    with pytest.raises(ValueError, match="encoding 1 is not supported"):
+        downpour.hash_ids("t", ["7.0"], encoding=1)
+    list(job.loader(path, {**schema, "encoding": 2}))
+    key = downpour.hash_ids("t", [7], encoding=2)
     dataset = pickle.loads(pickle.dumps(downpour.Dataset(path, schema)))
     for [batch] in (job.loader(path, schema, train=False), dataset):
         assert batch["t"] == key

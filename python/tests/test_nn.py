@@ -224,13 +224,12 @@ def test_typed_ids_and_other_spellings_have_the_keys_of_a_schema(job):
         "08:30:00.5": [datetime.time(8, 30, 0, 500_000)],
         "": [float("nan"), np.datetime64("NaT", "s"), "NaN"],
     }.items():
-        key = downpour.hash_ids("item", [text], encoding=1)
+        key = downpour.hash_ids("item", [text])
         for value in values:
             assert downpour.hash_ids("item", [value]) == key, value
             assert downpour.hash_ids("item", np.array([value])) == key, value
             if isinstance(value, str):
                 assert torch.equal(module([value]), module(key))
-                assert downpour.hash_ids("item", [value], encoding=1) != key
     assert not module(["false"]).any()
     for value in (1.5, 2.0**53, np.float32(2**24), "1.2345678901234568e+18"):
         with pytest.raises(ValueError, match=r"ids.*(not an integer|lost digits)"):

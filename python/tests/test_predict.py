@@ -97,13 +97,13 @@ def test_python_values_are_read_exactly(model, columns, logits):
 
 def test_fields_of_dictionaries_are_selected():
     frame = {"user": [{"id": 2**70, "events": [{"item": 1}, {}]}, None]}
-    table = _frames.select(frame, ["user.id", "user.events.item"], 2)
+    table = _frames.select(frame, ["user.id", "user.events.item"])
     assert table.to_pydict() == {
         "user.id": [str(2**70).encode(), None],
         "user.events.item": [[1, None], None],
     }
     with pytest.raises(downpour.DataError, match="no row has the field 'name'"):
-        _frames.select(frame, ["user.name"], 2)
+        _frames.select(frame, ["user.name"])
 
 
 @pytest.mark.parametrize(

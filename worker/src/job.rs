@@ -160,7 +160,6 @@ forward!(Job {
         fn was_recreated() -> bool;
         fn stopping() -> bool;
         fn has_variables() -> bool;
-        fn encoding() -> u32;
         fn checkpoint() -> Option<&str>;
         fn warnings() -> Vec<String>;
         fn log_metrics(values: &[(&str, f64)], step: Option<u64>);
@@ -174,7 +173,6 @@ forward!(Job {
         fn tables(tables: Vec<(&str, Table)>) -> Vec<TableHandle>;
         fn existing_table(name: &str) -> TableHandle;
         fn model() -> ModelSpec;
-        fn resolve_schema(schema: &Schema) -> Schema;
         fn check_model(model: &ModelSpec) -> ();
         fn report_check(check: &crate::DataCheck) -> ();
         fn store_model(model: &ModelSpec) -> ();

@@ -7,7 +7,6 @@ use std::time::Duration;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, NodeId};
 use downpour_core::model::spec::check_range;
-use downpour_core::model::storage::Storage;
 use downpour_core::routing::Move;
 use downpour_proto::access::Caller;
 use downpour_proto::transport::threads;
@@ -157,15 +156,6 @@ impl Operator for Service {
         request: Request<v1::SetOptimizersRequest>,
     ) -> RpcResult<v1::SetOptimizersResponse> {
         let request = self.for_job(request, |request| request.job).await?;
-        let cluster = self.handle.cluster();
-        let variables = cluster.job(JobId(request.job)).map_or(&[][..], |job| &job.view.variables);
-        let has_storage = variables.iter().any(|one| one.spec.storage() != Storage::default());
-        if has_storage && !request.keeps_storage {
-            return Err(Status::failed_precondition(
-                "this client is too old for the storage settings of the job's tables, and would \
-                 erase them; upgrade it",
-            ));
-        }
         let reply = self.propose(Body::SetOptimizers(request)).await?;
         let Reply::ViewVersion(version) = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::SetOptimizersResponse { version }))

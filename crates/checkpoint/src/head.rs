@@ -51,7 +51,6 @@ struct HeaderJson {
     seed: u64,
     epoch: u64,
     state: v1::SnapshotMetadata,
-    #[serde(rename = "cells")]
     sessions: Vec<v1::SnapshotSession>,
 }
 

@@ -117,7 +117,6 @@ struct ManifestJson {
     chain: Vec<String>,
     files: Vec<ShardEntryJson>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "ledger")]
     task_queue: Option<v1::TaskQueueRecord>,
     /// Omitted for the default, fully asynchronous training.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -204,7 +203,13 @@ impl Manifest {
             );
             return Err(Malformed::new("crc32", problem));
         }
-        let text: ManifestJson = serde_json::from_str(envelope.manifest.get()).map_err(broken)?;
+        // The checksum matches, so a manifest that does not parse was written that way.
+        let text: ManifestJson = serde_json::from_str(envelope.manifest.get()).map_err(|error| {
+            let problem = format!(
+                "was written by another version of Downpour ({error}); use the version that wrote it"
+            );
+            Malformed::new("manifest", problem)
+        })?;
         check_format(text.format)?;
         let job = JobSpec::try_from(text.job)?;
         let variables = text.variables.into_iter().map(Variable::try_from);

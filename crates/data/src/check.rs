@@ -287,7 +287,7 @@ impl DataCheck {
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
         let labels = self.schema.labels();
-        let rules = Rules::new(self.schema.encoding(), &self.schema.spec().missing);
+        let rules = Rules::new(&self.schema.spec().missing);
         let mut scratch = Scratch::default();
         for feature in self.schema.features() {
             if let Source::Column { column, .. } = &feature.source

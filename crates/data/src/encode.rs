@@ -32,7 +32,7 @@ pub struct Encoder {
 impl Encoder {
     pub fn new(schema: impl Into<Arc<Schema>>) -> Self {
         let schema: Arc<Schema> = schema.into();
-        Self { rules: Rules::new(schema.encoding(), &schema.spec().missing), schema }
+        Self { rules: Rules::new(&schema.spec().missing), schema }
     }
 
     #[must_use]
@@ -123,9 +123,9 @@ impl<'a> Rows<'a> {
     fn keys(&self, feature: &Feature, out: &mut Keys) -> Result<()> {
         match &feature.source {
             Source::Column { column, hash, separator, weights } => {
-                let weights = weights.as_deref().map(|name| {
-                    self.column_with(name, self.rules.without_missing()).map(|it| (name, it))
-                });
+                let weights = weights
+                    .as_deref()
+                    .map(|name| self.column_with(name, &rules::PLAIN).map(|it| (name, it)));
                 let bag = Bag {
                     values: self.column(column)?,
                     weights: weights.transpose()?,
@@ -216,7 +216,7 @@ impl<'a> Rows<'a> {
                 LabelRule::OneOf { positive, negative } => [&positive[..], negative],
                 _ => [&[][..], &[]],
             };
-            let words = words.map(|words| Words::new(self.schema.encoding(), words));
+            let words = words.map(Words::new);
             let mut scratch = Scratch::default();
             for i in 0..self.count() {
                 let value = match label.rule {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encode::column::Column;
-use crate::encode::rules::Rules;
+use crate::encode::rules::PLAIN;
 use crate::{Dataset as _, Error, Files, NumberSpec, Result, Schema, Spec, Task};
 
 impl Schema {
@@ -16,7 +16,7 @@ impl Schema {
     pub fn with_list_lengths(self, data: &Files) -> Result<Self> {
         let scalars = self.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
-        let (mut lengths, rules) = (BTreeMap::new(), Rules::new(self.encoding(), &[]));
+        let mut lengths = BTreeMap::new();
         for file in data.parquet_files() {
             if unknown.is_empty() {
                 break;
@@ -34,7 +34,7 @@ impl Schema {
                         return true;
                     }
                     let column =
-                        column.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
+                        column.map(|(at, it)| Column::new(it, chunk.batch.column(at), &PLAIN));
                     let Some(Ok(column)) = column else { return false };
                     let first = (0..chunk.batch.num_rows()).find(|&i| !column.is_null(i));
                     if let Some((i, Ok(Some(length)))) = first.map(|i| (i, column.length(i))) {

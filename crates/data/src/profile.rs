@@ -29,7 +29,6 @@ pub use values::{Kind, Values, format_time};
 
 use crate::encode::column::{Column, Fault};
 use crate::encode::rules::Rules;
-use crate::schema::ENCODING_LATEST;
 use crate::{Chunk, Result, Task};
 
 /// The type of columns whose file does not say what they hold.
@@ -150,7 +149,7 @@ impl Statistics for Profile {
     fn add(&mut self, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
         let fields = chunk.batch.schema_ref().fields();
         let positions = self.align(&task.file, fields.iter().map(|field| field.name()));
-        let rules = Rules::new(ENCODING_LATEST, &self.missing);
+        let rules = Rules::new(&self.missing);
         for ((at, field), array) in positions.into_iter().zip(fields).zip(chunk.batch.columns()) {
             let column = &mut self.columns[at];
             if let Err(reason) = column.add(&task.file, field, array, &rules) {

@@ -9,8 +9,7 @@ use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Fault, Scratch};
 use crate::encode::narrow;
-use crate::encode::rules::Rules;
-use crate::schema::ENCODING_LATEST;
+use crate::encode::rules::{PLAIN, Rules};
 use crate::source::files;
 use crate::source::lines::Lines;
 use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, FileSpec, Result, Salt, Task, TensorFile};
@@ -35,8 +34,6 @@ pub struct VectorFiles {
 pub struct VectorTarget {
     /// The salt that turns an ID into a key, or `None` if IDs are integer keys.
     pub salt: Option<Salt>,
-    /// The [encoding](crate::Schema::encoding) of the IDs. Default: the newest.
-    pub encoding: Option<u32>,
     /// The strings that count as missing IDs.
     pub missing: Vec<String>,
     /// The usual names of the ID column, most specific first.
@@ -252,7 +249,7 @@ fn convert<'a, 'c>(
     columns: &'c [Named],
     target: &VectorTarget,
 ) -> Result<Vectors<'a>> {
-    let rules = Rules::new(target.encoding.unwrap_or(ENCODING_LATEST), &target.missing);
+    let rules = Rules::new(&target.missing);
     let open = |(field, array): &'c Named, rules| {
         let column = field.name().clone();
         Column::new(field, array, rules).map_err(|reason| Error::Column {
@@ -262,7 +259,7 @@ fn convert<'a, 'c>(
         })
     };
     let id_values = open(ids, &rules)?;
-    let readers = columns.iter().map(|it| Ok((it.0.name(), open(it, rules.without_missing())?)));
+    let readers = columns.iter().map(|it| Ok((it.0.name(), open(it, &PLAIN)?)));
     let readers = readers.collect::<Result<Vec<_>>>()?;
     let (mut keys, mut values) = (Vec::new(), Vec::new());
     let (mut scratch, mut numbers) = (Scratch::default(), Vec::new());

@@ -20,7 +20,7 @@ mod warm_start;
 mod warnings;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -215,7 +215,7 @@ impl JobBuilder {
         if self.session.kind == SessionKind::Worker {
             downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
         }
-        let inherited_encoding = self.check_warm_start()?;
+        self.check_warm_start()?;
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
             if let (Some(checkpoints), SessionKind::Worker) = (&self.checkpoints, options.kind) {
@@ -281,7 +281,6 @@ impl JobBuilder {
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
             model: Mutex::default(),
-            encoding: AtomicU32::new(1),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),
             optimizers: Optimizers::default(),
@@ -295,7 +294,6 @@ impl JobBuilder {
         };
         let job = Job { inner: Arc::new(inner) };
         job.announce_warm_start()?;
-        job.init_encoding(inherited_encoding)?;
         Ok(job)
     }
 
@@ -334,8 +332,6 @@ struct Inner {
     warm_start: Option<WarmStart>,
     /// The stored model, as last seen.
     model: Mutex<model::Stored>,
-    /// See [`Job::encoding`].
-    encoding: AtomicU32,
     /// Set if the job exists only to evaluate a checkpoint.
     temporary: OnceLock<temporary::TemporaryJob>,
     bindings: Mutex<Bindings>,
@@ -445,7 +441,7 @@ impl Job {
 
     fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {
         let arrangement = self.session().arrangement(id)?;
-        Ok(TableHandle::new(&spec.name, dim_of(spec), id, arrangement, self.encoding()))
+        Ok(TableHandle::new(&spec.name, dim_of(spec), id, arrangement))
     }
 
     /// Defines dense variables, or binds to the existing variables of these names.

@@ -91,8 +91,7 @@ pub enum OnNonFinite {
 impl Job {
     /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
-        let opened = features.layout().and_then(|mut layout| {
-            layout.schema = Arc::new(self.resolve_schema(&layout.schema)?);
+        let opened = features.layout().and_then(|layout| {
             self.check_layout(&layout)?;
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))

@@ -160,18 +160,10 @@ pub async fn write(
 
 /// Parses the description that training stored in the job's labels.
 fn description(labels: &BTreeMap<String, String>) -> Result<Map<String, Value>> {
-    let parts = (0..).map_while(|n| labels.get(&format!("features/{n}")));
-    let text: String = parts.map(String::as_str).collect();
-    // Parts that an older version wrote may follow a complete description.
-    let first = serde_json::Deserializer::from_str(&text).into_iter::<Map<_, _>>().next();
-    let first =
-        first.transpose().map_err(|error| Error::model("the job's label features/0", error));
-    let mut description = first?.unwrap_or_default();
-    // A job without a description has its encoding in a label.
-    if let Some(encoding) = labels.get("encoding").and_then(|it| it.parse::<u32>().ok()) {
-        description.entry("encoding").or_insert(encoding.into());
-    }
-    Ok(description)
+    let Some(text) = labels.get("features/0") else {
+        return Ok(Map::from_iter([("encoding".into(), downpour_data::schema::ENCODING.into())]));
+    };
+    serde_json::from_str(text).map_err(|error| Error::model("the job's label features/0", error))
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.
@@ -338,14 +330,11 @@ mod tests {
 
     #[test]
     fn feature_labels_must_form_a_json_object() {
-        let parse = |parts: &[&str]| {
-            let label = |(n, text): (usize, &&str)| (format!("features/{n}"), (*text).to_owned());
-            description(&parts.iter().enumerate().map(label).collect())
-        };
-        assert!(parse(&[]).unwrap().is_empty());
-        assert_eq!(parse(&["{\"mod", "el\":\"fm\"}"]).unwrap()["model"], "fm");
+        let parse = |text: &str| description(&[("features/0".into(), text.into())].into());
+        assert_eq!(description(&BTreeMap::new()).unwrap()["encoding"], 2);
+        assert_eq!(parse(r#"{"model":"fm"}"#).unwrap()["model"], "fm");
         for other in ["[]", "7", "{"] {
-            assert!(parse(&[other]).is_err(), "{other}");
+            assert!(parse(other).is_err(), "{other}");
         }
     }
 }

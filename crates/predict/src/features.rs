@@ -135,8 +135,10 @@ impl Features {
         let stored = self.description.get("schema").map(Spec::deserialize).transpose();
         let stored = stored.map_err(|error| crate::Error::model("the stored schema", error))?;
         let encoding = self.description.get("encoding").and_then(Value::as_u64).unwrap_or(1);
-        let schema = |spec| Schema::new(spec)?.with_default_encoding(encoding as u32);
-        let schema = own.or(stored).map(schema).transpose();
+        downpour_data::schema::check_encoding(encoding as u32).map_err(|problem| {
+            crate::Error::model(FEATURES_FILE, problem + "; train the model again")
+        })?;
+        let schema = own.or(stored).map(Schema::new).transpose();
         schema.map_err(|error| crate::Error::model("the stored model", error))
     }
 }

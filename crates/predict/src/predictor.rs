@@ -165,8 +165,8 @@ impl Predictor {
         let numbers = |schema: &Schema| {
             Vec::from_iter(schema.numbers().iter().map(|it| Number { default: 0.0, ..it.clone() }))
         };
-        (a.features(), a.encoding(), &a.spec().missing, numbers(a), self.outputs())
-            == (b.features(), b.encoding(), &b.spec().missing, numbers(b), other.outputs())
+        (a.features(), &a.spec().missing, numbers(a), self.outputs())
+            == (b.features(), &b.spec().missing, numbers(b), other.outputs())
     }
 
     /// Hashes the keys and converts the numbers of `batch`, as training does. Other columns are

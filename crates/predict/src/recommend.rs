@@ -242,8 +242,8 @@ impl IdHasher {
             |it| matches!(&it.source, Source::Column { column, hash: None, .. } if column == id),
         );
         let key = KeySpec { columns: Columns::One(id.into()), raw, ..KeySpec::default() };
-        let (encoding, missing) = (Some(schema.encoding()), schema.spec().missing.clone());
-        let spec = Spec { encoding, missing, dim: Some(1), keys: vec![key], ..Spec::default() };
+        let missing = schema.spec().missing.clone();
+        let spec = Spec { missing, dim: Some(1), keys: vec![key], ..Spec::default() };
         Ok(Self(Encoder::new(Schema::new(spec)?)))
     }
 

@@ -29,7 +29,7 @@ use crate::{Graph, Result};
 
 /// The job's name.
 pub const JOB: &str = "tiny";
-const SCHEMA: &str = "encoding = 2\ndim = 2\n[[key]]\ncolumn = 'user'\n[[key]]\ncolumn = 'tags'\n\
+const SCHEMA: &str = "dim = 2\n[[key]]\ncolumn = 'user'\n[[key]]\ncolumn = 'tags'\n\
     pool = 'mean'\n[[number]]\ncolumn = 'price'\n[[label]]\ncolumn = 'click'";
 
 /// A row to store: its table (`user` or `tags`), the raw value, and the row's first element.

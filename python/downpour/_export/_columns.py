@@ -34,7 +34,7 @@ class Input(NamedTuple):
     ids: Sequence[Ids | None] = ()
 
 
-def derive_schema(inputs: dict[str, Input], encoding: int) -> Json:
+def derive_schema(inputs: dict[str, Input]) -> Json:
     """Returns the schema, and makes the descriptions of `inputs` refer to its features."""
     lookups = [
         (part, ids)
@@ -89,7 +89,7 @@ def derive_schema(inputs: dict[str, Input], encoding: int) -> Json:
             known = first.get(name) or feature(name, table="(none)", dim=1, raw=True)
             description |= {"kind": "keys", "features": [known]}
     features = [{"name": name, **key} for name, key in keys.items()]
-    return {"encoding": encoding, "key": features, "number": numbers}
+    return {"key": features, "number": numbers}
 
 
 def _column_names(arguments: set[str]) -> dict[str, str]:

@@ -67,7 +67,7 @@ def build(
     graph = {"weights": weights, "outputs": list(results), "predictions": predictions}
     network: Json = {"template": base64.b64encode(proto.SerializeToString()).decode(), **graph}
     if dense.derives_schema:
-        network["schema"] = derive_schema(inputs, model.job.encoding)
+        network["schema"] = derive_schema(inputs)
     elif dense.schema is not None and model.job.schema is None:
         network["schema"] = dense.schema._spec
     network["inputs"] = [{"name": name, **it.description} for name, it in inputs.items()]

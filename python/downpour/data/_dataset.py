@@ -3,14 +3,12 @@
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import torch.utils.data
 
 from downpour import _check, _native
 from downpour._environment import worker_count, worker_index
 from downpour.data._batch import Batch
-from downpour.data._keys import default_encoding
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import DataError
 
@@ -33,8 +31,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
 
     Args:
         data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
-        schema: A `Schema`, or its path or dictionary. If it names no `encoding`, it takes that of
-            the job that this process opened last, or else the newest.
+        schema: A `Schema`, or its path or dictionary.
         batch_size: Samples per batch. The last batch of a share may be smaller.
         shuffle: Whether to shuffle the order of the files' parts, and rows within a buffer of
             65,536. Call `set_epoch` to get another order.
@@ -77,15 +74,10 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         self._versions: list[int] = []
         with contextlib.suppress(DataError):
             self._versions = _native.Paths(self._paths, []).versions()
-        self._encoding: int | None = None
         # A DataLoader starts new processes for every epoch, which only shared memory outlasts.
         self._has_warned = torch.zeros((), dtype=torch.bool, device="cpu")
         with contextlib.suppress(RuntimeError):
             self._has_warned.share_memory_()
-
-    def __getstate__(self) -> dict[str, Any]:
-        # The process that receives the copy has not opened the job.
-        return {**vars(self), "_encoding": self._encoding or default_encoding.of_last_job}
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration, like `DistributedSampler.set_epoch`."""
@@ -99,9 +91,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
                 logging.getLogger("downpour").addFilter(_is_error)
         paths = _native.Paths(self._paths, self._versions)
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
-        encoding = self.schema._spec.get("encoding") or self._encoding or default_encoding.get()
-        native = self.schema._native.with_default_encoding(encoding)
-        schema = Schema(native.with_list_lengths(paths))
+        schema = Schema(self.schema._native.with_list_lengths(paths))
         reader = _native.Reader(paths, schema._native, options, (index, count))
         if child is None or child.id == 0:
             self._has_warned.fill_(True)

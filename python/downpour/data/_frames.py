@@ -29,7 +29,7 @@ def _is(value: object, module: str, *classes: str) -> bool:
     return loaded is not None and isinstance(value, tuple(getattr(loaded, it) for it in classes))
 
 
-def select(frame: Any, names: Sequence[str], encoding: int) -> Any:
+def select(frame: Any, names: Sequence[str]) -> Any:
     """Returns a source of an Arrow stream with the columns `names`, or with their structs."""
     if isinstance(frame, pa.Table | pa.RecordBatch):
         present = frame.schema.names
@@ -54,12 +54,12 @@ def select(frame: Any, names: Sequence[str], encoding: int) -> Any:
     columns = {}
     for name, source in sources.items():
         try:
-            array = _typed(frame[source], encoding)
+            array = _typed(frame[source])
             if array is not None:
                 columns[source] = array
             else:
                 values = _fields(list(frame[source]), name[len(source) + 1 :])
-                columns[name] = _from_objects(values, encoding)
+                columns[name] = _from_objects(values)
         except _NOT_CONVERTIBLE as error:
             raise DataError(f"input: column {name!r}: {error}") from None
     lengths = {name: len(array) for name, array in columns.items()}
@@ -110,7 +110,7 @@ def _polars_type(dtype: Any) -> Any:
     return dtype
 
 
-def _typed(column: Any, encoding: int) -> Any:
+def _typed(column: Any) -> Any:
     """Converts a column that has one type. Returns None for a column of Python objects."""
     if isinstance(column, pa.Array | pa.ChunkedArray):
         return column
@@ -120,9 +120,9 @@ def _typed(column: Any, encoding: int) -> Any:
         return column.cast(_polars_type(column.dtype)).to_arrow()
     if _is(getattr(column, "dtype", None), "pandas", "CategoricalDtype"):
         column = sys.modules["pandas"].Categorical(column)
-        values = _typed(column.categories, encoding)
+        values = _typed(column.categories)
         if values is None:
-            values = _from_objects(list(column.categories), encoding)
+            values = _from_objects(list(column.categories))
         return values.take(pa.array(column.codes, mask=column.codes < 0))
     if not hasattr(column, "dtype") or column.dtype == object:
         return None
@@ -169,21 +169,21 @@ def _is_missing(value: object) -> bool:
     return value is None or type(value).__name__ in ("NAType", "NaTType")
 
 
-def _from_objects(values: list[Any], encoding: int) -> Any:
+def _from_objects(values: list[Any]) -> Any:
     types = set(map(type, values))
     if not types <= {str, int, type(None)}:
         values = [None if _is_missing(value) else value for value in values]
         types = set(map(type, values))
     types.discard(type(None))
     if any(issubclass(it, (Mapping, *_LISTS)) for it in types):
-        return _from_collections(values, encoding)
+        return _from_collections(values)
     if len(types) <= 1 and UUID not in types:
         with suppress(*_NOT_CONVERTIBLE):
             return pa.array(values)
-    return pa.array([_text(value, encoding) for value in values], pa.large_binary())
+    return pa.array([_text(value) for value in values], pa.large_binary())
 
 
-def _from_collections(values: list[Any], encoding: int) -> Any:
+def _from_collections(values: list[Any]) -> Any:
     """Converts lists, maps or Spark vectors. A single value among lists is a list of one."""
     present = [value for value in values if value is not None]
     if all(isinstance(it, Mapping) and tuple(it) == _VECTOR_FIELDS for it in present):
@@ -202,26 +202,26 @@ def _from_collections(values: list[Any], encoding: int) -> Any:
     flat = [item for row in rows for item in row]
     # pyarrow gives pandas a map as a list of pairs.
     if flat and all(isinstance(item, tuple) and len(item) == 2 for item in flat):
-        keys, weights = (_from_objects(list(it), encoding) for it in zip(*flat, strict=True))
+        keys, weights = (_from_objects(list(it)) for it in zip(*flat, strict=True))
         if keys.null_count:
             raise ValueError("the key of a map is missing")
         return pa.MapArray.from_arrays(pa.array(offsets, pa.int32()), keys, weights, mask=mask)
-    return pa.LargeListArray.from_arrays(offsets, _from_objects(flat, encoding), mask=mask)
+    return pa.LargeListArray.from_arrays(offsets, _from_objects(flat), mask=mask)
 
 
-def _text(value: object, encoding: int) -> str | bytes | None:
+def _text(value: object) -> str | bytes | None:
     """Returns the text that has the same key and number as a value."""
     if value is None or isinstance(value, str | bytes):
         return value
     if isinstance(value, bool | np.bool_):
-        return str(int(value)) if encoding == 1 else str(bool(value)).lower()
+        return str(bool(value)).lower()
     if isinstance(value, int | np.integer):
         return str(int(value))
     if isinstance(value, float | np.floating) and float(value).is_integer():
         # The exponent marks a float that may have lost digits, which cannot be a key.
         return str(int(value)) if abs(float(value)) < 2**53 else f"{value:.16e}"
     if isinstance(value, UUID):
-        return value.bytes if encoding == 1 else str(value)
+        return str(value)
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, float | np.floating | Decimal):

@@ -4,7 +4,6 @@ import datetime
 import decimal
 import numbers
 import uuid
-import warnings
 from typing import Any
 
 import numpy as np
@@ -21,36 +20,6 @@ Ids = Any
 _EXPECTED = "integers or strings"
 
 
-class _DefaultEncoding:
-    """The encoding of `hash_ids` and `Dataset`, which have no job to ask.
-
-    It follows the job that this process opened last, so that a script that continues a job of an
-    older version keeps that job's keys.
-    """
-
-    def __init__(self) -> None:
-        self.of_last_job: int | None = None
-        self._was_assumed = False
-
-    def get(self) -> int:
-        self._was_assumed = self.of_last_job is None
-        return self.of_last_job or _native.ENCODING_LATEST
-
-    def follow(self, job: str, encoding: int) -> None:
-        if self._was_assumed and encoding != _native.ENCODING_LATEST:
-            warnings.warn(
-                f"job {job!r} uses encoding {encoding}, but hash_ids or a Dataset has already used "
-                f"encoding {_native.ENCODING_LATEST}, in which some values have other keys; open "
-                f"the job first, or pass encoding={encoding} to hash_ids and set it in the schema",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-        self.of_last_job, self._was_assumed = encoding, False
-
-
-default_encoding = _DefaultEncoding()
-
-
 def _encode(item: object, argument: str) -> bytes:
     if not (item is None or isinstance(item, str | bytes)):
         raise TypeError(
@@ -59,14 +28,14 @@ def _encode(item: object, argument: str) -> bytes:
     return item.encode() if isinstance(item, str) else bytes(item or b"")
 
 
-def _hash(table: str, items: list[Any], argument: str, encoding: int) -> Keys:
+def _hash(table: str, items: list[Any], argument: str) -> Keys:
     try:
         # The usual input has only strings, for which this is several times faster.
         encoded = list(map(str.encode, items))
     except TypeError:
         encoded = [_encode(item, argument) for item in items]
     try:
-        return _native.hash(table, encoded, encoding)
+        return _native.hash(table, encoded)
     except ValueError as error:
         raise ValueError(f"{argument}: {error}") from None
 
@@ -119,7 +88,7 @@ def _array(ids: Ids, argument: str, kinds: str = "iuUSOT") -> NDArray[Any]:
     return array
 
 
-def to_keys(ids: Ids, table: str, argument: str, encoding: int = 1) -> Keys:
+def to_keys(ids: Ids, table: str, argument: str) -> Keys:
     """Returns keys in the shape of `ids`. An integer is its own key, and a string is hashed."""
     array = _array(ids, argument)
     if array.dtype.kind in "iu":
@@ -127,7 +96,7 @@ def to_keys(ids: Ids, table: str, argument: str, encoding: int = 1) -> Keys:
         return np.require(array, np.int64, "A")
     items = array.ravel().tolist()
     if not all(map(_is_integer, items)):
-        return _hash(table, items, argument, encoding).reshape(array.shape)
+        return _hash(table, items, argument).reshape(array.shape)
     if not all(-(2**63) <= item < 2**64 for item in items):
         raise ValueError(f"{argument} has an integer that does not fit in 64 bits")
     unsigned = np.array([int(item) % 2**64 for item in items], dtype=np.uint64)
@@ -144,25 +113,22 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
         table: The table's name, which salts the hash.
         ids: Values of any shape: integers, strings, booleans, UUIDs, dates, times, or whole floats
             and decimals. `None`, NaN and the empty string become `downpour.PADDING`.
-        encoding: The version of the rules (docs/reference/schema.md). Encoding 1 takes only
-            integers and strings. Default: `Job.encoding` of the job that this process opened last,
-            or else the newest.
+        encoding: The version of the rules (docs/reference/schema.md). If given, it must be 2.
 
     Returns:
         An `int64` tensor with the shape of `ids`, on its device if it is a tensor.
     """
     _check.instance("table", table, str)
-    if encoding is None:
-        encoding = default_encoding.get()
-    if _check.integer("encoding", encoding, 1, _native.ENCODING_LATEST) == 1:
-        array = _array(ids, "ids")
-        items = [str(item) if _is_integer(item) else item for item in array.ravel().tolist()]
-    else:
-        array = _array(ids, "ids", "iuUSOTbfM")
-        # `tolist` would lose the size of a float and the unit of a time.
-        values = array.ravel() if array.dtype.kind in "fM" else array.ravel().tolist()
-        items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
-    keys = torch.from_numpy(_hash(table, items, "ids", encoding).reshape(array.shape))
+    if encoding not in (None, _native.ENCODING):
+        raise ValueError(
+            f"encoding {encoding!r} is not supported: this version of Downpour reads only encoding "
+            f"{_native.ENCODING}; omit `encoding`"
+        )
+    array = _array(ids, "ids", "iuUSOTbfM")
+    # `tolist` would lose the size of a float and the unit of a time.
+    values = array.ravel() if array.dtype.kind in "fM" else array.ravel().tolist()
+    items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
+    keys = torch.from_numpy(_hash(table, items, "ids").reshape(array.shape))
     return keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
 
 

@@ -162,8 +162,6 @@ class Loader:
         self.schema = Schema(self.schema._native.with_list_lengths(paths))
         loop = _native.Loop(model.native, paths, self.schema._native, options)
         self._versions = paths.versions()
-        # The first training loader stores its schema, which may name an encoding.
-        job._read_encoding()
         if options["train"]:
             job._loop, job._last_loss = loop, None
         return loop

@@ -56,21 +56,17 @@ class _SingleTable(EmbeddingModule):
             raise ValueError("_weight is not supported; use job.table(name).write(ids, rows)")
         super().__init__([table], device, dtype)
         self.name, self.embedding_dim, self.padding_idx = table.name, table.dim, padding_idx
-        #: The key of `padding_idx` in each encoding, because the job is not known yet.
-        self._paddings: dict[int, int] = {}
-        for encoding in range(1, _native.ENCODING_LATEST + 1) if padding_idx is not None else ():
-            key = to_keys(padding_idx, self.name, "padding_idx", encoding)
+        #: The key of `padding_idx`.
+        self._padding: int | None = None
+        if padding_idx is not None:
+            key = to_keys(padding_idx, self.name, "padding_idx")
             if key.ndim:
                 raise TypeError("padding_idx must be one integer or string")
-            self._paddings[encoding] = int(key)
-
-    @property
-    def _padding(self) -> int | None:
-        return self._paddings.get(self._encoding())
+            self._padding = int(key)
 
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
-        keys = to_keys(input, self.name, "input", self._encoding())
+        keys = to_keys(input, self.name, "input")
         # `Batch.ids()` is a transposed matrix, whose order in memory the loader already knows.
         is_transposed = keys.ndim == 2 and keys.flags.f_contiguous
         keys = keys.T if is_transposed else keys
@@ -208,7 +204,7 @@ class EmbeddingBag(_SingleTable):
         if offsets is None and is_nested and len({len(bag) for bag in input}) != 1:
             offsets, has_last = np.cumsum([0, *map(len, input)]), True
             input = [item for bag in input for item in bag]
-        keys = to_keys(input, self.name, "input", self._encoding())
+        keys = to_keys(input, self.name, "input")
         if keys.ndim not in (1, 2):
             raise ValueError(f"input must have 1 or 2 dimensions, got shape {list(keys.shape)}")
         if (keys.ndim == 2) != (offsets is None):
@@ -380,14 +376,11 @@ class EmbeddingBagCollection(EmbeddingModule):
         is_optional = self._follows_input or (
             self._is_weighted and isinstance(features, SparseFeatures)
         )
-        jagged, encoding = (
-            Jagged(features, None if is_optional else self._is_weighted),
-            self._encoding(),
-        )
+        jagged = Jagged(features, None if is_optional else self._is_weighted)
         device = self._device_of(jagged.values)
         requests = [
             [
-                Request(table, jagged.keys(table, [feature for _, feature, _ in uses], encoding))
+                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
                 for table, uses in group.items()
             ]
             for group in self._groups.values()

@@ -152,10 +152,10 @@ class Jagged:
     def _spans(self, names: Sequence[str]) -> list[slice]:
         return [slice(*self._starts[at : at + 2]) for at in map(self._position, names)]
 
-    def keys(self, table: str, names: Sequence[str], encoding: int) -> Keys:
+    def keys(self, table: str, names: Sequence[str]) -> Keys:
         """Returns the keys of these features, one feature after the other."""
         parts = [
-            to_keys(self._ids[span], table, "features.values", encoding)
+            to_keys(self._ids[span], table, "features.values")
             for span in self._spans(names)
         ]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)

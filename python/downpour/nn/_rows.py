@@ -130,10 +130,6 @@ class EmbeddingModule(nn.Module):
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
             self.register_parameter(name, nn.Parameter(empty))
 
-    def _encoding(self) -> int:
-        """Returns the encoding with which strings are hashed. A lookup fails without a job."""
-        return 1 if self._model is None else self._model.job.encoding
-
     def _device_of(self, ids: Any) -> torch.device:
         return ids.device if isinstance(ids, Tensor) else next(self.parameters()).device
 

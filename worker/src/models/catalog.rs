@@ -16,8 +16,7 @@ pub struct Catalog {
 
 impl Catalog {
     /// Reads the interactions in `source`. The schema's first feature is the user, and its second
-    /// is the item. For an existing job, pass the result of
-    /// [`Job::resolve_schema`](crate::Job::resolve_schema), so that the keys are the job's.
+    /// is the item.
     pub fn read(source: impl Source, schema: &Schema) -> Result<Self> {
         if schema.features().len() < 2 {
             return Err(Error::usage(

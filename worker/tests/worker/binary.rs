@@ -1,11 +1,9 @@
 //! End-to-end tests of the worker binary on a real cluster: training, evaluation, stopping and
 //! error messages.
 
-use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use downpour::{Checkpoints, Every, Schema, Table};
 use downpour_local::testing::wait_until;
 use downpour_local::{Error, Process};
 
@@ -96,42 +94,6 @@ fn evaluate_matches_final_training_report_for_every_model() {
         let written = std::fs::read_to_string(cluster.path("report.json")).unwrap();
         assert_eq!(serde_json::from_str::<serde_json::Value>(&written).unwrap(), evaluated);
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn torchscript_jobs_point_to_python_and_still_export() {
-    let cluster = TestCluster::with_clicks();
-    let to = format!("file://{}", cluster.path("checkpoints").display());
-    let every = Every::Time(Duration::from_secs(3600));
-    let checkpoints = Checkpoints { to: to.clone(), every, keep: 1 };
-    let job = cluster.cluster.job("old").shards(2).checkpoints(checkpoints).open().unwrap();
-    for table in ["user", "items"] {
-        job.table(table, Table::dim(4)).unwrap();
-    }
-    job.describe("script", &Schema::load(cluster.path("schema.toml")).unwrap()).unwrap();
-    job.save().unwrap();
-    job.finish().unwrap();
-
-    cluster.file("run.toml", "model_file = 'model.pt'");
-    let old = "--coordinators @cluster --job old";
-    for arguments in [
-        "train --model-file model.pt".into(),
-        "train --check-options --config @run.toml".into(),
-        "init --model script".into(),
-        format!("train {old} --train @train.csv"),
-        format!("train {old} --train @train.csv --model lr --schema @schema.toml"),
-        format!("evaluate {old} --data @test.csv"),
-        format!("evaluate --coordinators @cluster --checkpoint {to} --data @test.csv"),
-    ] {
-        let output = cluster.worker(&arguments);
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments}: {text}");
-        assert!(text.contains("docs/guides/python-sdk.md"), "{arguments}: {text}");
-    }
-    let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
-    let export = cluster.arguments(&format!("export old --from {to} --to @export -o json"));
-    assert_eq!(report(&Command::new(psctl).args(export).output().unwrap())["features"], true);
 }
 
 #[test]

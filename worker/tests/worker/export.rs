@@ -352,7 +352,7 @@ default = 3
 
 #[test]
 #[ignore = "slow"]
-fn every_type_scores_as_in_the_worker_in_both_encodings() {
+fn every_type_scores_as_in_the_worker() {
     let Some(python) = Python::find() else { return };
     let cluster = TestCluster::start();
     let dir = cluster.dir.path().display().to_string();
@@ -360,28 +360,24 @@ fn every_type_scores_as_in_the_worker_in_both_encodings() {
     let worker = Path::new(env!("CARGO_BIN_EXE_downpour-worker"));
     let coordinators = cluster.processes.coordinator_addresses();
     for (data, inputs, rows) in [("typed", TYPED, 120), ("text.csv", SPELLED, 20)] {
-        let by_encoding = [1, 2].map(|encoding| {
-            let job = format!("{data}-{encoding}");
-            let run = |program: &Path, line: &str| {
-                let mut command = Command::new(program);
-                command.args(line.split(' ')).args(["--coordinators", &coordinators]);
-                succeed(command.current_dir(&dir))
-            };
-            let top = format!("encoding = {encoding}\ndim = 2\nmissing = ['-1']");
-            cluster.file("typed.toml", &format!("{top}{inputs}[[label]]\ncolumn = 'y'"));
-            let model = "--model wide-deep --hidden 8 --init-std 0.3 --schema typed.toml";
-            run(worker, &format!("train --job {job} --shards 1 {model} --train {data}"));
-            run(worker, &format!("evaluate --job {job} --data {data} --scores scores"));
-            let export = format!("export {job} --take --from file://{dir}/saved --to {job}");
-            run(&worker.with_file_name("psctl"), &export);
-            let theirs =
-                numbers(&succeed(python.command().current_dir(&dir).args([SCORE_PY, &job, data])));
-            let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
-            assert_eq!(ours.len(), rows, "{job}");
-            assert_close(&job, &theirs, &ours);
-            assert_predicts(&format!("{dir}/{job}"), &format!("{dir}/{data}"), &ours, &[true]);
-            ours
-        });
-        assert_ne!(by_encoding[0], by_encoding[1]);
+        let job = format!("{data}-model");
+        let run = |program: &Path, line: &str| {
+            let mut command = Command::new(program);
+            command.args(line.split(' ')).args(["--coordinators", &coordinators]);
+            succeed(command.current_dir(&dir))
+        };
+        let top = "dim = 2\nmissing = ['-1']";
+        cluster.file("typed.toml", &format!("{top}{inputs}[[label]]\ncolumn = 'y'"));
+        let model = "--model wide-deep --hidden 8 --init-std 0.3 --schema typed.toml";
+        run(worker, &format!("train --job {job} --shards 1 {model} --train {data}"));
+        run(worker, &format!("evaluate --job {job} --data {data} --scores scores"));
+        let export = format!("export {job} --take --from file://{dir}/saved --to {job}");
+        run(&worker.with_file_name("psctl"), &export);
+        let theirs =
+            numbers(&succeed(python.command().current_dir(&dir).args([SCORE_PY, &job, data])));
+        let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
+        assert_eq!(ours.len(), rows, "{job}");
+        assert_close(&job, &theirs, &ours);
+        assert_predicts(&format!("{dir}/{job}"), &format!("{dir}/{data}"), &ours, &[true]);
     }
 }

@@ -24,7 +24,7 @@ const INPUTS_MAX: usize = 200;
 const SEEDS: [&str; 5] = [
     "dim = 4\nweight = 'w'\nuser = 'u'\nmissing = ['?', '-1']\n[[label]]\ncolumn = 'y'\n\
      threshold = 0.5\n[[key]]\ncolumns = ['c1..c3']\ntable = 'all'\nsalt = '{column}'\n\x001,2.0,3",
-    "encoding = 1\n[file]\nformat = 'csv'\ncolumns = ['y', 'x01..x02']\ndelimiter = '::'\n\
+    "encoding = 2\n[file]\nformat = 'csv'\ncolumns = ['y', 'x01..x02']\ndelimiter = '::'\n\
      escape = '\\'\n[[number]]\ncolumns = 'x01..x02'\ntransform = 'log'\nmean = 1.0\nstd = 2.0\n\
      [[label]]\ncolumn = 'y'\npositive = ['yes', '1']\nnegative = ['no']\n\x001,1e3,,7,yes,no",
     "dim = 1\n[[bucket]]\ncolumn = 'float'\nboundaries = [0, 1.5]\nhidden = true\n[[bucket]]\n\

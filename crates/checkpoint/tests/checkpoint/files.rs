@@ -107,6 +107,15 @@ fn tensor_offset_near_the_maximum_is_rejected() {
     assert!(matches!(opened, Err(Error::Structure { field, .. }) if field == "data_offsets"));
 }
 
+#[test]
+fn manifest_of_another_version_is_refused_as_such() {
+    let text = r#"{"format":1,"ledger":{}}"#;
+    let crc32 = crc32fast::hash(text.as_bytes());
+    let stored = format!(r#"{{"crc32":"{crc32:08x}","manifest":{text}}}"#);
+    let error = Manifest::from_json(stored.as_bytes()).unwrap_err().to_string();
+    assert!(error.contains("another version of Downpour") && error.contains("`ledger`"), "{error}");
+}
+
 #[tokio::test]
 async fn manifest_totals_do_not_overflow() {
     let dir = tempfile::tempdir().unwrap();

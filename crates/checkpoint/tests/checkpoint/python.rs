@@ -29,7 +29,7 @@ for block in blocks:
 assert at == len(values) == len(tensors["data.0/keys/adam_v"])
 with safe_open(path, "numpy") as file:
     state = json.loads(file.metadata()["downpour"])
-assert state["epoch"] == 2 and state["state"]["clock"] == 12 and len(state["cells"]) == 300
+assert state["epoch"] == 2 and state["state"]["clock"] == 12 and len(state["sessions"]) == 300
 assert state["state"]["variables"][0]["steps"] == 600
 print("read", len(tensors), "tensors")
 "#;

@@ -224,7 +224,7 @@ impl Coordinators {
         job: JobId,
         variables: Vec<v1::Variable>,
     ) -> Result<u64, Error> {
-        let request = v1::SetOptimizersRequest { job: job.0, variables, keeps_storage: true };
+        let request = v1::SetOptimizersRequest { job: job.0, variables };
         Ok(call!(self, "change the optimizers", set_optimizers(request))?.version)
     }
 

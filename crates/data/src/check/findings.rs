@@ -146,7 +146,6 @@ impl<'a> Findings<'a> {
     fn unmatched(&self) -> impl Iterator<Item = (&'a Label, &'a LabelTally, &'a String)> {
         let checks = self.options.trains && self.options.labels != LabelUse::Ignored;
         let labels = self.schema.labels().iter().zip(&self.tally.labels);
-        let encoding = self.schema.encoding();
         labels.filter(move |_| checks).flat_map(move |(label, seen)| {
             let negatives = seen.texts.values().filter(|is_positive| !**is_positive).count();
             let positive = match &label.rule {
@@ -158,7 +157,7 @@ impl<'a> Findings<'a> {
                 _ => &[],
             };
             let unmatched = positive.iter().filter(move |value| {
-                let words = Words::new(encoding, std::slice::from_ref(value));
+                let words = Words::new(std::slice::from_ref(value));
                 !seen.texts.keys().any(|text| words.has_text(text))
                     || negative_spelling(seen, value).is_some()
             });

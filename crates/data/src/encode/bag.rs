@@ -43,8 +43,8 @@ impl Bag<'_> {
                 }
                 self.push(0..items.len(), out, |at| {
                     let text = self.rules.text(items[at], &mut scratch.text)?;
-                    let key = text.map(|text| key_of(text, salt, self.rules)).transpose()?;
-                    self.weighted(key, |_| parse_number(weights[at], self.rules).map(Some))
+                    let key = text.map(|text| key_of(text, salt)).transpose()?;
+                    self.weighted(key, |_| parse_number(weights[at]).map(Some))
                 })
             })
         } else if let Some((range, items)) = self.values.list() {
@@ -79,7 +79,7 @@ impl Bag<'_> {
                 self.push(0..entries.len(), out, |at| {
                     let (index, value) = entries[at];
                     let digits = scratch.digits.format(index).as_bytes();
-                    Ok(Some((key_of(digits, salt, self.rules)?, Some(narrow(value)?))))
+                    Ok(Some((key_of(digits, salt)?, Some(narrow(value)?))))
                 })
             })
         } else if self.weights.is_some() {

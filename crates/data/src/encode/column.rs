@@ -206,7 +206,7 @@ impl<'a> Column<'a> {
                 if x.is_nan() || self.is_missing_number(x, *width) {
                     return Ok(None);
                 }
-                scratch.digits.format(to_integer(x, *width, self.rules.canonical)?)
+                scratch.digits.format(to_integer(x, *width)?)
             }
             Values::Decimal(values, scale) => {
                 write_magnitude(values[i], &mut scratch.text);
@@ -229,9 +229,7 @@ impl<'a> Column<'a> {
             }
             _ => return Err(self.not_a_single_value()),
         };
-        // In encoding 1, the words in `missing` apply only to text columns.
-        let text = text.as_bytes();
-        Ok(if self.rules.canonical { self.rules.present(text) } else { Some(text) })
+        Ok(self.rules.present(text.as_bytes()))
     }
 
     /// Returns the key of row `i`: its hash with `salt`, or without one the integer itself.
@@ -249,7 +247,7 @@ impl<'a> Column<'a> {
             (Values::Unsigned(values), None) if self.rules.missing.is_empty() => {
                 Ok((!self.is_null(i)).then_some(values[i]))
             }
-            _ => self.text(i, scratch)?.map(|text| key_of(text, salt, self.rules)).transpose(),
+            _ => self.text(i, scratch)?.map(|text| key_of(text, salt)).transpose(),
         }
     }
 
@@ -258,10 +256,9 @@ impl<'a> Column<'a> {
         let mut scratch = Scratch::default();
         match (&self.values, salt) {
             (Values::Text(Text::Packed { offsets, data }), Some(salt))
-                if !self.rules.canonical
-                    || !canonical::may_change(
-                        &data[offsets[0] as usize..offsets[self.rows] as usize],
-                    ) =>
+                if !canonical::may_change(
+                    &data[offsets[0] as usize..offsets[self.rows] as usize],
+                ) =>
             {
                 self.fill(out, |i| {
                     let text = &data[offsets[i] as usize..offsets[i + 1] as usize];
@@ -313,7 +310,7 @@ impl<'a> Column<'a> {
                 match parse_float(text) {
                     Some(number) => (number, Width::Double),
                     None if self.rules.is_missing(text) => return Ok(None),
-                    None => return parse_number(text, self.rules).map(Some),
+                    None => return parse_number(text).map(Some),
                 }
             }
             Values::Signed(values) => (values[i] as f64, Width::Double),
@@ -351,7 +348,7 @@ impl<'a> Column<'a> {
             }
             _ => self.number(i)?,
         };
-        Ok(if self.rules.canonical { x.map(canonical::unwidened) } else { x })
+        Ok(x.map(canonical::unwidened))
     }
 
     /// Replaces `out` with the number of every row, or NaN where it is missing.
@@ -498,12 +495,12 @@ fn decimal_to_f64(unscaled: i256, scale: i8) -> f64 {
 /// Returns the hash of `text` with `salt`, or without one the integer that it spells. Negative
 /// integers use two's complement.
 #[inline]
-pub(crate) fn key_of(text: &[u8], salt: Option<&Salt>, rules: &Rules) -> Result<u64, Fault> {
+pub(crate) fn key_of(text: &[u8], salt: Option<&Salt>) -> Result<u64, Fault> {
     if let Some(salt) = salt {
         return Ok(salt.key(text));
     }
     let parsed = std::str::from_utf8(text).ok().and_then(|text| match text {
-        "true" | "false" if rules.canonical => Some(u64::from(text == "true")),
+        "true" | "false" => Some(u64::from(text == "true")),
         _ => text.parse::<u64>().ok().or_else(|| text.parse::<i64>().ok().map(|key| key as u64)),
     });
     parsed.ok_or_else(|| {
@@ -529,21 +526,21 @@ fn parse_float(text: &[u8]) -> Option<f64> {
 }
 
 /// Parses text as a number, ignoring surrounding whitespace.
-pub(crate) fn parse_number(text: &[u8], rules: &Rules) -> Result<f64, Fault> {
-    let other = || canonical::number(text.trim_ascii()).filter(|_| rules.canonical);
+pub(crate) fn parse_number(text: &[u8]) -> Result<f64, Fault> {
+    let other = || canonical::number(text.trim_ascii());
     parse_float(text)
         .or_else(other)
         .ok_or_else(|| format!("{} is not a number{NOT_A_NUMBER_FIX}", show(text)))
 }
 
 /// Converts a float to an integer. pandas writes integer columns with missing values as floats.
-fn to_integer(x: f64, width: Width, canonical: bool) -> Result<i64, Fault> {
+fn to_integer(x: f64, width: Width) -> Result<i64, Fault> {
     let (bits, exact_bits) = width.bits();
     let limit = (1_u64 << exact_bits) as f64;
     if x.fract() != 0.0 {
         Err(not_an_integer(width.shortest(x)))
-    // The limit itself may be a rounded value, which encoding 1 overlooked.
-    } else if x.abs() < limit || (x.abs() == limit && !canonical) {
+    // The limit itself may be a rounded value.
+    } else if x.abs() < limit {
         Ok(x as i64)
     } else {
         Err(canonical::lost_digits(x, bits, exact_bits))

@@ -7,7 +7,7 @@
 
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
 
-use crate::encode::rules::Rules;
+use crate::encode::rules::PLAIN;
 
 /// A per-field hash salt. The same value hashes to unrelated keys under different salts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,13 +37,13 @@ impl Salt {
         mix64(fnv1a(self.basis, value))
     }
 
-    /// Returns the key that a text column with this `encoding` gives `text`, or `None` if it is
-    /// empty or NaN. Unlike [`Salt::key`], this hashes the [canonical](super::canonical) text.
+    /// Returns the key that a text column gives `text`, or `None` if it is empty or NaN. Unlike
+    /// [`Salt::key`], this hashes the [canonical](super::canonical) text.
     ///
     /// # Errors
     /// Fails as [`super::canonical::text`] does.
-    pub fn encode(&self, text: &[u8], encoding: u32) -> Result<Option<u64>, String> {
-        Ok(Rules::new(encoding, &[]).text(text, &mut String::new())?.map(|text| self.key(text)))
+    pub fn encode(&self, text: &[u8]) -> Result<Option<u64>, String> {
+        Ok(PLAIN.text(text, &mut String::new())?.map(|text| self.key(text)))
     }
 
     /// Returns the key of a feature cross. The order of `values` matters. Each value is hashed

@@ -2,26 +2,19 @@
 
 use crate::encode::canonical;
 
-/// An encoding and the words that mean "no value".
+/// The words that mean "no value".
 #[derive(Clone, Debug)]
 pub(crate) struct Rules {
-    /// Whether values are converted to their [`canonical`] text, as they are since encoding 2.
-    pub(crate) canonical: bool,
     pub(crate) missing: Words,
 }
 
-impl Rules {
-    pub(crate) fn new(encoding: u32, missing: &[String]) -> Self {
-        Self { canonical: encoding >= 2, missing: Words::new(encoding, missing) }
-    }
+/// The rules without missing-value words, for weights and vectors.
+pub(crate) static PLAIN: Rules =
+    Rules { missing: Words { texts: Vec::new(), numbers: Vec::new() } };
 
-    /// Returns the same encoding without missing-value words, for weights and vectors.
-    pub(crate) fn without_missing(&self) -> &'static Self {
-        const fn plain(canonical: bool) -> Rules {
-            Rules { canonical, missing: Words { texts: Vec::new(), numbers: Vec::new() } }
-        }
-        static PLAIN: [Rules; 2] = [plain(false), plain(true)];
-        &PLAIN[usize::from(self.canonical)]
+impl Rules {
+    pub(crate) fn new(missing: &[String]) -> Self {
+        Self { missing: Words::new(missing) }
     }
 
     /// Returns the bytes to hash for `text`, or `None` if it is missing.
@@ -32,8 +25,8 @@ impl Rules {
         scratch: &'a mut String,
     ) -> Result<Option<&'a [u8]>, String> {
         Ok(match self.present(text) {
-            Some(text) if self.canonical => self.present(canonical::text(text, scratch)?),
-            other => other,
+            Some(text) => self.present(canonical::text(text, scratch)?),
+            None => None,
         })
     }
 
@@ -53,15 +46,16 @@ impl Rules {
 #[derive(Clone, Debug)]
 pub(crate) struct Words {
     texts: Vec<Vec<u8>>,
-    /// The words that are numbers. Empty in encoding 1, where words match only text.
+    /// The words that are numbers.
     pub(crate) numbers: Vec<f64>,
 }
 
 impl Words {
-    pub(crate) fn new(encoding: u32, words: &[String]) -> Self {
+    pub(crate) fn new(words: &[String]) -> Self {
         let mut texts = Vec::from_iter(words.iter().map(|word| word.as_bytes().to_vec()));
-        let (mut numbers, mut scratch) = (Vec::new(), String::new());
-        for word in words.iter().filter(|_| encoding >= 2) {
+        let mut numbers = Vec::new();
+        let mut scratch = String::new();
+        for word in words {
             let text = canonical::text(word.as_bytes(), &mut scratch).unwrap_or(word.as_bytes());
             texts.push(text.to_vec());
             match text {

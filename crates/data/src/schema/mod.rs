@@ -17,8 +17,8 @@ pub use spec::{
 
 use crate::{Error, Result, Salt};
 
-/// The newest [`Schema::encoding`], which new jobs use.
-pub const ENCODING_LATEST: u32 = 2;
+/// The version of the rules that turn values into keys and numbers (docs/reference/schema.md).
+pub const ENCODING: u32 = 2;
 /// Maximum `length` of a number that is a list.
 pub(crate) const LENGTH_MAX: u32 = 16_384;
 
@@ -120,17 +120,15 @@ impl Schema {
     }
 
     /// Validates `spec`, applies defaults and expands column ranges.
-    pub fn new(spec: Spec) -> Result<Self> {
+    pub fn new(mut spec: Spec) -> Result<Self> {
         let budget = &mut Budget::default();
         let text_columns = spec.file.columns.expand_within(budget)?;
         unique("file column", &text_columns)?;
         spec.file.check_syntax()?;
-        if let Some(encoding) = spec.encoding.filter(|it| !(1..=ENCODING_LATEST).contains(it)) {
-            return Err(Error::schema(format!(
-                "encoding {encoding} is unknown; this version of Downpour reads 1 to \
-                 {ENCODING_LATEST}"
-            )));
-        }
+        // A schema is the same whether it names its encoding or not.
+        spec.encoding.take().map(check_encoding).transpose().map_err(|problem| {
+            Error::schema(format!("{problem}; remove `encoding` from the schema"))
+        })?;
         let features = features(&spec, budget)?;
         let mut numbers = Vec::new();
         for number in &spec.numbers {
@@ -194,14 +192,6 @@ impl Schema {
             label.objective.get_or_insert(objective);
         }
         Self::new(spec)
-    }
-
-    /// Returns the schema with this [`Schema::encoding`], unless it names one itself.
-    ///
-    /// # Errors
-    /// Fails if the encoding is unknown.
-    pub fn with_default_encoding(&self, encoding: u32) -> Result<Self> {
-        Self::new(Spec { encoding: self.spec.encoding.or(Some(encoding)), ..self.spec.clone() })
     }
 
     /// Returns the schema of the rows that a trained model scores. It has no labels, sample weight
@@ -288,12 +278,20 @@ impl Schema {
         columns.extend(self.spec.user.as_deref());
         columns
     }
+}
 
-    /// Returns the version of the rules that turn values into keys and numbers.
-    #[must_use]
-    pub fn encoding(&self) -> u32 {
-        self.spec.encoding.unwrap_or(ENCODING_LATEST)
+/// Checks that keys of this encoding are those that this version computes.
+///
+/// # Errors
+/// Fails for any other than [`ENCODING`]. The caller adds the object and the fix to the message.
+pub fn check_encoding(encoding: u32) -> std::result::Result<(), String> {
+    if encoding == ENCODING {
+        return Ok(());
     }
+    Err(format!(
+        "encoding {encoding} is not supported: this version of Downpour reads only encoding \
+         {ENCODING}"
+    ))
 }
 
 impl Part {

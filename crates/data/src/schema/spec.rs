@@ -10,8 +10,8 @@ use crate::{Error, Objective, Result};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Spec {
-    /// The version of the rules that turn values into keys and numbers. Default: that of the job's
-    /// model, or the newest for a new job.
+    /// The version of the rules that turn values into keys and numbers. If set, it must be
+    /// [`ENCODING`](super::ENCODING).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encoding: Option<u32>,
     /// Default embedding dimension, for features that do not set their own.

@@ -34,13 +34,11 @@ enum Malformed {
 }
 
 impl Dialect {
-    pub(crate) fn new(spec: &FileSpec, format: Format, file: &str, encoding: u32) -> Self {
+    pub(crate) fn new(spec: &FileSpec, format: Format, file: &str) -> Self {
         let is_tsv = format == Format::Tsv;
-        // Encoding 1 took the quotes of TSV literally and knew no backslash, so its keys do too.
-        let quotes =
-            spec.quotes.unwrap_or_else(|| !is_tsv || encoding > 1 || spec.escape.is_some());
+        let quotes = spec.quotes.unwrap_or(true);
         let name = file_name(file);
-        let is_from_spark = encoding > 1 && name.starts_with("part-") && name.contains("c000");
+        let is_from_spark = name.starts_with("part-") && name.contains("c000");
         let escapes: &[u8] = match (quotes, spec.escape) {
             (false, _) => b"",
             (_, Some('\\')) => b"\\",

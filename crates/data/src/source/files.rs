@@ -12,7 +12,6 @@ use downpour_core::hash::mix64;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::schema::ENCODING_LATEST;
 use crate::source::discover::{Finder, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
@@ -54,7 +53,6 @@ pub struct Files {
 struct Listing {
     paths: Vec<String>,
     spec: FileSpec,
-    encoding: u32,
     storage: Storage,
     /// Sorted by path.
     files: Vec<DataFile>,
@@ -105,8 +103,7 @@ pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
 /// Like [`open`], but opens the Delta tables at these [versions](Dataset::versions).
 pub fn open_at<S: AsRef<str>>(paths: &[S], schema: &Schema, versions: &[u64]) -> Result<Files> {
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    let listing =
-        Listing::new(paths, &schema.spec().file, schema.encoding(), versions.into(), None)?;
+    let listing = Listing::new(paths, &schema.spec().file, versions.into(), None)?;
     Ok(Files::new(listing, Some(columns_of(schema))))
 }
 
@@ -122,7 +119,7 @@ pub fn latest_versions<S: AsRef<str>>(paths: &[S]) -> Result<Vec<u64>> {
 /// text columns are binary, and the partition columns come last.
 pub fn open_all_columns<S: AsRef<str>>(paths: &[S], spec: &FileSpec) -> Result<Files> {
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    Ok(Files::new(Listing::new(paths, spec, ENCODING_LATEST, Vec::new(), None)?, None))
+    Ok(Files::new(Listing::new(paths, spec, Vec::new(), None)?, None))
 }
 
 fn columns_of(schema: &Schema) -> Arc<[String]> {
@@ -133,7 +130,6 @@ impl Listing {
     fn new(
         paths: Vec<String>,
         spec: &FileSpec,
-        encoding: u32,
         pins: Vec<u64>,
         expected: Option<&Expected>,
     ) -> Result<Self> {
@@ -175,7 +171,7 @@ impl Listing {
         });
 
         let sample_bytes = (SAMPLE_BYTES.1 / found.len().max(1) as u64).max(SAMPLE_BYTES.0);
-        let survey = Survey { storage: &storage, spec, encoding, sample_bytes, expected };
+        let survey = Survey { storage: &storage, spec, sample_bytes, expected };
         // Most files have the same columns, and there may be millions of files.
         let names = Mutex::new(HashSet::<Arc<[String]>>::new());
         let examined = in_parallel(&found, |found| {
@@ -202,7 +198,6 @@ impl Listing {
         Ok(Self {
             paths,
             spec,
-            encoding,
             storage,
             files,
             positions,
@@ -290,10 +285,10 @@ impl Files {
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table
-    /// versions, only if that schema has another `[file]` section or encoding.
+    /// versions, only if that schema has another `[file]` section.
     pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
-        let Listing { paths, spec, encoding, versions, .. } = &*self.listing;
-        if (spec, *encoding) == (&schema.spec().file, schema.encoding()) {
+        let Listing { paths, spec, versions, .. } = &*self.listing;
+        if *spec == schema.spec().file {
             return Ok(Self { wanted: Some(columns_of(schema)), ..self.clone() });
         }
         open_at(paths, schema, versions)
@@ -301,8 +296,8 @@ impl Files {
 
     /// Returns the same paths with their Delta tables at other [versions](Dataset::versions).
     pub fn at_versions(&self, versions: &[u64]) -> Result<Self> {
-        let Listing { paths, spec, encoding, .. } = &*self.listing;
-        let listing = Listing::new(paths.clone(), spec, *encoding, versions.into(), None)?;
+        let Listing { paths, spec, .. } = &*self.listing;
+        let listing = Listing::new(paths.clone(), spec, versions.into(), None)?;
         Ok(Self::new(listing, self.wanted.clone()))
     }
 
@@ -399,11 +394,11 @@ impl Files {
         handle: &Handle,
         stored: &[&str],
     ) -> Result<parquet::Scan> {
-        let Listing { footers, encoding, files, .. } = &*self.listing;
+        let Listing { footers, files, .. } = &*self.listing;
         let cached = footers.lock().get(&index).cloned();
         let footer = match cached {
             Some(footer) => footer,
-            None => Arc::new(Footer::read(&task.file, handle, *encoding)?),
+            None => Arc::new(Footer::read(&task.file, handle)?),
         };
         footers.lock().put(index, footer.clone());
         parquet::Scan::new(task, &files[index].found, footer, stored)

@@ -43,7 +43,7 @@ pub(crate) struct Footer {
 impl Footer {
     /// Reads the footer. The embedded Arrow schema is mostly ignored: plain types are sufficient,
     /// and pandas categoricals are then read as strings.
-    pub(crate) fn read(file: &str, handle: &Handle, encoding: u32) -> Result<Self> {
+    pub(crate) fn read(file: &str, handle: &Handle) -> Result<Self> {
         let source = Source { handle: handle.clone(), headers: Headers::default() };
         let load = || {
             // The offset index lets a task jump to its first page.
@@ -55,7 +55,7 @@ impl Footer {
             );
             let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
             let plain = ArrowReaderMetadata::try_new(stored.clone(), options.clone())?;
-            match refined_schema(&plain).filter(|_| encoding > 1) {
+            match refined_schema(&plain) {
                 Some(schema) => {
                     ArrowReaderMetadata::try_new(stored, options.with_schema(schema.into()))
                 }

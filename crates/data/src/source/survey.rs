@@ -49,7 +49,6 @@ pub(crate) enum Content {
 pub(crate) struct Survey<'a> {
     pub(crate) storage: &'a Storage,
     pub(crate) spec: &'a FileSpec,
-    pub(crate) encoding: u32,
     /// Number of bytes to parse at the start of a text file.
     pub(crate) sample_bytes: u64,
     /// Set for the data of a prediction, whose files need not be like those that `spec` describes.
@@ -144,7 +143,7 @@ impl Survey<'_> {
                 let format = format.filter(|it| matches!(it, Format::Csv | Format::Tsv))?;
                 let (columns, header) = (Columns::default(), Some(true));
                 let spec = FileSpec { columns, header, delimiter, ..self.spec.clone() };
-                let dialect = Dialect::new(&spec, format, file.path(), self.encoding);
+                let dialect = Dialect::new(&spec, format, file.path());
                 let (_, first) =
                     csv::Layout::read(self.sample(file, handle).ok()?, dialect, &spec, &[]).ok()?;
                 let found = names.iter().filter(|&&name| first.iter().any(|it| it == name)).count();
@@ -154,7 +153,7 @@ impl Survey<'_> {
     }
 
     fn parquet(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
-        let footer = parquet::Footer::read(file.path(), handle, self.encoding)?;
+        let footer = parquet::Footer::read(file.path(), handle)?;
         let columns = file.found.table.as_ref().map_or(&footer.columns, |table| &table.columns);
         file.columns = columns.iter().map(|column| column.name.clone()).collect();
         let rows = footer.groups.iter().fold(0, |sum: u64, rows| sum.saturating_add(*rows));
@@ -170,7 +169,7 @@ impl Survey<'_> {
         format: Format,
         spec: &FileSpec,
     ) -> Result<()> {
-        let dialect = Dialect::new(spec, format, file.path(), self.encoding);
+        let dialect = Dialect::new(spec, format, file.path());
         let labels = self.expected.map_or(&[][..], |expected| expected.labels);
         let (mut layout, columns) =
             csv::Layout::read(self.sample(file, handle)?, dialect, spec, labels)?;

@@ -56,14 +56,9 @@ fn times_and_decimals_are_numbers() {
     ];
     let file = write(&dir, columns, 100);
     let inputs = "[[number]]\ncolumns = ['price', 'at', 'on']\n[[key]]\ncolumn = 'id'\nraw = true";
-    for (encoding, numbers) in
-        [(1, [12.5, 1500.0, 3.0, -0.05, 0.0, 4.0]), (2, [12.5, 1.5, 3e-6, -0.05, 0.0, 4e-6])]
-    {
-        let schema = schema(&format!("encoding = {encoding}\ndim = 4\n{inputs}"));
-        let batch = all(&[&file], schema).expect("a batch");
-        assert_eq!(batch.numbers, numbers);
-        assert_eq!(batch.features[0].keys, [i64::MAX as u64, 7]);
-    }
+    let batch = all(&[&file], schema(&format!("dim = 4\n{inputs}"))).expect("a batch");
+    assert_eq!(batch.numbers, [12.5, 1.5, 3e-6, -0.05, 0.0, 4e-6]);
+    assert_eq!(batch.features[0].keys, [i64::MAX as u64, 7]);
 }
 
 /// A job that writes one file per day cannot infer the type of a column that is empty that day.

@@ -158,8 +158,6 @@ fn each_writers_quoting_gives_the_written_text() {
         let batch = text(name, content, &format!("{KEY}[file]\n{options}")).expect(content);
         assert_eq!(batch.features[0].keys, keys_of(expected), "{content}");
     }
-    let old = text("x.tsv", "a\n\"x\"\n", &format!("encoding = 1\n{KEY}")).expect("a batch");
-    assert_eq!(old.features[0].keys, keys_of(&["\"x\""]));
 }
 
 #[test]

@@ -179,26 +179,13 @@ fn ids_that_resemble_other_values_keep_their_text() {
 }
 
 #[test]
-fn encoding_1_keeps_its_keys_and_numbers() {
-    let key = format!("encoding = 1\nmissing = ['1']\n{KEY}");
-    for (x, hashed) in [
-        (array(BooleanArray::from(vec![true])), "1"),
-        (array(Date32Array::from(vec![20_454])), "20454"),
-        (array(TimestampMillisecondArray::from(vec![1500])), "1500"),
-        (array(Float64Array::from(vec![9_007_199_254_740_992.0])), "9007199254740992"),
-        (array(Float32Array::from(vec![1e10])), "10000000000"),
-        (decimal(80_000_000_000_000_010_000_000_000, 10), "8000000000000001"),
-        (strings(&["42.0"]), "42.0"),
-        (strings(&["True"]), "True"),
-        (strings(&["NaN"]), "NaN"),
-    ] {
-        assert_eq!(bag(&key, &x).keys, keys(&[hashed]), "{x:?}");
+fn only_encoding_2_is_accepted() {
+    let parse = |top: &str| downpour_data::Schema::parse(&format!("{top}\n{KEY}"));
+    assert_eq!(parse("encoding = 2").unwrap(), parse("").unwrap());
+    for encoding in [1, 3] {
+        let error = parse(&format!("encoding = {encoding}")).unwrap_err().to_string();
+        assert!(error.contains(&format!("encoding {encoding} is not supported")), "{error}");
     }
-    assert_eq!(bag(&key, &uuid()).keys, [Salt::new("x").key(&uuid_bytes())]);
-    let bucket = "encoding = 1\ndim = 1\n[[bucket]]\ncolumn = 'x'\nsalt = 'x'\nboundaries = [0.7]";
-    assert_eq!(bag(bucket, &array(Float32Array::from(vec![0.7]))).keys, keys(&["0"]));
-    let number = format!("encoding = 1\nmissing = ['-1']\n{NUMBER}");
-    assert_eq!(encode(&number, &strings(&["-1", "-1.0"])).unwrap().numbers, [-9.0, -1.0]);
 }
 
 #[test]

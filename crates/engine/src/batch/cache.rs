@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn lookups_share_rows_and_select_only_their_own() {
-        let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 }, 1);
+        let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 });
         let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
         cache.add_feature(&[7, 5, 7], &[1, 0, 1]);
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));

@@ -23,7 +23,7 @@ pub(super) fn describe(model: &str, schema: &Schema) -> Value {
     });
     json!({
         "model": model,
-        "encoding": schema.encoding(),
+        "encoding": downpour_data::schema::ENCODING,
         "hash": {"offset": hash::FNV_OFFSET, "prime": hash::FNV_PRIME, "mix": hash::MIX, "stream": ELEMENT_STEP},
         "missing": schema.spec().missing,
         "features": schema.features().iter().map(feature).collect::<Vec<_>>(),

@@ -181,7 +181,6 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
         ))),
         Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
             salt: salt.clone(),
-            encoding: Some(schema.encoding()),
             missing: schema.spec().missing.clone(),
             id_columns,
             width: 0,

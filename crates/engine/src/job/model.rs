@@ -6,24 +6,17 @@
 
 pub(super) mod compare;
 
-use std::sync::atomic::Ordering;
-
 use downpour_checkpoint::manifest::GRAPH_LABEL;
 use downpour_data::Schema;
-use downpour_data::schema::ENCODING_LATEST;
+use downpour_data::schema::check_encoding;
 use serde_json::{Map, Value};
 
 use super::{Job, describe};
 use crate::spec::Layout;
 use crate::{Error, Result};
 
-/// The label that holds the description. Older versions continued it in `features/1` and so on.
+/// The label that holds the description.
 const LABEL: &str = "features/0";
-/// The label in which older versions stored the `objective` option.
-const OBJECTIVE_LABEL: &str = "objective";
-/// The label that holds the job's encoding until it has a description. It distinguishes a new job
-/// from one that an older version trained without a schema.
-const ENCODING_LABEL: &str = "encoding";
 
 /// What a job's weights mean. It is stored with the job and in its checkpoints and exports.
 ///
@@ -34,8 +27,7 @@ pub struct ModelSpec {
     pub name: Option<String>,
     /// The options that cannot change once the model is trained, such as `hidden`.
     pub options: Map<String, Value>,
-    /// The schema. Jobs from versions that did not store it have none. A stored schema always names
-    /// its encoding.
+    /// The schema.
     pub schema: Option<Schema>,
     /// What a built-in model returns for synthetic weights and inputs, against which exports are
     /// verified (`docs/reference/export-format.md`). It is never compared, because processors round
@@ -48,66 +40,35 @@ pub struct ModelSpec {
 pub(super) struct Stored {
     /// The value of [`LABEL`]. Empty if the job has no description.
     label: String,
-    description: Value,
     model: ModelSpec,
-    /// `None` if the job is from a version that knew only encoding 1.
-    encoding: Option<u32>,
 }
 
 impl Stored {
     /// Reads the description from the labels that `get` looks up.
     fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<Self> {
-        let Some(label) = get(LABEL) else {
-            let encoding = get(ENCODING_LABEL).and_then(|it| it.parse().ok());
-            return Ok(Self { encoding, ..Self::default() });
-        };
-        let text: String = (0..).map_while(|n| get(&format!("features/{n}"))).collect();
+        let Some(label) = get(LABEL) else { return Ok(Self::default()) };
         let invalid = |problem: String| {
             Error::usage(format!(
                 "cannot read the model description in the job's label {LABEL}: {problem}; use the \
                  version of Downpour that wrote it"
             ))
         };
-        // Parts that an older version wrote may follow a complete description.
-        let first = serde_json::Deserializer::from_str(&text).into_iter::<Map<_, _>>().next();
-        let description = first.transpose().map_err(|error| invalid(error.to_string()))?;
-        let description = Value::Object(description.unwrap_or_default());
+        let description = serde_json::from_str(label).map(Value::Object);
+        let description = description.map_err(|error| invalid(error.to_string()))?;
+        check_encoding(description["encoding"].as_u64().unwrap_or(1) as u32).map_err(invalid)?;
         let spec = serde_json::from_value::<Option<_>>(description["schema"].clone());
         let spec = spec.map_err(|error| invalid(error.to_string()))?;
-        let mut options = description["options"].as_object().cloned().unwrap_or_default();
-        if let Some(objective) = get(OBJECTIVE_LABEL) {
-            options.entry(OBJECTIVE_LABEL).or_insert(objective.into());
-        }
-        let encoding = serde_json::from_value::<Option<u32>>(description["encoding"].clone());
-        let encoding = encoding.map_err(|error| invalid(error.to_string()))?;
-        let schema = |spec| Schema::new(spec)?.with_default_encoding(encoding.unwrap_or(1));
         let model = ModelSpec {
             name: description["model"].as_str().filter(|name| !name.is_empty()).map(Into::into),
-            options,
-            schema: spec.map(schema).transpose()?,
+            options: description["options"].as_object().cloned().unwrap_or_default(),
+            schema: spec.map(Schema::new).transpose()?,
             check: description.get("check").cloned(),
         };
-        Ok(Self { label: label.into(), description, model, encoding })
-    }
-
-    fn encoding(&self) -> u32 {
-        self.encoding.unwrap_or(1)
-    }
-
-    fn differences(&self, given: &ModelSpec) -> Vec<String> {
-        let mut found = self.model.differences(given);
-        if let (false, None, Some(schema)) =
-            (self.label.is_empty(), &self.model.schema, &given.schema)
-        {
-            // Older versions stored only what an export needs.
-            found.extend(compare::inputs(&self.description, &describe::describe("", schema)));
-            found.extend(compare::encoding(self.encoding(), schema));
-        }
-        found
+        Ok(Self { label: label.into(), model })
     }
 
     fn check(&self, source: &str, given: &ModelSpec) -> Result<()> {
-        let differences = self.differences(given);
+        let differences = self.model.differences(given);
         if differences.is_empty() {
             return Ok(());
         }
@@ -129,16 +90,6 @@ impl ModelSpec {
         Ok(Stored::read(get)?.model)
     }
 
-    /// Like [`ModelSpec::from_labels`], but also returns the description, or null without one, and
-    /// the encoding.
-    pub(super) fn with_description<'a>(
-        get: impl Fn(&str) -> Option<&'a str>,
-    ) -> Result<(Self, Value, u32)> {
-        let stored = Stored::read(get)?;
-        let encoding = stored.encoding();
-        Ok((stored.model, stored.description, encoding))
-    }
-
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
     /// matched by name. Settings that may change between runs are ignored
     /// (`docs/reference/schema.md`).
@@ -153,7 +104,6 @@ impl ModelSpec {
         }
         if let (Some(old), Some(new)) = (&self.schema, &given.schema) {
             found.extend(compare::schemas(old, new));
-            found.extend(compare::encoding(old.encoding(), new));
         }
         found
     }
@@ -182,41 +132,6 @@ impl Job {
         Ok(self.stored_model()?.model)
     }
 
-    /// Returns the version of the rules by which values become this job's keys and numbers
-    /// (`docs/reference/schema.md`), as this process last saw it. It is that of the stored schema.
-    /// A new job starts with the newest, or with that of its warm start's source.
-    #[must_use]
-    pub fn encoding(&self) -> u32 {
-        self.inner.encoding.load(Ordering::Relaxed)
-    }
-
-    /// Returns `schema` with the job's [encoding](Job::encoding), unless it names one itself.
-    /// Training and evaluation loops do this themselves. Call it before reading data for this job
-    /// in any other way.
-    ///
-    /// # Errors
-    /// Fails if the coordinators are unreachable.
-    pub fn resolve_schema(&self, schema: &Schema) -> Result<Schema> {
-        Ok(schema.with_default_encoding(self.stored_model()?.encoding())?)
-    }
-
-    /// Reads the job's encoding, and records it if the job is new. `inherited` is that of the
-    /// source of an unfinished warm start.
-    pub(super) fn init_encoding(&self, inherited: Option<u32>) -> Result<()> {
-        let stored = self.fetch_model()?;
-        let is_new = stored.label.is_empty() && !self.has_variables();
-        if is_new && (stored.encoding.is_none() || inherited.is_some()) {
-            let text = inherited.unwrap_or(ENCODING_LATEST).to_string();
-            // A worker with the source overrides one without, but not the other way around.
-            let expected = inherited.is_none().then_some("");
-            let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-            let set = coordinators.label_job(job, ENCODING_LABEL, &text, expected);
-            self.cluster().block_on_interruptible(set)?;
-            self.fetch_model()?;
-        }
-        Ok(())
-    }
-
     /// Checks that `model` matches the stored one, and changes nothing. Training and evaluation
     /// loops check their schema themselves; call this first to fail before variables are defined.
     ///
@@ -237,9 +152,7 @@ impl Job {
             stored.check(&self.model_source(), model)?;
             let mut merged = stored.model.clone();
             merged.name = model.name.clone().or(merged.name);
-            if let Some(schema) = &model.schema {
-                merged.schema = Some(schema.with_default_encoding(stored.encoding())?);
-            }
+            merged.schema = model.schema.clone().or(merged.schema);
             merged.options.extend(model.options.clone());
             merged.check = merged.check.or_else(|| model.check.clone());
             if merged == stored.model {
@@ -249,7 +162,6 @@ impl Job {
             let swap = coordinators.label_job(job, LABEL, &text, Some(&stored.label));
             let (_, now) = self.cluster().block_on_interruptible(swap)?;
             stored = Stored::read(|key| (key == LABEL && !now.is_empty()).then_some(now.as_str()))?;
-            self.inner.encoding.store(stored.encoding(), Ordering::Relaxed);
             *self.inner.model.lock() = stored.clone();
             if now == text {
                 return Ok(());
@@ -318,9 +230,7 @@ impl Job {
 
     fn fetch_model(&self) -> Result<Stored> {
         let labels = self.status()?.labels;
-        let stored = Stored::read(|key| labels.get(key).map(String::as_str))?;
-        self.inner.encoding.store(stored.encoding(), Ordering::Relaxed);
-        Ok(stored)
+        Stored::read(|key| labels.get(key).map(String::as_str))
     }
 }
 
@@ -351,47 +261,18 @@ mod tests {
 
     #[test]
     fn model_is_stored_losslessly() {
-        let given = model(&format!("encoding = 2\n{SCHEMA}"));
+        let given = model(SCHEMA);
         let text = given.to_label().unwrap();
-        let stored = read(&[(LABEL, &text), ("features/1", "old part\"}")]).unwrap();
-        assert_eq!((stored.encoding(), stored.model), (2, given));
+        assert_eq!(read(&[(LABEL, &text)]).unwrap().model, given);
         assert!(read(&[(LABEL, &text[..50])]).is_err());
     }
 
     #[test]
-    fn job_without_an_encoding_keeps_encoding_1() {
-        let mut old: Value = serde_json::from_str(&model(SCHEMA).to_label().unwrap()).unwrap();
-        old.as_object_mut().unwrap().remove("encoding").unwrap();
-        let with_schema = old.to_string();
-        old.as_object_mut().unwrap().remove("schema").unwrap();
-        for text in [&with_schema, &old.to_string()] {
-            let stored = read(&[(LABEL, text)]).unwrap();
-            assert_eq!(stored.encoding(), 1);
-            assert!(stored.model.schema.iter().all(|it| it.spec().encoding == Some(1)));
-            assert_eq!(stored.differences(&model(SCHEMA)), [""; 0]);
-            let [found] = &stored.differences(&model(&format!("encoding = 2\n{SCHEMA}")))[..]
-            else {
-                panic!("expected one difference");
-            };
-            assert!(found.starts_with("`encoding` was 1 and is 2"), "{found}");
+    fn other_encodings_are_refused_by_name() {
+        let text = model(SCHEMA).to_label().unwrap();
+        for old in [r#""encoding":1,"#, ""] {
+            let error = read(&[(LABEL, &text.replace(r#""encoding":2,"#, old))]).unwrap_err();
+            assert!(error.to_string().contains("encoding 1 is not supported"), "{error}");
         }
-        assert_eq!(read(&[]).unwrap().encoding(), 1);
-        assert_eq!(read(&[(ENCODING_LABEL, "2")]).unwrap().encoding(), 2);
-    }
-
-    #[test]
-    fn description_from_an_older_version_is_compared() {
-        let text = r#"{"features":[{"column":"a","name":"a","pool":"sum","salt":"a","table":"a"}],
-            "labels":["y"],"missing":[],"model":"deepfm",
-            "numbers":[{"column":"x","default":0.0,"log":false,"mean":38.6,"std":1.0}]}"#;
-        let (first, second) = text.split_at(40);
-        let labels = [(LABEL, first), ("features/1", second), ("objective", "regression")];
-        let stored = read(&labels).unwrap();
-        assert_eq!(stored.model.options["objective"], "regression");
-        let schema = "dim = 4\n[[key]]\ncolumn = 'a'\n[[number]]\ncolumn = 'x'\nmean = 38.6\n\
-            [[label]]\ncolumn = 'y'";
-        assert_eq!(stored.differences(&model(schema)), [""; 0]);
-        let changed = model(&schema.replace("38.6", "1.5"));
-        assert_eq!(stored.differences(&changed), ["in number `x`, `mean` was 38.6 and is 1.5"]);
     }
 }

@@ -86,7 +86,6 @@ pub struct SavedModel {
     cluster: Cluster,
     name: String,
     model: ModelSpec,
-    encoding: u32,
     /// The description of the inputs (`docs/reference/export-format.md`), or null.
     description: Value,
     variables: BTreeMap<String, SavedVariable>,
@@ -114,12 +113,6 @@ impl SavedModel {
         &self.model
     }
 
-    /// Returns the model's [encoding](super::Job::encoding).
-    #[must_use]
-    pub fn encoding(&self) -> u32 {
-        self.encoding
-    }
-
     /// Returns the variables by name.
     #[must_use]
     pub fn variables(&self) -> &BTreeMap<String, SavedVariable> {
@@ -128,10 +121,6 @@ impl SavedModel {
 
     pub(super) fn is_job(&self, name: &str) -> bool {
         matches!(&self.storage, Storage::Job(session) if session.state().view.spec.name == name)
-    }
-
-    pub(super) fn description(&self) -> &Value {
-        &self.description
     }
 
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.

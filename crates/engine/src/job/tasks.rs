@@ -460,11 +460,10 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
 }
 
 /// Keeps the job's data ID if it stands for the same rows, which would otherwise be trained again.
-/// It may name another table version, or come from a release whose IDs covered only the task list
-/// and are a prefix of the current ID.
+/// It may name another table version.
 fn with_known_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Plan {
     if let Some(existing) = known.and_then(|known| known.plan.as_ref())
-        && plan.data.starts_with(unversioned(&existing.data))
+        && unversioned(&plan.data) == unversioned(&existing.data)
     {
         plan.data.clone_from(&existing.data);
     }
@@ -502,9 +501,9 @@ mod tests {
     }
 
     #[test]
-    fn job_with_legacy_data_id_is_recognized() {
+    fn same_rows_at_another_table_version_keep_the_data_id() {
         let now = plan_of("1,0\n2,1\n", 1).unwrap();
-        let before = Plan { data: now.data[..16].into(), ..now.clone() };
+        let before = Plan { data: format!("{}@3", now.data), ..now };
         let existing = v1::TaskQueueView::from(&TaskQueue::new(before.clone(), 1));
         assert_eq!(with_known_data_id(now.clone(), Some(&existing)), before);
         let over = v1::TaskQueueView { epoch: 1, pending: 0, ..existing };

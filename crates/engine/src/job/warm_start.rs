@@ -135,10 +135,9 @@ impl JobBuilder {
         self
     }
 
-    /// Checks the warm start before the job is created or replaced. Returns the source's encoding
-    /// if the warm start is still to be done.
-    pub(super) fn check_warm_start(&self) -> Result<Option<u32>> {
-        let Some(warm_start) = &self.warm_start else { return Ok(None) };
+    /// Checks the warm start before the job is created or replaced.
+    pub(super) fn check_warm_start(&self) -> Result<()> {
+        let Some(warm_start) = &self.warm_start else { return Ok(()) };
         let coordinators = self.cluster.coordinators();
         if !self.start_over {
             let status = self.cluster.block_on_interruptible(async {
@@ -150,7 +149,7 @@ impl JobBuilder {
             })?;
             if warm_start.is_done(&self.name, status.as_ref())? {
                 tracing::info!(source = warm_start.source, "the job has finished its warm start");
-                return Ok(None);
+                return Ok(());
             }
         }
         let source = self.cluster.saved_model(&warm_start.source)?;
@@ -164,7 +163,7 @@ impl JobBuilder {
         if let Some((model, variables)) = &warm_start.expected {
             Plan::new(warm_start, &source, model, variables)?;
         }
-        Ok(Some(source.encoding()))
+        Ok(())
     }
 }
 

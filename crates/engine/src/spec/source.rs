@@ -157,8 +157,6 @@ impl Source for Paths {
     }
 
     fn check(&self, schema: &Schema, options: CheckOptions) -> Result<Arc<DataCheck>> {
-        // A schema is the same whether it names its encoding or not.
-        let schema = &schema.with_default_encoding(schema.encoding())?;
         let is_same = |it: &&Arc<DataCheck>| (it.schema(), it.options()) == (schema, options);
         if let Some(known) = self.checks.lock().iter().find(is_same) {
             return Ok(known.clone());

@@ -133,7 +133,6 @@ struct Inner {
     dim: u32,
     id: downpour_core::id::VariableId,
     arrangement: Arrangement,
-    encoding: u32,
 }
 
 impl TableHandle {
@@ -142,9 +141,8 @@ impl TableHandle {
         dim: u32,
         id: downpour_core::id::VariableId,
         arrangement: Arrangement,
-        encoding: u32,
     ) -> Self {
-        Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement, encoding }) }
+        Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement }) }
     }
 
     /// Returns the table's name.
@@ -174,6 +172,6 @@ impl TableHandle {
     pub fn key(&self, value: impl AsRef<[u8]>) -> u64 {
         let (salt, value) = (Salt::new(self.name()), value.as_ref());
         // A value that a loop skips or rejects has no trained row, so any key will do.
-        salt.encode(value, self.inner.encoding).ok().flatten().unwrap_or_else(|| salt.key(value))
+        salt.encode(value).ok().flatten().unwrap_or_else(|| salt.key(value))
     }
 }

@@ -67,8 +67,8 @@ fn list_fails_for_a_job_without_checkpoints() {
     assert!(stderr.contains("no checkpoints found for job \"nobody\""), "{stderr}");
 }
 
-/// The fixture holds a full and an incremental checkpoint of a synchronous job, and their export,
-/// as written before the stored fields were renamed in the code. Never regenerate it.
+/// The fixture holds a full and an incremental checkpoint of a synchronous job, and the weights
+/// of their export. From the first release on it must stay readable, so never regenerate it then.
 #[test]
 fn format_1_checkpoints_still_restore() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-1");

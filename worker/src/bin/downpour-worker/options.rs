@@ -94,9 +94,6 @@ pub(crate) struct Options {
     /// Model to use; see `downpour-worker models` [default: the job's model]
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,
-    /// No longer supported; accepted only to explain what replaces it
-    #[arg(long, hide = true, value_name = "FILE", help_heading = "Model")]
-    pub(crate) model_file: Option<PathBuf>,
     /// Schema file (TOML) that maps columns to features and labels [default: the job's schema]
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) schema: Option<PathBuf>,
@@ -202,8 +199,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Data")]
     pub(crate) allow_unlearnable: Option<bool>,
     /// Batch size, in samples [default: 1024]
-    #[arg(long, alias = "batch", value_name = "ROWS", help_heading = "Data")]
-    #[serde(alias = "batch")]
+    #[arg(long, value_name = "ROWS", help_heading = "Data")]
     pub(crate) batch_size: Option<usize>,
     /// Number of training epochs [default: 1]
     #[arg(long, help_heading = "Data")]
@@ -222,8 +218,7 @@ pub(crate) struct Options {
     /// Maximum number of steps in flight. With 1, each step sees the previous step's update. Above
     /// 1, communication overlaps computation, and the worker prefetches only as far as the network
     /// latency requires [default: 1]
-    #[arg(long, alias = "depth", help_heading = "Run")]
-    #[serde(alias = "depth")]
+    #[arg(long, help_heading = "Run")]
     pub(crate) pipeline_depth: Option<usize>,
     /// Serialize pulls and pushes. Slower, but makes a seeded single-worker run reproducible at any
     /// pipeline depth, not only at depth 1 [default: false]
@@ -357,15 +352,8 @@ pub(crate) enum OnNonFinite {
 }
 
 impl Options {
-    /// Fills the options that no flag has set from the `--config` file, and rejects those that are
-    /// no longer supported.
+    /// Fills the options that no flag has set from the `--config` file.
     pub(crate) fn with_file(self) -> anyhow::Result<Self> {
-        let options = self.merge_file()?;
-        reject_torchscript(options.model_file.is_some(), options.model.as_deref())?;
-        Ok(options)
-    }
-
-    fn merge_file(self) -> anyhow::Result<Self> {
         let Some(path) = &self.config else { return Ok(self) };
         let config_error = |error: String| Usage(format!("--config {}: {error}", path.display()));
         let text =
@@ -391,16 +379,6 @@ impl Options {
     pub(crate) fn seed(&self) -> u64 {
         self.seed.unwrap_or(0)
     }
-}
-
-/// Fails for `--model-file` and for the model `script`, which earlier versions stored with jobs.
-pub(crate) fn reject_torchscript(has_file: bool, model: Option<&str>) -> Result<(), Usage> {
-    if has_file || model == Some("script") {
-        let message = "TorchScript models (--model-file, --model script) are no longer supported; \
-             train and evaluate PyTorch models with the Python SDK (docs/guides/python-sdk.md)";
-        return Err(Usage(message.into()));
-    }
-    Ok(())
 }
 
 /// Returns the value of a required option, or a usage error that names `flag`.
@@ -480,10 +458,9 @@ mod tests {
     }
 
     #[test]
-    fn config_file_accepts_the_short_key_names() {
-        let flags = Options { batch_size: Some(32), ..Options::default() };
-        let merged = merged("batch = 64\ndepth = 2\n", flags).unwrap();
-        assert_eq!((merged.batch_size, merged.pipeline_depth), (Some(32), Some(2)));
+    fn config_file_refuses_abbreviated_keys() {
+        let error = merged("batch = 64\n", Options::default()).unwrap_err();
+        assert!(format!("{error:#}").contains("unknown field `batch`"), "{error:#}");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tch::Device;
 use tch::nn::VarStore;
 
 use crate::data::Data;
-use crate::options::{Options, Usage, parsed, reject_torchscript, required};
+use crate::options::{Options, Usage, parsed, required};
 use crate::train::root_cause;
 
 /// The state shared by training and evaluation.
@@ -55,7 +55,7 @@ struct LocalSetup {
 }
 
 impl LocalSetup {
-    /// An open `job` supplies the schema if the options name none, and its encoding.
+    /// An open `job` supplies the schema if the options name none.
     fn new(options: &Options, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
         let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
         let stored = job.map(Job::model).transpose()?.unwrap_or_default();
@@ -63,7 +63,6 @@ impl LocalSetup {
             (None, Some(stored)) => stored,
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
-        let schema = job.map(|job| job.resolve_schema(&schema)).transpose()?.unwrap_or(schema);
         let schema = match options.objective.map(Objective::from) {
             // This is the default already. Writing it out would change the stored schema.
             None | Some(Objective::Binary) => schema,
@@ -167,13 +166,9 @@ impl Setup {
         let job = open(&cluster, name, options, purpose, checked.as_ref())
             .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
-        reject_torchscript(false, stored.name.as_deref())?;
         let (given, options) = (options, &options.with_stored(&stored));
         let local = match checked {
-            Some(local)
-                if given.model_options(local.kind) == options.model_options(local.kind)
-                    && local.schema.encoding() == job.encoding() =>
-            {
+            Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
                 local
             }
             _ => check(options, Some(&job))?,
@@ -207,11 +202,6 @@ impl Setup {
         }
         job.check_model(&model)?;
         let stored = job.model()?;
-        if purpose == Purpose::Train && stored.name.is_some() && stored.schema.is_none() {
-            // Older versions did not store the dimensions, so only the variables show them.
-            tables(job, &schema, kind, options, Purpose::Evaluate)?;
-            job.existing_dense(DENSE_PREFIX, &vars)?;
-        }
         let tables = tables(job, &schema, kind, options, purpose)?;
         let builtin = match predictor {
             Some(model) => BuiltinModel::Predictor {
@@ -224,7 +214,7 @@ impl Setup {
             Purpose::Train => {
                 job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
                 options.declare_overrides(job)?;
-                if stored.name.is_none() || stored.schema.is_none() {
+                if stored.name.is_none() {
                     job.store_model(&model)?;
                 }
             }

@@ -7,7 +7,7 @@ use super::{Case, assert_contains};
 const TRAIN: &str = "downpour-worker train --config run.toml --train day1.csv --test test.csv";
 /// The options of `run.toml` as flags.
 const FLAGS: &str = "--job early-stop --shards 4 --schema schema.toml --model deepfm --hidden 32 \
-    --batch 32 --epochs 60 --lr-dense 0.03 --lr-table 0.2 --eval-every 13steps --eval-data \
+    --batch-size 32 --epochs 60 --lr-dense 0.03 --lr-table 0.2 --eval-every 13steps --eval-data \
     test.csv --patience 5 --train day1.csv --test test.csv";
 const LOCAL: &str = "psctl local --coordinators 1 --servers 1 --replicas 1";
 /// The AUC after 13 steps. Other processors may round differently.
@@ -105,7 +105,7 @@ fn stop_inside_tasks_restores_the_model_that_was_scored() {
     for part in 0..9 {
         case.write(&format!("part-{part}.csv"), &format!("{header}\n{}", rows.repeat(50)));
     }
-    let flags = FLAGS.replace("day1.csv", "part-*.csv --shuffle-rows 0 --depth 2");
+    let flags = FLAGS.replace("day1.csv", "part-*.csv --shuffle-rows 0 --pipeline-depth 2");
     let report = case.ok(&format!("{LOCAL} --workers 3 -o json -- train {flags}")).json();
     assert_eq!(report["test_auc"], report["validation"]["best"]["value"]);
     assert_eq!(report["validation"]["stopped_early"], true);

@@ -10,14 +10,13 @@ use arrow_schema::{DataType, Field, Fields, TimeUnit};
 
 use super::{Column, Fault, INT128, Text, UINT128, Values, Vector, Width};
 use crate::encode::canonical::Moment;
-use crate::encode::rules::Rules;
+use crate::encode::rules::{PLAIN, Rules};
 
 const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
 
 impl<'a> Column<'a> {
     /// Wraps `array`, which `field` describes. Fails if the type is not supported.
     pub(crate) fn new(field: &Field, array: &'a ArrayRef, rules: &'a Rules) -> Result<Self, Fault> {
-        let exact = rules.canonical;
         let list = |item: &Field, offsets, items: &'a ArrayRef| match item.data_type() {
             DataType::Struct(fields) if !is_vector(fields) => {
                 Err(name_a_field("a list of structs", field, fields))
@@ -34,14 +33,12 @@ impl<'a> Column<'a> {
             DataType::LargeBinary => text(array.as_binary::<i64>().iter()),
             DataType::Utf8View => text(array.as_string_view().iter()),
             DataType::BinaryView => text(array.as_binary_view().iter()),
-            DataType::FixedSizeBinary(16)
-                if exact && field.extension_type_name() == Some("arrow.uuid") =>
-            {
+            DataType::FixedSizeBinary(16) if field.extension_type_name() == Some("arrow.uuid") => {
                 let values = array.as_fixed_size_binary().iter();
                 Values::Uuid(values.map(Option::unwrap_or_default).collect())
             }
             DataType::FixedSizeBinary(16)
-                if exact && matches!(field.extension_type_name(), Some(INT128 | UINT128)) =>
+                if matches!(field.extension_type_name(), Some(INT128 | UINT128)) =>
             {
                 let is_signed = field.extension_type_name() == Some(INT128);
                 let integer = |bytes: Option<&[u8]>| {
@@ -51,7 +48,7 @@ impl<'a> Column<'a> {
                 };
                 Values::Decimal(array.as_fixed_size_binary().iter().map(integer).collect(), 0)
             }
-            DataType::Duration(unit) if exact => {
+            DataType::Duration(unit) => {
                 let (data, per_second) = (array.to_data(), ticks_per_second(*unit) as f64);
                 let ticks = &data.buffer::<i64>(0)[..array.len()];
                 Values::Float(
@@ -60,12 +57,7 @@ impl<'a> Column<'a> {
                 )
             }
             DataType::FixedSizeBinary(_) => text(array.as_fixed_size_binary().iter()),
-            DataType::Boolean if exact => {
-                Values::Boolean(array.as_boolean().values().iter().collect())
-            }
-            DataType::Boolean => {
-                Values::Signed(array.as_boolean().values().iter().map(i64::from).collect())
-            }
+            DataType::Boolean => Values::Boolean(array.as_boolean().values().iter().collect()),
             DataType::Int8 => Values::Signed(widen::<types::Int8Type, _>(array).into()),
             DataType::Int16 => Values::Signed(widen::<types::Int16Type, _>(array).into()),
             DataType::Int32 => Values::Signed(widen::<types::Int32Type, _>(array).into()),
@@ -74,35 +66,29 @@ impl<'a> Column<'a> {
             DataType::UInt16 => Values::Signed(widen::<types::UInt16Type, _>(array).into()),
             DataType::UInt32 => Values::Signed(widen::<types::UInt32Type, _>(array).into()),
             DataType::UInt64 => Values::Unsigned(borrow::<types::UInt64Type>(array)),
-            // Encoding 1 treats every float as a 64-bit one.
-            DataType::Float16 => Values::Float(
-                widen::<types::Float16Type, _>(array).into(),
-                if exact { Width::Half } else { Width::Double },
-            ),
-            DataType::Float32 => Values::Float(
-                widen::<types::Float32Type, _>(array).into(),
-                if exact { Width::Single } else { Width::Double },
-            ),
+            DataType::Float16 => {
+                Values::Float(widen::<types::Float16Type, _>(array).into(), Width::Half)
+            }
+            DataType::Float32 => {
+                Values::Float(widen::<types::Float32Type, _>(array).into(), Width::Single)
+            }
             DataType::Float64 => Values::Float(borrow::<types::Float64Type>(array), Width::Double),
             DataType::Date32 => {
                 let days: Vec<i64> = widen::<types::Date32Type, _>(array);
                 let midnight = |day: &i64| Moment::from_ticks(day * 86_400, 1, true);
-                match exact {
-                    true => Values::Moment(days.iter().map(midnight).collect()),
-                    false => Values::Signed(days.into()),
-                }
+                Values::Moment(days.iter().map(midnight).collect())
             }
-            DataType::Date64 => moments(array, TimeUnit::Millisecond, true, exact),
-            DataType::Timestamp(unit, _) => moments(array, *unit, true, exact),
-            DataType::Time32(unit) | DataType::Time64(unit) => moments(array, *unit, false, exact),
+            DataType::Date64 => moments(array, TimeUnit::Millisecond, true),
+            DataType::Timestamp(unit, _) => moments(array, *unit, true),
+            DataType::Time32(unit) | DataType::Time64(unit) => moments(array, *unit, false),
             DataType::Decimal32(_, scale) => {
-                decimals(widen::<types::Decimal32Type, _>(array), *scale, exact)
+                decimals(widen::<types::Decimal32Type, _>(array), *scale)
             }
             DataType::Decimal64(_, scale) => {
-                decimals(widen::<types::Decimal64Type, _>(array), *scale, exact)
+                decimals(widen::<types::Decimal64Type, _>(array), *scale)
             }
             DataType::Decimal128(_, scale) => {
-                decimals(widen::<types::Decimal128Type, _>(array), *scale, exact)
+                decimals(widen::<types::Decimal128Type, _>(array), *scale)
             }
             DataType::Decimal256(_, scale) => {
                 Values::Decimal(widen::<types::Decimal256Type, _>(array), *scale)
@@ -143,19 +129,18 @@ impl<'a> Column<'a> {
                 Values::Map {
                     offsets: offsets(map.value_offsets()),
                     keys: Box::new(Column::new(key, map.keys(), rules)?),
-                    values: Box::new(Column::new(value, map.values(), rules.without_missing())?),
+                    values: Box::new(Column::new(value, map.values(), &PLAIN)?),
                 }
             }
             DataType::Struct(fields) if is_vector(fields) => {
-                let part = |at: usize| {
-                    Column::new(&fields[at], array.as_struct().column(at), rules.without_missing())
-                };
+                let part =
+                    |at: usize| Column::new(&fields[at], array.as_struct().column(at), &PLAIN);
                 let (kind, size, indices, values) = (part(0)?, part(1)?, part(2)?, part(3)?);
                 Values::Vector(Box::new(Vector { kind, size, indices, values }))
             }
             DataType::Struct(fields) => return Err(name_a_field("a struct", field, fields)),
             DataType::Null => Values::AllNull,
-            DataType::Interval(_) | DataType::Duration(_) => {
+            DataType::Interval(_) => {
                 return Err("it is a time interval, which is not supported; convert it to a \
                             number, such as seconds"
                     .into());
@@ -203,16 +188,13 @@ fn widen<T: ArrowPrimitiveType<Native: Into<W>>, W>(array: &ArrayRef) -> Vec<W> 
     array.as_primitive::<T>().values().iter().map(|x| (*x).into()).collect()
 }
 
-/// Converts times that are counted in `unit`. Encoding 1 uses the stored integers.
-fn moments(array: &ArrayRef, unit: TimeUnit, has_date: bool, exact: bool) -> Values<'static> {
+/// Converts times that are counted in `unit`.
+fn moments(array: &ArrayRef, unit: TimeUnit, has_date: bool) -> Values<'static> {
     let (data, rows) = (array.to_data(), array.len());
     let ticks: Vec<i64> = match array.data_type() {
         DataType::Time32(_) => data.buffer::<i32>(0)[..rows].iter().map(|x| (*x).into()).collect(),
         _ => data.buffer::<i64>(0)[..rows].to_vec(),
     };
-    if !exact {
-        return Values::Signed(ticks.into());
-    }
     let per_second = ticks_per_second(unit);
     Values::Moment(ticks.iter().map(|it| Moment::from_ticks(*it, per_second, has_date)).collect())
 }
@@ -226,16 +208,11 @@ fn ticks_per_second(unit: TimeUnit) -> i64 {
     }
 }
 
-/// Uses integers if the scale is 0 and all values fit in `i64`. Encoding 1 rounds other decimals
-/// to floats.
-fn decimals(values: Vec<i128>, scale: i8, exact: bool) -> Values<'static> {
+/// Uses integers if the scale is 0 and all values fit in `i64`.
+fn decimals(values: Vec<i128>, scale: i8) -> Values<'static> {
     let integers = (scale == 0).then(|| values.iter().map(|x| i64::try_from(*x).ok()).collect());
     match integers.flatten() {
         Some(integers) => Values::Signed(Cow::Owned(integers)),
-        None if exact => Values::Decimal(values.into_iter().map(i256::from_i128).collect(), scale),
-        None => {
-            let floats = values.iter().map(|x| *x as f64 / 10f64.powi(scale.into()));
-            Values::Float(floats.collect(), Width::Double)
-        }
+        None => Values::Decimal(values.into_iter().map(i256::from_i128).collect(), scale),
     }
 }

@@ -156,7 +156,7 @@ fn list<S: AsRef<str>>(
 ) -> Result<Listing> {
     let expected = Expected { inputs, partial, labels: schema.label_columns() };
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    Listing::new(paths, file, schema.encoding(), Vec::new(), Some(&expected))
+    Listing::new(paths, file, Vec::new(), Some(&expected))
 }
 
 impl Files {
@@ -167,7 +167,7 @@ impl Files {
             (Some(table), _) => table.fields.clone(),
             (None, Content::Parquet { .. }) if !keep.is_empty() => {
                 let handle = self.listing.storage.open(&file.found.object)?;
-                Footer::read(file.path(), &handle, self.listing.encoding)?.declared_fields()
+                Footer::read(file.path(), &handle)?.declared_fields()
             }
             _ => Fields::empty(),
         };

@@ -33,40 +33,16 @@ pub(super) fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
     (old != new).then(|| format!("`--{name}` was {} and is {}", text(old), text(new)))
 }
 
-/// Describes the change of encoding, if any. A schema that names none takes the `old` one.
-pub(crate) fn encoding(old: u32, new: &Schema) -> Option<String> {
-    let new = new.spec().encoding.filter(|new| *new != old)?;
-    Some(format!(
-        "`encoding` was {old} and is {new}, which changes the keys of booleans, times and other \
-         values (remove `encoding` from the schema to keep {old}; to migrate, warm-start a new \
-         job with --warm-start-variables '*')"
-    ))
-}
-
-/// Lists the differences between two schemas, except for the [`encoding`].
+/// Lists the differences between two schemas.
 pub(super) fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
     inputs(&resolved(old), &resolved(new))
 }
 
 /// Returns the inputs of an old and a new model in the form that [`inputs`] compares, or nulls if
-/// those of either are unknown. `description` is the old model's stored description.
-pub(crate) fn comparable(old: &ModelSpec, description: &Value, new: &ModelSpec) -> [Value; 2] {
+/// those of either are unknown.
+pub(crate) fn comparable(old: &ModelSpec, new: &ModelSpec) -> [Value; 2] {
     match (&old.schema, &new.schema) {
         (Some(old), Some(new)) => [resolved(old), resolved(new)],
-        // Older versions stored only what an export needs, and one objective for all labels.
-        (None, Some(new)) if description["features"].is_array() => {
-            let objective = old.options.get("objective");
-            [description.clone(), describe::describe("", new)].map(|mut it| {
-                let label = |(index, name): (usize, &Value)| {
-                    let objective = it["objectives"].get(index).or(objective);
-                    json!({"name": name, "objective": objective.and_then(Value::as_str).unwrap_or("binary")})
-                };
-                let names = it["labels"].as_array().into_iter().flatten();
-                let labels = names.enumerate().map(label).collect();
-                it["labels"] = labels;
-                it
-            })
-        }
         _ => [Value::Null, Value::Null],
     }
 }
@@ -198,7 +174,7 @@ fn resolved(schema: &Schema) -> Value {
         "numbers": numbers.collect::<Vec<_>>(),
         "labels": labels.collect::<Vec<_>>(),
         "missing": spec.missing,
-        "settings": without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing", "encoding"]].concat()),
+        "settings": without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing"]].concat()),
     })
 }
 

@@ -125,16 +125,11 @@ impl Cluster {
     ) -> Result<SavedModel> {
         let label = |key: &str| labels.get(key).map(String::as_str);
         warm_start::require_finished(&name, label)?;
-        let (model, description, encoding) = ModelSpec::with_description(label)?;
-        Ok(SavedModel {
-            cluster: self.clone(),
-            name,
-            model,
-            encoding,
-            description,
-            variables,
-            storage,
-        })
+        let model = ModelSpec::from_labels(label)?;
+        let description = label("features/0")
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default();
+        Ok(SavedModel { cluster: self.clone(), name, model, description, variables, storage })
     }
 }
 

@@ -31,16 +31,12 @@ impl Plan {
         model: &ModelSpec,
         variables: &BTreeMap<String, VariableShape>,
     ) -> Result<Self> {
-        let [was, is] = compare::comparable(source.model(), source.description(), model);
+        let [was, is] = compare::comparable(source.model(), model);
         let saved = source.variables().iter().map(|(name, it)| (name.clone(), it.shape.clone()));
         let saved = saved.collect();
         let old = Model { spec: source.model(), inputs: was, variables: &saved };
         let new = Model { spec: model, inputs: is, variables };
-        // Selecting variables is the way to migrate to another encoding.
-        let is_selected = warm_start.variables.iter().any(|pattern| !pattern.starts_with('!'));
-        let schema = model.schema.as_ref().filter(|_| !is_selected);
-        let encoding = schema.and_then(|schema| compare::encoding(source.encoding(), schema));
-        encoding.map_or_else(|| Self::between(warm_start, &old, &new), Err).map_err(|problem| {
+        Self::between(warm_start, &old, &new).map_err(|problem| {
             Error::usage(format!("cannot warm-start from {}: {problem}", source.name()))
         })
     }
@@ -165,8 +161,8 @@ fn mapping(
 
 /// Describes how the inputs of two models derive different keys for a table, if they do.
 fn changed_keys(table: &str, old: &Value, new: &Value) -> Option<String> {
-    /// The settings that determine keys. Older descriptions have `bucket` and `cross`.
-    const SETTINGS: [&str; 6] = ["raw", "salt", "boundaries", "columns", "bucket", "cross"];
+    /// The settings that determine keys.
+    const SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
     let [old, new] = [old, new].map(|inputs| {
         let features = inputs["features"].as_array().into_iter().flatten();
         features.filter(|feature| feature["table"] == table).collect::<Vec<_>>()

@@ -1,7 +1,6 @@
 use downpour_data::Schema;
 
 use super::*;
-use crate::job::describe::describe;
 
 const SCHEMA: &str = "dim = 1\n[[key]]\ncolumns = ['a', 'b']\n[[number]]\ncolumn = 'x'\n\
     [[number]]\ncolumn = 'z'\n[[label]]\ncolumn = 'click'\n[[label]]\ncolumn = 'buy'";
@@ -29,8 +28,7 @@ fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
 }
 
 fn plan(warm_start: &WarmStart, old: &Fixture, new: &Fixture) -> std::result::Result<Plan, String> {
-    let description = describe("", &Schema::parse(SCHEMA).unwrap());
-    let [was, is] = compare::comparable(&old.0, &description, &new.0);
+    let [was, is] = compare::comparable(&old.0, &new.0);
     let old = Model { spec: &old.0, inputs: was, variables: &old.1 };
     Plan::between(warm_start, &old, &Model { spec: &new.0, inputs: is, variables: &new.1 })
 }
@@ -43,7 +41,6 @@ fn fresh(plan: &Plan) -> String {
 fn weights_of_changed_inputs_and_labels_start_fresh() {
     let (inputs, outputs) = ("deep.0.weight numbers", "deep.1.bias deep.1.weight numbers");
     let current = model("deepfm", SCHEMA, &[3]);
-    let legacy = (ModelSpec { schema: None, ..current.0.clone() }, current.1.clone());
     for ((old, new), expected, reason) in [
         (("'buy'", "'buy'\nloss_weight = 2"), "", ""),
         (SWAP_LABELS, outputs, "the order of the labels"),
@@ -55,11 +52,9 @@ fn weights_of_changed_inputs_and_labels_start_fresh() {
         (("'b']", "'b']\npool = 'mean'"), "deep.0.weight", "`pool` was"),
     ] {
         let target = model("deepfm", &SCHEMA.replace(old, new), &[3]);
-        for source in [&current, &legacy] {
-            let plan = plan(&WarmStart::default(), source, &target).unwrap();
-            assert_eq!(fresh(&plan), expected, "{new}");
-            assert!(plan.fresh.values().all(|it| it.contains(reason)), "{:?}", plan.fresh);
-        }
+        let plan = plan(&WarmStart::default(), &current, &target).unwrap();
+        assert_eq!(fresh(&plan), expected, "{new}");
+        assert!(plan.fresh.values().all(|it| it.contains(reason)), "{:?}", plan.fresh);
     }
 }
 
@@ -108,7 +103,6 @@ fn only_settings_that_change_keys_are_refused() {
     const SCHEMA: &str = "dim = 4\n[[key]]\ncolumn = 'a'\ntable = 't'\n[[bucket]]\ncolumn = 'x'\n\
         boundaries = [1]\n[[cross]]\ncolumns = ['a', 'x_bucket']\nname = 'ax'";
     let spec = |text: &str| ModelSpec { schema: Schema::parse(text).ok(), ..ModelSpec::default() };
-    let description = describe("", &Schema::parse(SCHEMA).unwrap());
     for (table, old, new, expected) in [
         ("t", "'t'", "'t'\nsalt = 'v2'", Some(r#"`salt` was "t" and is "v2""#)),
         ("t", "'t'", "'t'\nraw = true", Some("`raw` was unset and is true")),
@@ -120,12 +114,9 @@ fn only_settings_that_change_keys_are_refused() {
         ("t", "'t'", "'t'\nname = 'b'\npool = 'mean'", None),
         ("t", "'t'", "'t'\n[[key]]\ncolumn = 'c'\ntable = 't'\nsalt = 'c'", None),
     ] {
-        let [found, in_legacy] = [spec(SCHEMA), ModelSpec::default()].map(|source| {
-            let target = spec(&SCHEMA.replace(old, new));
-            let [was, is] = compare::comparable(&source, &description, &target);
-            changed_keys(table, &was, &is)
-        });
-        assert_eq!([found.is_some(), in_legacy.is_some()], [expected.is_some(); 2], "{new}");
+        let [was, is] = compare::comparable(&spec(SCHEMA), &spec(&SCHEMA.replace(old, new)));
+        let found = changed_keys(table, &was, &is);
+        assert_eq!(found.is_some(), expected.is_some(), "{new}");
         assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{new}");
     }
 }
