@@ -16,6 +16,7 @@ pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
         Error::Usage(_) | Error::Data(downpour_data::Error::Schema(_)) => "UsageError",
         Error::Data(_) => "DataError",
         Error::Checkpoint(_) => "CheckpointError",
+        Error::Model(_) => "ModelError",
         Error::NonFinite(_) => "NonFiniteError",
         Error::JobRolledBack => "RolledBackError",
         Error::Stopped => return exception(py, "ClosedError", "the job was closed".into()),

@@ -78,6 +78,7 @@ pub use downpour_engine::{
     Schedule, Schema, Sgd, Source, Staleness, StartPosition, Storage, Table, TableHandle, Targets,
     Transport, Validation, ValidationSummary, WarmStart,
 };
+pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;
 pub use grads::{Gradient, Grads};

@@ -25,6 +25,9 @@ pub enum Error {
     /// A checkpoint could not be read.
     #[error(transparent)]
     Checkpoint(#[from] downpour_checkpoint::Error),
+    /// A stored model could not be read.
+    #[error(transparent)]
+    Model(#[from] downpour_model::Error),
     /// An argument is invalid, or the API was used incorrectly.
     #[error("{0}")]
     Usage(String),

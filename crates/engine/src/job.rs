@@ -3,10 +3,10 @@
 mod admin;
 mod best;
 mod cluster;
-mod describe;
 mod every;
 mod import;
 mod in_flight;
+mod labels;
 mod model;
 mod optimizers;
 mod resume;
@@ -33,6 +33,7 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
+use downpour_model::labels::STARTED_OVER;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -41,10 +42,10 @@ use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
 use best::Sessions;
 pub use cluster::Cluster;
+pub use downpour_model::ModelSpec;
 pub use every::Every;
 pub use import::{Import, ImportOptions};
 pub(crate) use in_flight::{InFlight, InFlightGuard};
-pub use model::ModelSpec;
 pub use optimizers::why_untrainable;
 pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
@@ -266,9 +267,6 @@ impl JobBuilder {
                 }
                 opened => opened?,
             };
-            if self.start_over && self.worker == 0 {
-                resume::mark_reset(coordinators, session.job(), session.id()).await?;
-            }
             Ok::<_, ClientError>(session)
         };
         // This can take minutes if shards are loaded from a checkpoint.
@@ -293,6 +291,10 @@ impl JobBuilder {
             warnings: Warnings::default(),
         };
         let job = Job { inner: Arc::new(inner) };
+        if self.start_over && self.worker == 0 {
+            // The other workers wait for this label before they join.
+            job.labels().set(STARTED_OVER, Some(&job.session().id().0))?;
+        }
         job.announce_warm_start()?;
         Ok(job)
     }
@@ -331,7 +333,7 @@ struct Inner {
     checkpoints: Option<Checkpoints>,
     warm_start: Option<WarmStart>,
     /// The stored model, as last seen.
-    model: Mutex<model::Stored>,
+    model: Mutex<Option<ModelSpec>>,
     /// Set if the job exists only to evaluate a checkpoint.
     temporary: OnceLock<temporary::TemporaryJob>,
     bindings: Mutex<Bindings>,

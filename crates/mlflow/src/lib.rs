@@ -14,5 +14,5 @@ mod client;
 mod registry;
 
 pub use batch::now_ms;
-pub use client::{Client, Error, JOB_TAG, KEY_LABEL, KEY_TAG, Run};
+pub use client::{Client, Error, JOB_TAG, KEY_TAG, Run};
 pub use registry::{Model, Origin, Registered, Registry, UploadProgress, parse_alias, parse_name};

@@ -6,59 +6,36 @@
 
 use std::collections::BTreeMap;
 
-use downpour_data::{Feature, Objective, Schema, Spec};
-use serde::Deserialize as _;
-use serde_json::Value;
+use downpour_data::{Feature, Objective, Schema};
+use downpour_model::{BuiltIn, Kind, ModelSpec};
 
 use crate::onnx::proto::{
     AttributeProto, GraphProto, INT64, NodeProto, TensorProto, ValueInfoProto,
 };
-use crate::onnx::{Check, Input, Part, Pool, Source};
-use crate::{Error, Graph, Output, Result};
+use crate::onnx::{Input, Part, Pool, Source};
+use crate::{Graph, Output};
 
 /// The default of both normalizations in PyTorch and ONNX.
 const EPSILON: f32 = 1e-5;
 
-/// Returns the network of the model in a job's `description`. `weights` has the shapes of the job's
-/// dense variables.
+/// Returns the network of a built-in model. `weights` has the shapes of the job's dense variables.
 ///
-/// Returns `None` if the model is not built in, if a custom model only has the name of one, or if
-/// the description is from a version that did not store the schema.
-///
-/// # Errors
-/// Fails if the description is malformed.
-pub fn graph(description: &Value, weights: &BTreeMap<String, Vec<u64>>) -> Result<Option<Graph>> {
-    let model = description["model"].as_str().unwrap_or_default();
-    let is_built_in = matches!(model, "lr" | "wide-deep" | "deepfm" | "mf-bpr");
-    // Any program can name its model. Older workers stored no check, but their options.
-    let is_from_worker =
-        description["check"].is_object() || description["options"]["row_format"].is_string();
-    if !is_built_in || !is_from_worker || description["schema"].is_null() {
-        return Ok(None);
-    }
-    let invalid = |error: &dyn std::error::Error| Error::model("the job's description", error);
-    let spec = Spec::deserialize(&description["schema"]).map_err(|error| invalid(&error))?;
-    let schema = Schema::new(spec).map_err(|error| invalid(&error))?;
-    let check = Option::<Check>::deserialize(&description["check"]).map_err(|it| invalid(&it))?;
+/// Returns `None` if the model is not built in, or if these are not its variables.
+#[must_use]
+pub fn graph(model: &ModelSpec, weights: &BTreeMap<String, Vec<u64>>) -> Option<Graph> {
+    let BuiltIn { kind, check, .. } = model.built_in()?;
+    let schema = model.schema.as_ref()?;
     let mut builder = Builder {
         variables: weights,
-        proto: GraphProto { name: model.into(), ..GraphProto::default() },
-        graph: Graph { check, ..Graph::default() },
+        proto: GraphProto { name: kind.name().into(), ..GraphProto::default() },
+        graph: Graph { check: check.clone(), ..Graph::default() },
     };
-    let built = match model {
-        "mf-bpr" => builder.factorization(schema.features()),
-        _ => builder.predictor(model, &schema, &objectives(&schema, description)),
-    };
+    match kind {
+        Kind::MatrixFactorization => builder.factorization(schema.features())?,
+        _ => builder.predictor(*kind, schema)?,
+    }
     let Builder { proto, graph, .. } = builder;
-    let fits = built.is_some() && graph.weights.len() == weights.len();
-    Ok(fits.then(|| Graph { template: proto.into_model(), ..graph }))
-}
-
-/// Returns for each label whether it is binary. Older versions had one objective for all labels.
-fn objectives(schema: &Schema, description: &Value) -> Vec<bool> {
-    let default = description["options"]["objective"] != "regression";
-    let labels = schema.labels().iter();
-    labels.map(|label| label.objective.map_or(default, |it| it == Objective::Binary)).collect()
+    (graph.weights.len() == weights.len()).then(|| Graph { template: proto.into_model(), ..graph })
 }
 
 /// A graph under construction. Values are referred to by name. The methods that return an `Option`
@@ -93,39 +70,48 @@ impl Builder<'_> {
         Some(())
     }
 
-    fn predictor(&mut self, model: &str, schema: &Schema, binary: &[bool]) -> Option<()> {
-        let (features, count, labels) = (schema.features(), schema.numbers().len(), binary.len());
+    fn predictor(&mut self, kind: Kind, schema: &Schema) -> Option<()> {
+        let features = schema.features();
+        let count = schema.numbers().len();
+        let labels = schema.labels().len();
+        let objectives = schema.labels().iter().map(|label| label.objective.unwrap_or_default());
+        let binary = Vec::from_iter(objectives.map(|objective| objective == Objective::Binary));
         // Each row starts with the key's linear weight. In `lr`, there is nothing else.
-        let dim = |feature: &Feature| if model == "lr" { 0 } else { feature.dim as usize };
+        let dim = |feature: &Feature| if kind == Kind::Logistic { 0 } else { feature.dim as usize };
         let row = |feature| (0..=dim(feature)).map(|at| at == 0);
         let is_linear = Vec::from_iter(features.iter().flat_map(row));
         let rows = (!features.is_empty()).then(|| self.rows("rows", features, is_linear.len()));
         let numbers =
             (count > 0).then(|| self.input("numbers", count, Source::Numbers { range: None }));
         // If the objectives differ, only the binary labels receive the terms of the keys.
-        let shared = Vec::from_iter(binary.iter().map(|&it| it || !binary.contains(&true)));
-        let mut sum = match model {
-            "lr" if labels == 1 && is_linear.len() + count > 0 => self.weight("bias", &[])?,
-            "lr" => return None,
+        let shared =
+            Vec::from_iter(binary.iter().map(|&is_binary| is_binary || !binary.contains(&true)));
+        let mut sum = match kind {
+            Kind::Logistic if labels == 1 && is_linear.len() + count > 0 => {
+                self.weight("bias", &[])?
+            }
+            Kind::Logistic => return None,
             _ => self.mlp(rows.as_ref()?, &is_linear, numbers.as_deref(), count, labels)?,
         };
-        if let (Some(rows), "deepfm") = (&rows, model) {
+        if let (Some(rows), Kind::DeepFm) = (&rows, kind) {
             let dim = dim(features.first()?);
             features.iter().all(|feature| feature.dim as usize == dim).then_some(())?;
             sum = self.pairs(rows, features.len(), dim, &shared, &sum);
         } else if let Some(rows) = &rows {
-            let factors = Vec::from_iter(is_linear.iter().map(|&it| f32::from(it)));
+            let factors = Vec::from_iter(is_linear.iter().map(|&linear| f32::from(linear)));
             sum = self.add_term(rows, &factors, &shared, &sum);
         }
-        if let (Some(numbers), "lr" | "deepfm") = (&numbers, model) {
-            let weight = match model {
-                "lr" => self.weight("numbers", &[count]).map(|it| self.column(&it))?,
+        if let (Some(numbers), Kind::Logistic | Kind::DeepFm) = (&numbers, kind) {
+            let weight = match kind {
+                Kind::Logistic => {
+                    self.weight("numbers", &[count]).map(|vector| self.column(&vector))?
+                }
                 _ => self.weight("numbers", &[count, labels])?,
             };
             sum = self.op("Gemm", &[numbers, &weight, &sum]);
         }
         self.output("output", &sum, labels);
-        for (start, (label, &sigmoid)) in schema.labels().iter().zip(binary).enumerate() {
+        for (start, (label, &sigmoid)) in schema.labels().iter().zip(&binary).enumerate() {
             let (name, output) = (label.name.clone(), "output".into());
             self.graph.predictions.push(Output {
                 name,
@@ -151,8 +137,8 @@ impl Builder<'_> {
         let shape = self.integers(&[-1, features as i64, dim as i64 + 1]);
         let (rows, axes) = (self.op("Reshape", &[rows, &shape]), self.integers(&[1]));
         let squares = self.op("Mul", &[&rows, &rows]);
-        let [total, sum_of_squares] =
-            [rows, squares].map(|it| self.op_with("ReduceSum", &[&it, &axes], &[("keepdims", 0)]));
+        let [total, sum_of_squares] = [rows, squares]
+            .map(|terms| self.op_with("ReduceSum", &[&terms, &axes], &[("keepdims", 0)]));
         // Σ_{i<j} ⟨v_i, v_j⟩ = ½ (‖Σ v_i‖² − Σ ‖v_i‖²)
         let square_of_sum = self.op("Mul", &[&total, &total]);
         let pairs = self.op("Sub", &[&square_of_sum, &sum_of_squares]);
@@ -163,7 +149,7 @@ impl Builder<'_> {
 
     /// Adds the product of `x` and the vector `factors` to the `shared` columns of `sum`.
     fn add_term(&mut self, x: &str, factors: &[f32], shared: &[bool], sum: &str) -> String {
-        let row = |factor| shared.iter().map(move |&it| factor * f32::from(it));
+        let row = |factor| shared.iter().map(move |&is_shared| factor * f32::from(is_shared));
         let matrix = Vec::from_iter(factors.iter().flat_map(row));
         let matrix = self.floats(&[factors.len() as u64, shared.len() as u64], &matrix);
         self.op("Gemm", &[x, &matrix, sum])
@@ -182,7 +168,7 @@ impl Builder<'_> {
             Some(numbers) => self.op_with("Concat", &[rows, numbers], &[("axis", 1)]),
             None => rows.into(),
         };
-        let mut width = is_linear.iter().filter(|&&it| !it).count() + count;
+        let mut width = is_linear.iter().filter(|&&linear| !linear).count() + count;
         for layer in 0.. {
             let name = |suffix: &str| format!("deep.{layer}.{suffix}");
             let is_last = self.shape(&format!("deep.{}.weight", layer + 1)).is_none();
@@ -291,7 +277,7 @@ impl Builder<'_> {
             r#type: 2,
         };
         self.proto.node.push(NodeProto {
-            input: inputs.iter().map(|&it| it.into()).collect(),
+            input: inputs.iter().map(|&input| input.into()).collect(),
             output: vec![name.clone()],
             op_type: op.into(),
             attribute: attributes.iter().map(attribute).collect(),
@@ -317,25 +303,28 @@ impl Builder<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use downpour_model::{Network, Options};
 
     use super::*;
 
     #[test]
     fn custom_model_with_a_built_in_name_has_no_graph() {
-        let schema = json!({"dim": 2, "key": [{"column": "a"}], "label": [{"column": "y"}]});
-        let has_graph = |options: Value, weights: &[(&str, &[u64])]| {
-            let description = json!({"model": "deepfm", "options": options, "schema": schema});
+        let schema = "dim = 2\n[[key]]\ncolumn = 'a'\n[[label]]\ncolumn = 'y'";
+        let has_graph = |network: &Network, weights: &[(&str, &[u64])]| {
+            let model =
+                ModelSpec { network: Some(network.clone()), schema: Schema::parse(schema).ok() };
             let weights =
                 weights.iter().map(|(name, shape)| (format!("net/{name}"), shape.to_vec()));
-            graph(&description, &weights.collect()).unwrap().is_some()
+            graph(&model, &weights.collect()).is_some()
         };
-        let options = || json!({"row_format": "f32"});
-        let (weight, bias) = (("deep.0.weight", &[1, 2][..]), ("deep.0.bias", &[1][..]));
-        assert!(has_graph(options(), &[weight, bias]));
-        assert!(!has_graph(json!({}), &[weight, bias]));
-        assert!(!has_graph(options(), &[weight]));
-        assert!(!has_graph(options(), &[weight, bias, ("gate", &[2])]));
-        assert!(!has_graph(options(), &[("deep.0.weight", &[1, 3]), bias]));
+        let deepfm = BuiltIn { kind: Kind::DeepFm, options: Options::default(), check: None };
+        let deepfm = Network::BuiltIn(deepfm);
+        let weight = ("deep.0.weight", &[1, 2][..]);
+        let bias = ("deep.0.bias", &[1][..]);
+        assert!(has_graph(&deepfm, &[weight, bias]));
+        assert!(!has_graph(&Network::Custom("deepfm".into()), &[weight, bias]));
+        assert!(!has_graph(&deepfm, &[weight]));
+        assert!(!has_graph(&deepfm, &[weight, bias, ("gate", &[2])]));
+        assert!(!has_graph(&deepfm, &[("deep.0.weight", &[1, 3]), bias]));
     }
 }

@@ -10,15 +10,17 @@ use std::sync::Arc;
 
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::export::{DENSE_FILE, Stage};
-use downpour_checkpoint::manifest::{DATA_LABEL, GRAPH_LABEL, Manifest};
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
+use downpour_model::Network;
+use downpour_model::describe::Inputs;
+use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA};
 use safetensors::SafeTensors;
 use serde::Serialize;
-use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
 use crate::features::{
@@ -28,7 +30,7 @@ pub use crate::location::Destination;
 use crate::location::{Files, seal};
 use crate::onnx::proto::{FLOAT, TensorProto};
 use crate::table::Table;
-use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin};
+use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx};
 pub use exporter::{Exported, Exporter};
 
 /// Memory limit for sorting a table's rows. Larger tables spill to disk.
@@ -113,9 +115,10 @@ pub async fn write(
     mut options: Options,
 ) -> Result<Summary> {
     // Invalid labels should fail before the slow part.
-    let description = description(&manifest.labels)?;
+    let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
+    let trained_on = TRAINING_DATA.get(&manifest.labels)?;
     if options.graph.is_none() {
-        options.graph = graph(&manifest, &description)?;
+        options.graph = stored_graph(&manifest)?;
     }
     let chain = catalog.chain(manifest.clone()).await?;
     let report = options.progress.clone();
@@ -150,38 +153,24 @@ pub async fn write(
         onnx: None,
         inputs: Vec::new(),
         files: BTreeMap::new(),
-        description,
+        model,
     };
-    let trained_on = manifest.labels.get(DATA_LABEL).and_then(|it| serde_json::from_str(it).ok());
     let summary = Summary { tables: written, ..Summary::default() };
     let staged = Staged { directory: directory.into(), features, options, summary };
     blocking(move || staged.finish(trained_on)).await
 }
 
-/// Parses the description that training stored in the job's labels.
-fn description(labels: &BTreeMap<String, String>) -> Result<Map<String, Value>> {
-    let Some(text) = labels.get("features/0") else {
-        return Ok(Map::from_iter([("encoding".into(), downpour_data::schema::ENCODING.into())]));
-    };
-    serde_json::from_str(text).map_err(|error| Error::model("the job's label features/0", error))
-}
-
 /// Returns the dense network that the job stored, or that of its built-in model.
 pub(crate) fn stored_graph(manifest: &Manifest) -> Result<Option<Graph>> {
-    graph(manifest, &description(&manifest.labels)?)
-}
-
-fn graph(manifest: &Manifest, description: &Map<String, Value>) -> Result<Option<Graph>> {
-    if let Some(text) = manifest.labels.get(GRAPH_LABEL).filter(|it| !it.is_empty()) {
-        let graph = serde_json::from_str(text);
-        return graph
-            .map_err(|error| Error::model(format!("the job's label {GRAPH_LABEL}"), error));
+    if let Some(graph) = GRAPH.get(&manifest.labels)? {
+        return Ok(Some(graph));
     }
+    let Some(model) = DESCRIPTION.get(&manifest.labels)? else { return Ok(None) };
     let shapes = manifest.variables.iter().filter_map(|variable| match &variable.spec.shape {
         Shape::Dense(dense) => Some((variable.spec.name.clone(), dense.shape.clone())),
         Shape::Table(_) => None,
     });
-    builtin::graph(&description.clone().into(), &shapes.collect())
+    Ok(builtin::graph(&model, &shapes.collect()))
 }
 
 /// An export that has its dense variables and its tables, in 32-bit floats.
@@ -194,7 +183,7 @@ struct Staged {
 
 impl Staged {
     fn finish(mut self, trained_on: Option<Vec<String>>) -> Result<Summary> {
-        self.summary.features = self.features.description.contains_key("features");
+        self.summary.features = self.features.model.schema.is_some();
         let exact = self.add_network()?;
         let is_required = self.options.data.is_some() || self.options.min_count > 0;
         let paths = self.options.data.clone().or(trained_on);
@@ -259,12 +248,15 @@ impl Staged {
             })
         };
         let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
-        self.summary.check_difference = graph.verify(&weights)?;
+        self.summary.check_difference = onnx::verify(&graph, &weights)?;
         let path = self.directory.join(ONNX_FILE);
-        fs::write(&path, graph.bind(&weights)).map_err(Error::io(&path))?;
+        fs::write(&path, onnx::bind(&graph, &weights)).map_err(Error::io(&path))?;
         let template_bytes = graph.template.len();
         let graph = Graph { template: Vec::new(), ..graph };
-        self.features.description.remove("check");
+        // The graph has a copy of the check.
+        if let Some(Network::BuiltIn(built_in)) = &mut self.features.model.network {
+            built_in.check = None;
+        }
         self.features.onnx = Some(Onnx { file: ONNX_FILE.into(), template_bytes, graph });
         match Predictor::open(&self.files()) {
             Ok(model) => {
@@ -319,22 +311,17 @@ impl Staged {
             self.features.files.insert(entry.file_name().to_string_lossy().into(), info);
         }
         self.summary.rows = self.summary.tables.iter().map(|table| table.rows).sum();
-        self.write_json(FEATURES_FILE, &self.features)?;
+        let inputs = self.features.model.schema.as_ref().map(Inputs::new);
+        self.write_json(FEATURES_FILE, &FeaturesFile { features: &self.features, inputs })?;
         seal(&self.directory.join(FEATURES_FILE), None).map(drop).map_err(failed)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn feature_labels_must_form_a_json_object() {
-        let parse = |text: &str| description(&[("features/0".into(), text.into())].into());
-        assert_eq!(description(&BTreeMap::new()).unwrap()["encoding"], 2);
-        assert_eq!(parse(r#"{"model":"fm"}"#).unwrap()["model"], "fm");
-        for other in ["[]", "7", "{"] {
-            assert!(parse(other).is_err(), "{other}");
-        }
-    }
+/// All of `features.json`.
+#[derive(Serialize)]
+struct FeaturesFile<'a> {
+    #[serde(flatten)]
+    features: &'a Features,
+    #[serde(flatten)]
+    inputs: Option<Inputs<'a>>,
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::init::Init;
 use downpour_data::schema::Part;
-use downpour_data::{Schema, Source, Spec};
+use downpour_data::{Schema, Source};
+use downpour_model::ModelSpec;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 use crate::{Graph, Result, RowType};
 
@@ -70,7 +70,7 @@ pub(crate) struct Features {
     pub(crate) files: BTreeMap<String, FileInfo>,
     /// The description that training stored with the job.
     #[serde(flatten)]
-    pub(crate) description: Map<String, Value>,
+    pub(crate) model: ModelSpec,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -132,14 +132,9 @@ impl Features {
     /// Returns the schema that the dense network's inputs refer to, if one was stored.
     pub(crate) fn schema(&self) -> Result<Option<Schema>> {
         let own = self.onnx.as_ref().and_then(|onnx| onnx.graph.schema.clone());
-        let stored = self.description.get("schema").map(Spec::deserialize).transpose();
-        let stored = stored.map_err(|error| crate::Error::model("the stored schema", error))?;
-        let encoding = self.description.get("encoding").and_then(Value::as_u64).unwrap_or(1);
-        downpour_data::schema::check_encoding(encoding as u32).map_err(|problem| {
-            crate::Error::model(FEATURES_FILE, problem + "; train the model again")
-        })?;
-        let schema = own.or(stored).map(Schema::new).transpose();
-        schema.map_err(|error| crate::Error::model("the stored model", error))
+        let own = own.map(Schema::new).transpose();
+        let own = own.map_err(|error| crate::Error::model("the stored model", error))?;
+        Ok(own.or_else(|| self.model.schema.clone()))
     }
 }
 

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use downpour_checkpoint::Error as CheckpointError;
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
+use downpour_model::labels::GRAPH;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use prost::Message as _;
 
@@ -162,7 +163,7 @@ impl Follower {
                 new.files.iter().map(|file| Some(file.newer_than).filter(|&it| it != Lsn::ZERO));
             starts.eq(old.files.iter().map(|file| Some(file.lsn)))
                 && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
-                && old.labels.get(GRAPH_LABEL) == new.labels.get(GRAPH_LABEL)
+                && GRAPH.text(&old.labels) == GRAPH.text(&new.labels)
         });
         Ok(follows.then(|| chain.split_off(1)))
     }
@@ -304,7 +305,7 @@ impl Delta {
     fn finish(self) -> Result<Predictor> {
         let Self { base, version, created_ms, .. } = self;
         let tables = base.tables.iter().zip(self.tables).map(|(table, new)| table.with(new));
-        let network = match base.shared.graph.bind(&self.weights) {
+        let network = match crate::onnx::bind(&base.shared.graph, &self.weights) {
             file if file == base.network.file() => base.network.clone(),
             file => Network::new(file)?.into(),
         };

@@ -85,6 +85,14 @@ pub enum Error {
     },
 }
 
+impl From<downpour_model::Error> for Error {
+    fn from(error: downpour_model::Error) -> Self {
+        match error {
+            downpour_model::Error::Invalid { object, problem } => Self::Model { object, problem },
+        }
+    }
+}
+
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 

@@ -1,14 +1,9 @@
-//! The dense network of a model: an ONNX graph without its weights, and how to feed it.
+//! Turns a [`Graph`] into an ONNX file, and checks it against the training model.
 
 pub mod proto;
 
-use std::collections::BTreeMap;
-
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use downpour_data::Spec;
+pub use downpour_model::graph::{Check, Graph, Input, Output, Part, Pool, Source, probe};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
 
 use crate::runtime::{Network, Values};
 use crate::{Error, Result};
@@ -16,202 +11,46 @@ use crate::{Error, Result};
 /// The largest accepted difference in a [`Check`], as a fraction of the largest expected output.
 const CHECK_TOLERANCE: f32 = 1e-3;
 
-/// A dense network that can take the weights of any checkpoint of its job.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Graph {
-    /// A serialized ONNX `ModelProto` that lacks the initializers in `weights`. JSON holds it as
-    /// Base64.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "base64_text")]
-    pub template: Vec<u8>,
-    /// The dense variables that become initializers, under their own names.
-    pub weights: Vec<String>,
-    /// The graph's inputs.
-    pub inputs: Vec<Input>,
-    /// The names of the graph's outputs.
-    pub outputs: Vec<String>,
-    /// What users receive.
-    pub predictions: Vec<Output>,
-    /// The schema of the raw columns, if it is not the job's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schema: Option<Spec>,
-    /// The results that the graph must reproduce.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub check: Option<Check>,
+/// Returns a complete ONNX file with these weights. Protobuf merges concatenated messages, so
+/// the file starts with the unchanged template.
+pub(crate) fn bind(graph: &Graph, weights: &[proto::TensorProto]) -> Vec<u8> {
+    let weights = proto::GraphProto { initializer: weights.into(), ..Default::default() };
+    let model = proto::ModelProto { graph: Some(weights), ..Default::default() };
+    [graph.template.as_slice(), &model.encode_to_vec()].concat()
 }
 
-/// An input of a [`Graph`]. Its first dimension is the batch.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Input {
-    /// The name in the ONNX graph.
-    pub name: String,
-    /// Where the values come from.
-    #[serde(flatten)]
-    pub source: Source,
-}
-
-/// The values of an [`Input`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Source {
-    /// Rows of embedding tables.
-    Rows {
-        /// The lookups, whose results are concatenated for each sample.
-        parts: Vec<Part>,
-    },
-    /// The schema's numbers.
-    Numbers {
-        /// The start and end of the numbers to use. Default: all.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        range: Option<[usize; 2]>,
-    },
-    /// Keys as 64-bit integers.
-    Keys {
-        /// The features whose keys are concatenated for each sample.
-        features: Vec<String>,
-    },
-    /// A tensor that cannot be computed from raw columns.
-    Argument,
-}
-
-/// One lookup in an embedding table.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Part {
-    /// The table's name.
-    pub table: String,
-    /// The features whose keys are looked up, or `None` if the model computes the keys itself.
-    pub features: Option<Vec<String>>,
-    /// How the rows of one sample are combined.
-    pub pool: Pool,
-    /// Whether pooling uses the keys' weights.
-    #[serde(default)]
-    pub weighted: bool,
-    /// A key that counts as missing.
-    #[serde(default)]
-    pub padding: Option<u64>,
-}
-
-/// How a [`Part`] combines the rows of one sample.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Pool {
-    /// As the schema says, with weights. A padded feature is summed.
-    Feature,
-    /// The weighted sum.
-    Sum,
-    /// The weighted mean.
-    Mean,
-    /// The weighted sum, divided by the Euclidean norm of the weights.
-    Sqrtn,
-    /// The maximum of each element.
-    Max,
-    /// One row per key, followed by zeros up to the feature's length.
-    None,
-}
-
-/// A named prediction: some columns of one output of the graph.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Output {
-    /// The name that users see, which is usually that of a label.
-    pub name: String,
-    /// The graph's output.
-    pub output: String,
-    /// The first column of that output.
-    pub start: usize,
-    /// The number of values per row.
-    pub width: usize,
-    /// Whether the graph returns logits, which become probabilities.
-    pub sigmoid: bool,
-    /// Whether the prediction is returned only on request.
-    #[serde(default)]
-    pub optional: bool,
-}
-
-/// The outputs of the training model for the weights and inputs that [`probe`] generates.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Check {
-    /// The batch size.
-    pub rows: usize,
-    /// The values of the integer inputs, by name.
-    #[serde(default)]
-    pub keys: BTreeMap<String, Vec<i64>>,
-    /// The values of each output of the graph, row-major.
-    pub outputs: Vec<Vec<f32>>,
-}
-
-/// Returns the synthetic values of a weight or an input in a [`Check`], row-major.
-#[must_use]
-pub fn probe(name: &str, shape: &[u64], is_weight: bool) -> Vec<f32> {
-    let count: u64 = shape.iter().product();
-    let scale = match shape {
-        [rows @ (1..), _, ..] if is_weight => 1.0 / ((count / rows) as f64).sqrt(),
-        _ => 0.5,
+/// Replays the [`Check`] with weights of the same shapes as `weights`. Returns the largest
+/// difference, or `None` if there is no check.
+pub(crate) fn verify(graph: &Graph, weights: &[proto::TensorProto]) -> Result<Option<f32>> {
+    let Some(check) = &graph.check else { return Ok(None) };
+    let synthetic = |weight: &proto::TensorProto| {
+        let shape = Vec::from_iter(weight.dims.iter().map(|&length| length as u64));
+        proto::TensorProto::floats(&weight.name, &shape, &probe(&weight.name, &shape, true))
     };
-    let shift = f64::from(is_weight && name.ends_with("running_var"));
-    let (length, sum) = (name.len() as f64, name.bytes().map(f64::from).sum::<f64>());
-    let value = |i: u64| (0.37 * length + 1.7 * i as f64 + 0.013 * sum).sin() * scale + shift;
-    (0..count).map(|i| value(i) as f32).collect()
-}
-
-impl Graph {
-    /// Returns a complete ONNX file with these weights. Protobuf merges concatenated messages, so
-    /// the file starts with the unchanged template.
-    pub(crate) fn bind(&self, weights: &[proto::TensorProto]) -> Vec<u8> {
-        let graph = proto::GraphProto { initializer: weights.into(), ..Default::default() };
-        let model = proto::ModelProto { graph: Some(graph), ..Default::default() };
-        [self.template.as_slice(), &model.encode_to_vec()].concat()
-    }
-
-    /// Replays the [`Check`] with weights of the same shapes as `weights`. Returns the largest
-    /// difference, or `None` if there is no check.
-    pub(crate) fn verify(&self, weights: &[proto::TensorProto]) -> Result<Option<f32>> {
-        let Some(check) = &self.check else { return Ok(None) };
-        let synthetic = |it: &proto::TensorProto| {
-            let shape = Vec::from_iter(it.dims.iter().map(|&length| length as u64));
-            proto::TensorProto::floats(&it.name, &shape, &probe(&it.name, &shape, true))
-        };
-        let network = Network::new(self.bind(&Vec::from_iter(weights.iter().map(synthetic))))?;
-        let feed = network.inputs().iter().map(|input| match check.keys.get(&input.name) {
-            Some(keys) => Values::Keys(keys.clone()),
-            None => Values::Floats(probe(&input.name, &[(check.rows * input.width) as u64], false)),
-        });
-        let actual = network.run(check.rows, feed.collect(), &self.outputs)?;
-        let mut largest = 0f32;
-        for (index, (name, actual)) in self.outputs.iter().zip(&actual).enumerate() {
-            let expected = check.outputs.get(index).map_or(&[][..], Vec::as_slice);
-            let limit = CHECK_TOLERANCE * expected.iter().fold(0.01, |max, x| x.abs().max(max));
-            let differences = actual.iter().zip(expected).map(|(a, b)| (a - b).abs());
-            if actual.len() != expected.len() || !differences.clone().all(|it| it <= limit) {
-                let first = |values: &[f32]| format!("{:?}", &values[..values.len().min(4)]);
-                let problem = format!(
-                    "the ONNX graph returns {} for test inputs, but the training model returned \
+    let network = Network::new(bind(graph, &Vec::from_iter(weights.iter().map(synthetic))))?;
+    let feed = network.inputs().iter().map(|input| match check.keys.get(&input.name) {
+        Some(keys) => Values::Keys(keys.clone()),
+        None => Values::Floats(probe(&input.name, &[(check.rows * input.width) as u64], false)),
+    });
+    let actual = network.run(check.rows, feed.collect(), &graph.outputs)?;
+    let mut largest = 0f32;
+    for (index, (name, actual)) in graph.outputs.iter().zip(&actual).enumerate() {
+        let expected = check.outputs.get(index).map_or(&[][..], Vec::as_slice);
+        let limit = CHECK_TOLERANCE * expected.iter().fold(0.01, |max, x| x.abs().max(max));
+        let differences = actual.iter().zip(expected).map(|(a, b)| (a - b).abs());
+        if actual.len() != expected.len()
+            || !differences.clone().all(|difference| difference <= limit)
+        {
+            let first = |values: &[f32]| format!("{:?}", &values[..values.len().min(4)]);
+            let problem = format!(
+                "the ONNX graph returns {} for test inputs, but the training model returned \
                      {}; export with the version of Downpour that trained the job",
-                    first(actual),
-                    first(expected)
-                );
-                return Err(Error::model(format!("output {name:?}"), problem));
-            }
-            largest = differences.fold(largest, f32::max);
+                first(actual),
+                first(expected)
+            );
+            return Err(Error::model(format!("output {name:?}"), problem));
         }
-        Ok(Some(largest))
+        largest = differences.fold(largest, f32::max);
     }
-}
-
-mod base64_text {
-    use serde::de::Error as _;
-    use serde::{Deserializer, Serializer};
-
-    use super::*;
-
-    pub(super) fn serialize<S: Serializer>(
-        bytes: &[u8],
-        to: S,
-    ) -> std::result::Result<S::Ok, S::Error> {
-        to.serialize_str(&BASE64_STANDARD.encode(bytes))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> std::result::Result<Vec<u8>, D::Error> {
-        BASE64_STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)
-    }
+    Ok(Some(largest))
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::head::ShardIdentity;
-use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::ShardFile;
@@ -20,6 +20,8 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Sgd;
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_data::{Salt, Schema};
+use downpour_model::ModelSpec;
+use downpour_model::labels::{DESCRIPTION, GRAPH};
 use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use serde_json::json;
 
@@ -91,9 +93,10 @@ impl TinyJob {
         let checkpoint = CheckpointName::at(self.saved, 0);
         let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
         let schema = Schema::parse(SCHEMA).expect("a valid schema");
+        let model = ModelSpec { network: None, schema: Some(schema) };
         let labels = [
-            ("features/0".into(), json!({"encoding": 2, "schema": schema.spec()}).to_string()),
-            (GRAPH_LABEL.into(), json!(graph()).to_string()),
+            (DESCRIPTION.key().into(), DESCRIPTION.print(Some(&model))),
+            (GRAPH.key().into(), GRAPH.print(Some(&graph()))),
         ];
         let manifest = Manifest {
             checkpoint,

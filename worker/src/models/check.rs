@@ -2,8 +2,7 @@
 //! the model on the same values, and fails if the results differ.
 
 use downpour_engine::variable_name;
-use downpour_predict::probe;
-use serde_json::{Value, json};
+use downpour_model::graph::{Check, probe};
 use tch::nn::VarStore;
 use tch::{Device, Tensor};
 
@@ -14,13 +13,13 @@ use crate::{Error, Result, Schema};
 /// Number of synthetic samples.
 const ROWS: i64 = 3;
 
-/// Returns the value for [`ModelSpec::check`](crate::ModelSpec::check), for a model whose dense
+/// Returns the value for [`BuiltIn::check`](crate::BuiltIn::check), for a model whose dense
 /// variables are named `net/…`. It builds a copy of the model, which advances LibTorch's random
 /// number generator, so call it before seeding.
 ///
 /// # Errors
 /// Fails as [`build`](super::build) does.
-pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Value> {
+pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Check> {
     let outputs = if kind == Kind::MatrixFactorization {
         let [user, item, ..] = schema.features() else {
             return Err(Error::usage("mf-bpr needs two key features: the user, then the item"));
@@ -42,7 +41,8 @@ pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Value> {
         };
         vec![model.run(&batch, false)?]
     };
-    Ok(json!({"rows": ROWS, "outputs": outputs.iter().map(floats).collect::<Result<Vec<_>>>()?}))
+    let outputs = outputs.iter().map(floats).collect::<Result<_>>()?;
+    Ok(Check { rows: ROWS as usize, outputs, ..Check::default() })
 }
 
 fn synthetic(name: &str, shape: &[i64], is_weight: bool) -> Result<Tensor> {

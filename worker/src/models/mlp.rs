@@ -1,21 +1,10 @@
+use downpour_model::Norm;
 use tch::Tensor;
 use tch::nn::{self, Init, Path};
 
 use super::{Inputs, Options};
 use crate::Result;
 use crate::job::BATCH_NORM_MOMENTUM;
-
-/// The normalization of hidden layers, which is applied before the activation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Norm {
-    /// No normalization.
-    #[default]
-    None,
-    /// Batch normalization (Ioffe and Szegedy, 2015), like `torch.nn.BatchNorm1d`.
-    Batch,
-    /// Layer normalization (Ba et al., 2016), like `torch.nn.LayerNorm`.
-    Layer,
-}
 
 /// PyTorch's default for both normalizations.
 const EPSILON: f64 = 1e-5;

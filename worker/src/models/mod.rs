@@ -22,10 +22,10 @@ pub use catalog::Catalog;
 pub use check::check;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
+pub use downpour_model::{Kind, Norm};
 pub use factorization::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
 pub use loss::loss;
-pub use mlp::Norm;
 pub use wide_deep::WideDeep;
 
 use crate::tensor::stack::summed;
@@ -71,74 +71,17 @@ trait Network: Model {
     fn run(&self, batch: &dyn Batch, train: bool) -> Result<Tensor>;
 }
 
-/// The built-in models that `downpour-worker --model` accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Logistic regression. See [`Logistic`].
-    Logistic,
-    /// A linear model plus an MLP. See [`WideDeep`].
-    WideDeep,
-    /// A linear model, pairwise interactions and an MLP. See [`DeepFm`].
-    DeepFm,
-    /// User and item embeddings trained with BPR. See [`MatrixFactorization`].
-    MatrixFactorization,
-}
-
-impl Kind {
-    /// All models, with their names and one-line descriptions.
-    pub const ALL: [(Kind, &'static str, &'static str); 4] = [
-        (Kind::Logistic, "lr", "logistic regression: one weight per key and per dense feature"),
-        (
-            Kind::WideDeep,
-            "wide-deep",
-            "Wide & Deep: logistic regression plus a multilayer perceptron",
-        ),
-        (Kind::DeepFm, "deepfm", "DeepFM: a factorization machine plus a multilayer perceptron"),
-        (
-            Kind::MatrixFactorization,
-            "mf-bpr",
-            "matrix factorization with BPR: the schema's first feature is the user, the second \
-             the item",
-        ),
-    ];
-
-    /// Looks up a model by name. Fails if the name is unknown.
-    pub fn named(name: &str) -> Result<Self> {
-        let known = Self::ALL.iter().find(|(_, known, _)| *known == name);
-        known.map(|(kind, ..)| *kind).ok_or_else(|| {
-            let names: Vec<&str> = Self::ALL.iter().map(|(_, name, _)| *name).collect();
-            Error::usage(format!("unknown model {name:?}; available models: {}", names.join(", ")))
-        })
-    }
-
-    /// Returns the name used by `--model`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(kind, ..)| *kind == self).map_or("", |(_, name, _)| name)
-    }
-
-    /// Returns the row width that this model needs for a table whose schema dimension is `dim`.
-    #[must_use]
-    pub fn table_dim(self, dim: u32) -> u32 {
-        match self {
-            Kind::Logistic => 1,
-            Kind::WideDeep | Kind::DeepFm => dim + 1,
-            Kind::MatrixFactorization => dim,
-        }
-    }
-
-    /// Defines one table in the job for each table in the schema. `table` builds a definition from
-    /// a row width.
-    pub fn tables(
-        self,
-        job: &Job,
-        schema: &Schema,
-        table: impl Fn(u32) -> Table,
-    ) -> Result<BTreeMap<String, TableHandle>> {
-        let define = |(name, dim)| (name, table(self.table_dim(dim)).storage(schema.storage(name)));
-        let handles = job.tables(schema.tables()?.into_iter().map(define).collect())?;
-        Ok(handles.into_iter().map(|handle| (handle.name().to_owned(), handle)).collect())
-    }
+/// Defines one table in the job for each table in the schema, for a model of this
+/// `kind`. `table` builds a definition from a row width.
+pub fn tables(
+    kind: Kind,
+    job: &Job,
+    schema: &Schema,
+    table: impl Fn(u32) -> Table,
+) -> Result<BTreeMap<String, TableHandle>> {
+    let define = |(name, dim)| (name, table(kind.table_dim(dim)).storage(schema.storage(name)));
+    let handles = job.tables(schema.tables()?.into_iter().map(define).collect())?;
+    Ok(handles.into_iter().map(|handle| (handle.name().to_owned(), handle)).collect())
 }
 
 /// Hyperparameters of the built-in models.

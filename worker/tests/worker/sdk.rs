@@ -313,7 +313,8 @@ fn zero_weight_sample_does_not_train_mf_bpr() {
     let keys = "[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\nraw = true\n";
     let schema = Schema::parse(&format!("dim = 2\nweight = \"w\"\n{keys}")).unwrap();
     let job = cluster.cluster.job("ranking").shards(1).open().unwrap();
-    let tables = models::Kind::MatrixFactorization.tables(&job, &schema, Table::dim).unwrap();
+    let tables =
+        models::tables(models::Kind::MatrixFactorization, &job, &schema, Table::dim).unwrap();
     let seen = Catalog::read(Paths::new([&data]), &schema).unwrap();
     let (users, items) = (tables["user"].clone(), tables["item"].clone());
     let model = MatrixFactorization::new(users, items, seen, 0.0, 0).unwrap();

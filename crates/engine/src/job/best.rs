@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
-use downpour_checkpoint::manifest::{BEST_LABEL, validation_id};
 use downpour_client::{
     Coordinators, Error as ClientError, Job as ClientJob, RejectionKind, Session,
 };
 use downpour_core::setting::Setting;
+use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT, ValidationId};
 use downpour_proto::v1;
 use tokio::time::sleep;
 
@@ -24,8 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time allowed for the other workers to leave before the job is replaced. A killed worker's
 /// session lasts longer than this.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The job label that changes with every import.
-const IMPORT_LABEL: &str = "last-import";
 /// The interval of the schedule for the default location. It is never due, but its retention
 /// deletes the earlier best checkpoints.
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
@@ -109,12 +107,6 @@ impl Job {
         Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
     }
 
-    pub(super) fn set_label(&self, key: &str, value: &str) -> Result<()> {
-        let set = self.cluster().coordinators().label_job(self.session().job(), key, value, None);
-        self.cluster().block_on(set)??;
-        Ok(())
-    }
-
     fn current_status(&self) -> Result<v1::JobStatus> {
         let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
@@ -122,14 +114,14 @@ impl Job {
     }
 
     /// Returns a value that changes with every import.
-    pub(crate) fn last_import(&self) -> Result<String> {
-        Ok(self.current_status()?.labels.remove(IMPORT_LABEL).unwrap_or_default())
+    pub(crate) fn last_import(&self) -> Result<Option<u64>> {
+        self.labels().despite_stop().get(LAST_IMPORT)
     }
 
     /// Makes the next validation forget the best model, which lacks the imported rows.
     pub(super) fn record_import(&self) -> Result<()> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.set_label(IMPORT_LABEL, &now.as_micros().to_string())?;
+        self.labels().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
         let validation = self.current_status()?.task_queue.and_then(|queue| queue.validation);
         if validation.is_some_and(|validation| validation.restore_due) {
             return Err(Error::usage(
@@ -143,7 +135,8 @@ impl Job {
 
     /// Marks the checkpoints that start during this validation phase as the best.
     pub(crate) fn mark_best(&self, data: &str, phase: u64) -> Result<()> {
-        self.set_label(BEST_LABEL, &validation_id(data, phase))
+        let validation = ValidationId { data: data.into(), phase };
+        self.labels().despite_stop().set(BEST_VALIDATION, Some(&validation))
     }
 
     /// Takes a checkpoint of the current model and returns its location and name.

@@ -37,22 +37,6 @@ pub struct Import {
     pub columns: std::ops::Range<u32>,
 }
 
-impl ModelSpec {
-    /// Returns the number of linear weights at the start of a table's rows of `width` floats, and
-    /// the dimension of the embedding after them. Returns `None` if the model is unknown.
-    pub(super) fn row_layout(&self, table: &str, width: u32) -> Option<(u32, u32)> {
-        let dim = match self.name.as_deref()? {
-            "lr" => 0,
-            "deepfm" | "wide-deep" => match &self.schema {
-                Some(schema) => *schema.tables().ok()?.get(table)?,
-                None => width - 1,
-            },
-            _ => width,
-        };
-        Some((width.checked_sub(dim)?, dim))
-    }
-}
-
 impl Job {
     /// Overwrites the rows of `keys`, which must be unique, and resets their optimizer state.
     /// `values` is row-major with shape `[keys.len(), table.dim()]`. Returns when every in-sync

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
-use downpour_core::id::{JobId, SessionId};
+use downpour_core::id::JobId;
 use downpour_core::setting::Setting;
+use downpour_model::labels::STARTED_OVER;
 use downpour_proto::v1;
 use tokio::time::sleep;
 
@@ -49,10 +50,6 @@ const STALE_CHIEF_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn session_name(worker: usize) -> String {
     format!("worker-{worker}")
 }
-
-/// The job label that holds the session ID of the chief that reset the job. Other workers that
-/// request a reset wait for this label and then join.
-const RESET_LABEL: &str = "started-over";
 
 /// Returns the [brief status](Coordinators::brief_status) of the job named `name`, if it exists.
 pub(crate) async fn status(
@@ -323,8 +320,8 @@ pub(crate) async fn start_over(
                 format!("the job still has active workers: {others}; stop them first")
             }
             (Some(job), _) if workers(job).any(|other| other == session_name(0)) => {
-                let reset_session = job.labels.get(RESET_LABEL);
-                if job.sessions.iter().any(|one| Some(&one.session.to_string()) == reset_session) {
+                let reset_session = STARTED_OVER.get(&job.labels).ok().flatten();
+                if job.sessions.iter().any(|one| Some(one.session) == reset_session) {
                     return Ok(());
                 }
                 format!(
@@ -364,16 +361,6 @@ fn duplicate_chief_error(name: &str) -> Error {
         Setting::WorkerIndex
     );
     Error::Rejected { what: "reset the job", code: RejectionKind::FailedPrecondition, message }
-}
-
-/// Records that the chief has reset the job, so that the other workers can join.
-pub(crate) async fn mark_reset(
-    coordinators: &Coordinators,
-    job: JobId,
-    session: SessionId,
-) -> Result<(), Error> {
-    let session = session.to_string();
-    coordinators.label_job(job, RESET_LABEL, &session, None).await.map(drop)
 }
 
 /// Takes a checkpoint, waits until it is complete and returns its name. If another checkpoint is in

@@ -268,7 +268,7 @@ impl Job {
         }
         let (job, model) = (self.session().state(), self.model_in_use());
         let mut params = json!({
-            "model": model.name, "schema": model.schema.as_ref().map(Schema::spec),
+            "model": model.name(), "schema": model.schema.as_ref().map(Schema::spec),
             "shards": job.view.spec.shards, "replicas": job.view.spec.replicas,
             "consistency": job.view.consistency.to_string(),
             "warm_start": self.inner.warm_start.as_ref().map(|it| &it.source),
@@ -286,7 +286,7 @@ impl Job {
             params[format!("optimizer_{kind}")] =
                 distinct(optimizers.map(|it| it.to_string()).collect());
         }
-        let all = [Value::Object(model.options), params, options];
+        let all = [json!(model.built_in().map(|network| &network.options)), params, options];
         let all = all.iter().filter_map(Value::as_object).flatten().filter(|(_, it)| !it.is_null());
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
         let all = all.map(|(name, value)| (valid_name(name), text(value)));

@@ -3,16 +3,14 @@
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
 //! set atomically by the run's first worker, and are in every checkpoint.
 
-use downpour_checkpoint::manifest::DATA_LABEL;
 use downpour_data::{Dataset, permanent_path};
+use downpour_model::labels::{DELTA_TABLES, TRAINING_DATA};
 
 use super::{Job, data_id, resume};
 use crate::Result;
 use crate::spec::Paths;
 
-/// The job label that names the tables and versions of the current run, for people to read.
-const LABEL: &str = "delta-tables";
-/// Maximum length of [`DATA_LABEL`]. The job's labels must also have room for its network.
+/// Maximum length of [`TRAINING_DATA`]. The job's labels must also have room for its network.
 const DATA_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the ID of the data, followed by the versions of its tables.
@@ -27,14 +25,14 @@ pub(crate) fn unversioned(id: &str) -> &str {
 }
 
 impl Paths {
-    /// Returns the value of [`DATA_LABEL`], unless it would be too long.
-    fn to_label(&self) -> Option<String> {
+    /// Returns the value of [`TRAINING_DATA`], unless it would be too long.
+    fn to_label(&self) -> Option<Vec<String>> {
         let (files, directory) = (self.opened()?, std::env::current_dir().ok()?);
         let mut tables = files.summary().tables.clone();
         tables.retain(|(_, version)| files.versions().contains(version));
         let paths = self.texts().iter().map(|text| permanent_path(text, &directory, &tables));
-        Some(serde_json::Value::from_iter(paths).to_string())
-            .filter(|it| it.len() <= DATA_BYTES_MAX)
+        Some(paths.collect())
+            .filter(|paths| TRAINING_DATA.print(Some(paths)).len() <= DATA_BYTES_MAX)
     }
 
     /// Switches these paths and their clones to the versions in `id`, if they then have the data of
@@ -65,11 +63,9 @@ impl Job {
     /// Names the Delta tables of the run that has just been joined in a label of the job.
     pub(crate) fn record_tables(&self, tables: &[(String, u64)]) -> Result<()> {
         let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
-        let tables = Vec::from_iter(tables).join(", ");
-        if self.status()?.labels.remove(LABEL).unwrap_or_default() != tables {
-            let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-            let label = coordinators.label_job(job, LABEL, &tables, None);
-            self.cluster().block_on_interruptible(label)?;
+        let tables = Some(Vec::from_iter(tables).join(", ")).filter(|tables| !tables.is_empty());
+        if self.labels().get(DELTA_TABLES)? != tables {
+            self.labels().set(DELTA_TABLES, tables.as_ref())?;
         }
         Ok(())
     }
@@ -77,10 +73,9 @@ impl Job {
     /// Records the training data, which exports profile. Data that cannot be recorded removes the
     /// earlier record. A failure is only logged, because training does not need the record.
     pub(crate) fn record_data(&self, paths: Option<Paths>) {
-        let text = paths.and_then(|paths| paths.to_label()).unwrap_or_default();
-        let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-        let label = coordinators.label_job(job, DATA_LABEL, &text, None);
-        if let (Err(error), false) = (self.cluster().block_on_interruptible(label), self.stopping())
+        let paths = paths.and_then(|paths| paths.to_label());
+        if let Err(error) = self.labels().set(TRAINING_DATA, paths.as_ref())
+            && !self.stopping()
         {
             tracing::warn!("cannot record the training data, so exports must name it: {error}");
         }

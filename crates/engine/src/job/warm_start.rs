@@ -15,7 +15,7 @@ use downpour_client::{Assignment, Content};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::setting::Setting;
-use serde::{Deserialize, Serialize};
+use downpour_model::labels::{LabelMap, WARM_START, WarmStartProgress as Progress};
 
 use super::saved::{Piece, SavedModel, VariableShape, same_state};
 use super::{Job, JobBuilder, ModelSpec, resume};
@@ -23,8 +23,6 @@ use crate::{Error, Result};
 use overlap::Mapping;
 use plan::Plan;
 
-/// The job label that holds the [`Progress`].
-const LABEL: &str = "warm-start";
 /// Interval between checks for the end of another worker's copy.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between progress messages.
@@ -48,44 +46,19 @@ pub struct WarmStart {
     pub expected: Option<(ModelSpec, BTreeMap<String, VariableShape>)>,
 }
 
-/// The value of [`LABEL`].
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-struct Progress {
-    source: String,
-    variables: Vec<String>,
-    overlap: bool,
-    /// The session that has claimed the copy.
-    session: Option<u64>,
-    done: bool,
-}
-
-impl Progress {
-    fn parse(label: Option<&str>) -> Result<Option<Self>> {
-        let parsed = label.filter(|label| !label.is_empty()).map(serde_json::from_str).transpose();
-        parsed
-            .map_err(|error| Error::usage(format!("cannot read the job's label {LABEL}: {error}")))
-    }
-
-    fn label(&self) -> String {
-        serde_json::json!(self).to_string()
-    }
-
-    fn unfinished(&self, job: &str) -> Error {
-        Error::usage(format!(
-            "{job} has not finished its warm start; train it with {} to finish it",
-            Setting::WarmStartFrom(&self.source)
-        ))
-    }
+fn unfinished(job: &str, progress: &Progress) -> Error {
+    Error::usage(format!(
+        "{job} has not finished its warm start; train it with {} to finish it",
+        Setting::WarmStartFrom(&progress.source)
+    ))
 }
 
 /// Fails if the labels are those of a job whose variables are only partly copied.
-pub(super) fn require_finished<'a>(
-    job: &str,
-    label: impl Fn(&str) -> Option<&'a str>,
-) -> Result<()> {
-    Progress::parse(label(LABEL))?
-        .filter(|it| !it.done)
-        .map_or(Ok(()), |it| Err(it.unfinished(job)))
+pub(super) fn require_finished(job: &str, labels: &impl LabelMap) -> Result<()> {
+    match WARM_START.get(labels)? {
+        Some(progress) if !progress.done => Err(unfinished(job, &progress)),
+        _ => Ok(()),
+    }
 }
 
 impl WarmStart {
@@ -98,7 +71,7 @@ impl WarmStart {
     fn is_done(&self, job: &str, status: Option<&downpour_proto::v1::JobStatus>) -> Result<bool> {
         let Some(status) = status else { return Ok(false) };
         let has_variables = status.view.as_ref().is_some_and(|view| !view.variables.is_empty());
-        let origin = match Progress::parse(status.labels.get(LABEL).map(String::as_str))? {
+        let origin = match WARM_START.get(&status.labels)? {
             None if !has_variables => return Ok(false),
             None => "already has weights".to_owned(),
             Some(it) if it.source != self.source => {
@@ -172,14 +145,15 @@ impl Job {
     pub(super) fn announce_warm_start(&self) -> Result<()> {
         let Some(warm_start) = &self.inner.warm_start else { return Ok(()) };
         let WarmStart { source, variables, overlap, .. } = warm_start.clone();
-        let label = Progress { source, variables, overlap, ..Progress::default() }.label();
-        let (coordinators, name) = (self.cluster().coordinators(), self.job_name());
-        self.cluster().block_on_interruptible(async {
-            warm_start.is_done(&name, resume::status(coordinators, &name).await?.as_ref())?;
-            coordinators.label_job(self.session().job(), LABEL, &label, Some("")).await?;
-            // Another worker may have announced a different warm start first.
-            warm_start.is_done(&name, resume::status(coordinators, &name).await?.as_ref()).map(drop)
-        })
+        let announced = Progress { source, variables, overlap, ..Progress::default() };
+        let name = self.job_name();
+        warm_start.is_done(&name, Some(&self.status()?))?;
+        self.labels().update(WARM_START, |progress| {
+            progress.get_or_insert_with(|| announced.clone());
+            Ok(())
+        })?;
+        // Another worker may have announced a different warm start first.
+        warm_start.is_done(&name, Some(&self.status()?)).map(drop)
     }
 
     /// Copies the variables of the [warm start](JobBuilder::warm_start), or waits while another
@@ -193,16 +167,19 @@ impl Job {
     /// limit, or if the warm start is unfinished and no worker has a source.
     pub fn finish_warm_start(&self) -> Result<()> {
         let (cluster, session, name) = (self.cluster(), self.session(), self.job_name());
-        let swap = |old: &str, new: &str| {
-            let swap = cluster.coordinators().label_job(session.job(), LABEL, new, Some(old));
-            cluster.block_on_interruptible(swap).map(|(_, now)| now == new)
+        let swap = |old: &Progress, new: &Progress| -> Result<bool> {
+            let stored = self.labels().update(WARM_START, |progress| {
+                if progress.as_ref() == Some(old) {
+                    *progress = Some(new.clone());
+                }
+                Ok(())
+            })?;
+            Ok(stored.as_ref() == Some(new))
         };
         let (mut claimed_at, mut logged) = (Instant::now(), false);
         loop {
-            let status =
-                cluster.block_on_interruptible(resume::status(cluster.coordinators(), &name))?;
-            let label = status.and_then(|mut job| job.labels.remove(LABEL)).unwrap_or_default();
-            let Some(progress) = Progress::parse(Some(&label))?.filter(|it| !it.done) else {
+            let Some(progress) = self.labels().get(WARM_START)?.filter(|progress| !progress.done)
+            else {
                 return Ok(());
             };
             // Later pushes carry this view's version, so no shard takes them before it has closed
@@ -213,15 +190,15 @@ impl Job {
             match (progress.session.filter(is_open), &self.inner.warm_start) {
                 (Some(_), _) => claimed_at = Instant::now(),
                 (None, Some(warm_start)) => {
-                    let claim = Progress { session: Some(session.id().0), ..progress };
-                    if swap(&label, &claim.label())? {
+                    let claim = Progress { session: Some(session.id().0), ..progress.clone() };
+                    if swap(&progress, &claim)? {
                         self.copy(warm_start)?;
-                        swap(&claim.label(), &Progress { done: true, ..claim.clone() }.label())?;
+                        swap(&claim, &Progress { done: true, ..claim.clone() })?;
                     }
                     continue;
                 }
                 (None, None) if claimed_at.elapsed() > UNCLAIMED_TIMEOUT => {
-                    return Err(progress.unfinished(&format!("job {name:?}")));
+                    return Err(unfinished(&format!("job {name:?}"), &progress));
                 }
                 (None, None) => {}
             }

@@ -214,7 +214,7 @@ pub(super) struct State {
     /// The [`Validation::data`] of the latest validation.
     pub(super) data: String,
     /// The [`Observed::import`] of the latest validation.
-    import: String,
+    import: Option<u64>,
     /// The [`Rates::id`] that `lr_scale` applies to.
     rates: u64,
 }
@@ -234,7 +234,7 @@ pub(super) struct Observed {
     pub(super) clock: u64,
     pub(super) epoch: u64,
     /// Changes with every import.
-    pub(super) import: String,
+    pub(super) import: Option<u64>,
     pub(super) rates: Rates,
 }
 
@@ -248,7 +248,7 @@ impl Default for State {
             lr_scale: 1.0,
             last: Value::Null,
             data: String::new(),
-            import: String::new(),
+            import: None,
             rates: 0,
         }
     }
@@ -470,7 +470,7 @@ mod tests {
         assert!(!state.observe(&options, &metrics, observed()).unwrap().improved);
         let options = Validation { data: "other".into(), ..options };
         assert!(state.observe(&options, &metrics, observed()).unwrap().improved);
-        let imported = Observed { import: "1".into(), ..observed() };
+        let imported = Observed { import: Some(1), ..observed() };
         assert!(state.observe(&options, &metrics, imported.clone()).unwrap().improved);
         assert!(!state.observe(&options, &metrics, imported).unwrap().improved);
         state.observe(&options, &json!({"logloss": null}), observed()).unwrap();

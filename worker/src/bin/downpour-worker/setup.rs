@@ -9,8 +9,8 @@ use downpour::engine::{VariableShape, variable_name};
 use downpour::metrics::Scorer;
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
-    Cluster, EngineError, Error, Features, Init, Job, ModelSpec, OptimizerSpec, Paths, Result,
-    RowFormat, Schema, Source as _, Table, TableHandle, Validation, device,
+    BuiltIn, Cluster, EngineError, Error, Features, Init, Job, ModelSpec, Network, OptimizerSpec,
+    Paths, Result, RowFormat, Schema, Source as _, Table, TableHandle, Validation, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -51,13 +51,13 @@ struct LocalSetup {
     device: Device,
     vars: VarStore,
     predictor: Option<Box<dyn Model>>,
-    check: Option<serde_json::Value>,
+    check: Option<downpour_model::graph::Check>,
 }
 
 impl LocalSetup {
     /// An open `job` supplies the schema if the options name none.
     fn new(options: &Options, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
-        let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
+        let kind = Kind::named(required(&options.model, "--model")?).map_err(Usage)?;
         let stored = job.map(Job::model).transpose()?.unwrap_or_default();
         let schema = match (&options.schema, stored.schema) {
             (None, Some(stored)) => stored,
@@ -78,7 +78,7 @@ impl LocalSetup {
         };
         // This draws random numbers, so it comes before the seed. If the options do not suit the
         // model, the checks that follow explain why.
-        let is_new = stored.name.is_none();
+        let is_new = stored.network.is_none();
         let check = is_new.then(|| models::check(kind, &schema, &model_options).ok()).flatten();
         // Seeds the initial dense weights and dropout.
         tch::manual_seed(options.seed() as i64);
@@ -94,16 +94,16 @@ impl LocalSetup {
     }
 
     fn model(&self, options: &Options) -> ModelSpec {
-        ModelSpec {
-            name: Some(self.kind.name().into()),
-            options: options.model_options(self.kind),
-            schema: Some(self.schema.clone()),
-            check: self.check.clone(),
-        }
+        let options = options.model_options(self.kind);
+        let network = BuiltIn { kind: self.kind, options, check: self.check.clone() };
+        ModelSpec { network: Some(Network::BuiltIn(network)), schema: Some(self.schema.clone()) }
     }
 
     /// Returns the model and the shapes of the variables that training will define.
-    fn expected(&self) -> anyhow::Result<(ModelSpec, BTreeMap<String, VariableShape>)> {
+    fn expected(
+        &self,
+        options: &Options,
+    ) -> anyhow::Result<(ModelSpec, BTreeMap<String, VariableShape>)> {
         let mut shapes = BTreeMap::new();
         for (name, dim) in self.schema.tables()? {
             shapes.insert(name.into(), VariableShape::Table(self.kind.table_dim(dim)));
@@ -112,8 +112,7 @@ impl LocalSetup {
             let shape = tensor.size().into_iter().map(|size| size as u64).collect();
             shapes.insert(variable_name(DENSE_PREFIX, &name)?, VariableShape::Dense(shape));
         }
-        let (name, schema) = (Some(self.kind.name().into()), Some(self.schema.clone()));
-        Ok((ModelSpec { name, schema, ..ModelSpec::default() }, shapes))
+        Ok((self.model(options), shapes))
     }
 }
 
@@ -214,7 +213,7 @@ impl Setup {
             Purpose::Train => {
                 job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
                 options.declare_overrides(job)?;
-                if stored.name.is_none() {
+                if stored.network.is_none() {
                     job.store_model(&model)?;
                 }
             }
@@ -331,7 +330,7 @@ fn open(
             source: required(&options.warm_start, "--warm-start")?.clone(),
             variables: variables.unwrap_or_default(),
             overlap: overlap.unwrap_or(false),
-            expected: new.map(LocalSetup::expected).transpose()?,
+            expected: new.map(|new| new.expected(options)).transpose()?,
         });
     }
     if let Some(shards) = options.shards {
@@ -431,7 +430,7 @@ fn tables(
     purpose: Purpose,
 ) -> anyhow::Result<BTreeMap<String, TableHandle>> {
     if purpose == Purpose::Train {
-        return kind.tables(job, schema, table(kind, options)?).map_err(add_init_std_hint);
+        return models::tables(kind, job, schema, table(kind, options)?).map_err(add_init_std_hint);
     }
     let found = schema.tables()?.into_iter().map(|(name, dim)| {
         let table = job.existing_table(name)?;

@@ -1,11 +1,10 @@
 //! The options that belong to the model. The job stores them, so later commands can omit them.
 
+use clap::ValueEnum;
 use downpour::ModelSpec;
 use downpour::models::Kind;
-use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
 
-use crate::options::{Norm, Objective, Options, RowFormatArg};
+use crate::options::Options;
 
 impl Options {
     /// Returns true if the options name both a model and a schema.
@@ -14,36 +13,30 @@ impl Options {
     }
 
     /// Returns the options that are stored for a model of this kind, with defaults applied.
-    pub(crate) fn model_options(&self, kind: Kind) -> Map<String, Value> {
-        let mut options = Map::new();
-        let mut set = |name: &str, value: Value| options.insert(name.into(), value);
-        if matches!(kind, Kind::WideDeep | Kind::DeepFm) {
-            set("hidden", json!(self.hidden()));
-            set("norm", json!(self.norm.unwrap_or(Norm::None)));
+    pub(crate) fn model_options(&self, kind: Kind) -> downpour_model::Options {
+        let has_layers = matches!(kind, Kind::WideDeep | Kind::DeepFm);
+        let has_labels = kind != Kind::MatrixFactorization;
+        downpour_model::Options {
+            hidden: has_layers.then(|| self.hidden()),
+            norm: has_layers.then(|| self.norm.map(Into::into).unwrap_or_default()),
+            objective: has_labels.then(|| self.objective.map(Into::into).unwrap_or_default()),
+            // Widening an `f32` would show 0.01 as 0.00999999977.
+            init_std: self.init_std(kind).to_string().parse().unwrap_or_default(),
+            row_format: self.row_format.map(Into::into).unwrap_or_default(),
         }
-        if kind != Kind::MatrixFactorization {
-            set("objective", json!(self.objective.unwrap_or(Objective::Binary)));
-        }
-        // Widening an `f32` would show 0.01 as 0.00999999977.
-        set("init_std", json!(self.init_std(kind).to_string().parse::<f64>().ok()));
-        set("row_format", json!(self.row_format.unwrap_or(RowFormatArg::F32)));
-        options
     }
 
     /// Fills the model options that are not set from the job's model.
     pub(crate) fn with_stored(&self, stored: &ModelSpec) -> Self {
-        fn fill<T: DeserializeOwned>(option: &mut Option<T>, stored: Option<&Value>) {
-            *option = option.take().or_else(|| T::deserialize(stored?).ok());
-        }
         let mut options = self.clone();
-        if options.model.is_none() {
-            options.model.clone_from(&stored.name);
+        options.model = options.model.or_else(|| stored.name().map(Into::into));
+        if let Some(stored) = stored.built_in().map(|network| &network.options) {
+            options.hidden = options.hidden.or_else(|| stored.hidden.clone());
+            options.norm = options.norm.or_else(|| argument(stored.norm?));
+            options.objective = options.objective.or_else(|| argument(stored.objective?));
+            options.init_std = options.init_std.or(Some(stored.init_std as f32));
+            options.row_format = options.row_format.or_else(|| argument(stored.row_format));
         }
-        fill(&mut options.hidden, stored.options.get("hidden"));
-        fill(&mut options.norm, stored.options.get("norm"));
-        fill(&mut options.objective, stored.options.get("objective"));
-        fill(&mut options.init_std, stored.options.get("init_std"));
-        fill(&mut options.row_format, stored.options.get("row_format"));
         options
     }
 
@@ -58,4 +51,9 @@ impl Options {
         let default = if self.has_sparse_tables() && learns_from_zeros { 0.0 } else { 0.01 };
         self.init_std.unwrap_or(default)
     }
+}
+
+/// Returns the command-line value that stands for `value`.
+fn argument<A: ValueEnum + Copy + Into<T>, T: PartialEq + Copy>(value: T) -> Option<A> {
+    A::value_variants().iter().copied().find(|&argument| argument.into() == value)
 }

@@ -10,11 +10,12 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{DIM_MAX, Variable};
 use downpour_data::TensorFile;
+use downpour_model::labels::DESCRIPTION;
 use downpour_proto::v1;
 use serde_json::Value;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
-use crate::job::{Cluster, ModelSpec, resume, temporary, warm_start};
+use crate::job::{Cluster, resume, temporary, warm_start};
 use crate::{Error, Result};
 
 impl Cluster {
@@ -107,7 +108,7 @@ impl Cluster {
         let variables = shapes
             .into_iter()
             .map(|(name, shape)| (name, SavedVariable { shape, optimizer: None }));
-        let labels = BTreeMap::from([("features/0".to_owned(), text)]);
+        let labels = BTreeMap::from([(DESCRIPTION.key().to_owned(), text)]);
         self.saved(
             format!("the export in {dir}"),
             &labels,
@@ -123,10 +124,10 @@ impl Cluster {
         variables: BTreeMap<String, SavedVariable>,
         storage: Storage,
     ) -> Result<SavedModel> {
-        let label = |key: &str| labels.get(key).map(String::as_str);
-        warm_start::require_finished(&name, label)?;
-        let model = ModelSpec::from_labels(label)?;
-        let description = label("features/0")
+        warm_start::require_finished(&name, labels)?;
+        let model = DESCRIPTION.get(labels)?.unwrap_or_default();
+        let description = DESCRIPTION
+            .text(labels)
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default();
         Ok(SavedModel { cluster: self.clone(), name, model, description, variables, storage })

@@ -8,18 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Once;
 use std::time::Duration;
 
-use downpour_checkpoint::manifest::RUN_LABEL;
 use downpour_client::{Coordinators, SessionKind};
 use downpour_mlflow::batch::{Buffer, Metric, ParamUpdate};
-use downpour_mlflow::{Client, JOB_TAG, KEY_LABEL, KEY_TAG, Run, now_ms};
+use downpour_mlflow::{Client, JOB_TAG, KEY_TAG, Run, now_ms};
+use downpour_model::labels::{Label, MLFLOW_KEY, MLFLOW_OWNER, MLFLOW_RUN, MLFLOW_WRITER};
 use downpour_proto::v1::{JobStatus, SessionView, TaskQueueView};
 use serde_json::{Value, json};
 
 use super::{Shared, State, THROUGHPUT};
-use crate::job::{Cluster, resume};
-
-const OWNER_LABEL: &str = "mlflow-owner";
-const WRITER_LABEL: &str = "mlflow-writer";
+use crate::job::{Cluster, labels, resume};
 
 /// Interval between attempts to send the buffers.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -35,6 +32,8 @@ enum Error {
     Mlflow(#[from] downpour_mlflow::Error),
     #[error(transparent)]
     Cluster(#[from] downpour_client::Error),
+    #[error(transparent)]
+    Label(#[from] crate::Error),
     #[error("{0}")]
     Other(String),
 }
@@ -77,7 +76,7 @@ struct Sender<'a> {
 
 #[derive(Default)]
 struct Known {
-    /// The value of [`KEY_LABEL`].
+    /// The value of [`MLFLOW_KEY`].
     key: Option<String>,
     /// True once this worker has set the run's status to `RUNNING`.
     is_started: bool,
@@ -134,7 +133,7 @@ impl Sender<'_> {
             let rate = |it: &SessionView| it.progress.as_ref().map(|it| it.samples_per_s);
             let rates = workers.others().map(|it| rate(it).filter(|rate| *rate > 0.0));
             self.state(|it| it.others_rate = rates.sum());
-            let follows = !workers.has(WRITER_LABEL) && !workers.may_take(WRITER_LABEL);
+            let follows = !workers.has(MLFLOW_WRITER) && !workers.may_take(MLFLOW_WRITER);
             let slowdown = if follows { workers.all().count() / WORKERS_PER_INTERVAL } else { 0 };
             self.known.slowdown = slowdown as u32;
         }
@@ -175,7 +174,7 @@ impl Sender<'_> {
     async fn status(&self) -> Result<JobStatus> {
         let status = self.coordinators.brief_status(&self.job, true).await?;
         let is_same = |status: &JobStatus| {
-            let keys = status.labels.get(KEY_LABEL).zip(self.known.key.as_ref());
+            let keys = MLFLOW_KEY.text(&status.labels).zip(self.known.key.as_deref());
             keys.is_none_or(|(now, before)| now == before)
         };
         status.filter(is_same).ok_or_else(|| Error::Other(format!("job {:?} is gone", self.job)))
@@ -186,18 +185,21 @@ impl Sender<'_> {
     }
 
     /// Sets a label, unless it has changed since `status`. Updates `status`.
-    async fn swap(&self, status: &mut JobStatus, label: &str, value: &str) -> Result<()> {
+    async fn swap(&self, status: &mut JobStatus, label: Label<String>, value: &str) -> Result<()> {
         let job = resume::id(status);
-        let known = status.labels.entry(label.into()).or_default();
-        if known != value {
-            let (_, now) = self.coordinators.label_job(job, label, value, Some(known)).await?;
-            *known = now;
-        }
+        let seen = label.text(&status.labels).map(String::from);
+        let change = |current: &mut Option<String>| {
+            if *current == seen {
+                *current = Some(value.into());
+            }
+            Ok(())
+        };
+        labels::update(&self.coordinators, job, &mut status.labels, label, change).await?;
         Ok(())
     }
 
     /// Acquires the role in `label` if it is vacant, and returns true if this worker holds it.
-    async fn has_role(&self, status: &mut JobStatus, label: &str) -> Result<bool> {
+    async fn has_role(&self, status: &mut JobStatus, label: Label<String>) -> Result<bool> {
         if self.workers(status).may_take(label) {
             self.swap(status, label, &self.worker).await?;
         }
@@ -209,10 +211,10 @@ impl Sender<'_> {
         status: &mut JobStatus,
         trains: bool,
     ) -> Result<Option<String>> {
-        if trains && !status.labels.contains_key(KEY_LABEL) {
-            self.swap(status, KEY_LABEL, &self.coordinators.request_id()).await?;
+        if trains && MLFLOW_KEY.text(&status.labels).is_none() {
+            self.swap(status, MLFLOW_KEY, &self.coordinators.request_id()).await?;
         }
-        self.known.key = status.labels.get(KEY_LABEL).cloned();
+        self.known.key = MLFLOW_KEY.text(&status.labels).map(Into::into);
         let tags = json!([
             {"key": JOB_TAG, "value": self.job}, {"key": KEY_TAG, "value": self.known.key},
         ]);
@@ -226,7 +228,7 @@ impl Sender<'_> {
             None => {
                 // The role comes before the search, which then finds what an earlier owner created,
                 // even if it never got the response.
-                let creates = trains && self.has_role(status, OWNER_LABEL).await?;
+                let creates = trains && self.has_role(status, MLFLOW_OWNER).await?;
                 let labels = BTreeMap::from_iter(status.labels.clone());
                 let found = self.client.run_of_job(&self.job, &labels).await?;
                 self.state(|it| it.is_responsive = true);
@@ -239,8 +241,8 @@ impl Sender<'_> {
         let Some(Run { id, .. }) = run else { return Ok(None) };
         self.state(|it| it.is_responsive = true);
         if trains {
-            self.swap(status, RUN_LABEL, &id).await?;
-            return Ok(status.labels.get(RUN_LABEL).filter(|it| !it.is_empty()).cloned());
+            self.swap(status, MLFLOW_RUN, &id).await?;
+            return Ok(MLFLOW_RUN.text(&status.labels).map(Into::into));
         }
         Ok(Some(id))
     }
@@ -258,7 +260,8 @@ impl Sender<'_> {
     }
 
     async fn take_roles(&mut self, status: &mut JobStatus, run: &str) -> Result<()> {
-        if self.state(|it| !it.job_params.is_empty()) && self.has_role(status, OWNER_LABEL).await? {
+        if self.state(|it| !it.job_params.is_empty()) && self.has_role(status, MLFLOW_OWNER).await?
+        {
             self.state(|it| {
                 // The caller's own parameters take precedence.
                 it.job_params.append(&mut it.params);
@@ -268,7 +271,7 @@ impl Sender<'_> {
         if self.state(|it| it.curves.is_empty()) {
             return Ok(());
         }
-        if !self.has_role(status, WRITER_LABEL).await? {
+        if !self.has_role(status, MLFLOW_WRITER).await? {
             self.known.first_step = None;
         } else if self.known.first_step.is_none() {
             // This worker may be behind the previous writer, or may have resumed from a checkpoint.
@@ -357,15 +360,15 @@ impl Workers<'_> {
         self.all().filter(|it| it.name != self.name || it.session > self.session)
     }
 
-    fn has(&self, role: &str) -> bool {
-        let is_named = self.status.labels.get(role).is_some_and(|name| name == self.name);
+    fn has(&self, role: Label<String>) -> bool {
+        let is_named = role.text(&self.status.labels).is_some_and(|name| name == self.name);
         is_named && self.others().all(|it| it.name != self.name)
     }
 
-    fn may_take(&self, role: &str) -> bool {
-        let holder = self.status.labels.get(role);
+    fn may_take(&self, role: Label<String>) -> bool {
+        let holder = role.text(&self.status.labels);
         self.all().any(|it| it.session == self.session)
-            && self.all().all(|it| Some(&it.name) != holder)
+            && self.all().all(|it| Some(it.name.as_str()) != holder)
     }
 
     /// Returns true if a worker that leaves with the status `outcome` gives it to the run. Once the
@@ -383,13 +386,13 @@ mod tests {
     /// Returns whether session 2, named "b", has the role, may take it, and ends the run.
     fn decisions(holder: &str, sessions: &[(u64, &str)]) -> [bool; 3] {
         let mut status = JobStatus::default();
-        status.labels.insert("role".into(), holder.into());
+        status.labels.insert(MLFLOW_OWNER.key().into(), holder.into());
         for &(session, name) in sessions {
             let (name, kind) = (name.into(), SessionKind::Worker.into());
             status.sessions.push(SessionView { session, name, kind, ..SessionView::default() });
         }
         let workers = Workers { status: &status, name: "b", session: 2 };
-        [workers.has("role"), workers.may_take("role"), workers.ends_run("FAILED")]
+        [workers.has(MLFLOW_OWNER), workers.may_take(MLFLOW_OWNER), workers.ends_run("FAILED")]
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use downpour_model::{Kind, compare};
 use serde_json::Value;
 
 use crate::job::ModelSpec;
-use crate::job::model::compare;
 use crate::job::saved::VariableShape;
 
 /// The source or the target of a warm start.
@@ -36,7 +36,7 @@ impl Model<'_> {
     /// Returns true if it is known which weights belong to which inputs and labels.
     pub(super) fn has_known_layout(&self) -> bool {
         !self.inputs.is_null()
-            && matches!(self.spec.name.as_deref(), Some("lr" | "deepfm" | "wide-deep"))
+            && matches!(self.spec.kind(), Some(Kind::Logistic | Kind::DeepFm | Kind::WideDeep))
     }
 
     /// Returns true if both models have a label with the same name and settings.

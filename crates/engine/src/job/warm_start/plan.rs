@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::pattern;
 use downpour_core::setting::Setting;
+use downpour_model::{Kind, compare};
 use serde_json::{Value, json};
 
 use super::WarmStart;
 use super::overlap::{Mapping, Model};
 use crate::job::ModelSpec;
-use crate::job::model::compare;
 use crate::job::saved::{SavedModel, VariableShape};
 use crate::{Error, Result};
 
@@ -64,7 +64,7 @@ impl Plan {
             (!found.is_empty()).then(|| found.join("; "))
         };
         let other_labels = differences(&["label"]).filter(|_| !new.shares_a_label_with(old));
-        let is_linear = [old, new].iter().any(|it| it.spec.name.as_deref() == Some("lr"));
+        let is_linear = [old, new].iter().any(|it| it.spec.kind() == Some(Kind::Logistic));
         let is_known = old.has_known_layout() && new.has_known_layout();
         let other_inputs = differences(&compare::KINDS).filter(|_| !is_known);
         let mut plan = Self { other_labels, ..Self::default() };

@@ -1,4 +1,5 @@
 use downpour_data::Schema;
+use downpour_model::{BuiltIn, Network, Options};
 
 use super::*;
 
@@ -24,7 +25,11 @@ fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
         variables.insert(format!("{layer}.bias"), VariableShape::Dense(vec![next]));
         width = next;
     }
-    (ModelSpec { name: Some(name.into()), schema: Some(schema), ..ModelSpec::default() }, variables)
+    let network = match Kind::named(name) {
+        Ok(kind) => Network::BuiltIn(BuiltIn { kind, options: Options::default(), check: None }),
+        Err(_) => Network::Custom(name.into()),
+    };
+    (ModelSpec { network: Some(network), schema: Some(schema) }, variables)
 }
 
 fn plan(warm_start: &WarmStart, old: &Fixture, new: &Fixture) -> std::result::Result<Plan, String> {

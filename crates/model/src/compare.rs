@@ -1,4 +1,4 @@
-//! Compares two schemas by the names of their inputs, and words the differences for the user.
+//! Compares two models by the names of their inputs, and words the differences for the user.
 //!
 //! The comparison runs over the serialized schema, so a new schema option is compared unless it is
 //! listed here as one that may change.
@@ -9,7 +9,7 @@ use downpour_data::{Columns, Schema};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::job::{ModelSpec, describe};
+use crate::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
 const MAY_CHANGE: [&str; 4] = ["file", "weight", "user", "table"];
@@ -19,8 +19,31 @@ const MAY_CHANGE_IN_LABEL: [&str; 4] =
 /// Top-level settings that are compared as part of the inputs.
 const INPUTS: [&str; 6] = ["dim", "key", "bucket", "cross", "number", "label"];
 
+impl ModelSpec {
+    /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
+    /// matched by name. Settings that may change between runs are ignored
+    /// (docs/reference/schema.md).
+    #[must_use]
+    pub fn differences(&self, given: &ModelSpec) -> Vec<String> {
+        let mut found = Vec::new();
+        if let (Some(old), Some(new)) = (self.name(), given.name()) {
+            found.extend(flag("model", &old.into(), &new.into()));
+        }
+        if let (Some(old), Some(new)) = (self.built_in(), given.built_in()) {
+            let old = json!(old.options);
+            for (name, new) in json!(new.options).as_object().into_iter().flatten() {
+                found.extend(old.get(name).and_then(|old| flag(name, old, new)));
+            }
+        }
+        if let (Some(old), Some(new)) = (&self.schema, &given.schema) {
+            found.extend(schemas(old, new));
+        }
+        found
+    }
+}
+
 /// Describes the change of a model option, if any.
-pub(super) fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
+fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
     fn text(value: &Value) -> String {
         match value {
             Value::String(text) => text.clone(),
@@ -34,13 +57,13 @@ pub(super) fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
 }
 
 /// Lists the differences between two schemas.
-pub(super) fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
+fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
     inputs(&resolved(old), &resolved(new))
 }
 
-/// Returns the inputs of an old and a new model in the form that [`inputs`] compares, or nulls if
+/// Returns the inputs of an old and a new model in the form that [`inputs_of`] compares, or nulls if
 /// those of either are unknown.
-pub(crate) fn comparable(old: &ModelSpec, new: &ModelSpec) -> [Value; 2] {
+pub fn comparable(old: &ModelSpec, new: &ModelSpec) -> [Value; 2] {
     match (&old.schema, &new.schema) {
         (Some(old), Some(new)) => [resolved(old), resolved(new)],
         _ => [Value::Null, Value::Null],
@@ -48,28 +71,28 @@ pub(crate) fn comparable(old: &ModelSpec, new: &ModelSpec) -> [Value; 2] {
 }
 
 /// The kinds of a schema's inputs.
-pub(crate) const KINDS: [&str; 3] = ["feature", "number", "label"];
+pub const KINDS: [&str; 3] = ["feature", "number", "label"];
 
-/// Like [`inputs`], but only for the inputs of these [`KINDS`].
-pub(crate) fn inputs_of(kinds: &[&str], old: &Value, new: &Value) -> Vec<String> {
+/// Lists the differences between the inputs of these [`KINDS`].
+pub fn inputs_of(kinds: &[&str], old: &Value, new: &Value) -> Vec<String> {
     kinds.iter().flat_map(|kind| section(kind, &named(old, kind), &named(new, kind))).collect()
 }
 
 /// Lists the differences between two objects with `features`, `numbers`, `labels`, `missing` and
 /// optional further `settings`.
-pub(super) fn inputs(old: &Value, new: &Value) -> Vec<String> {
+fn inputs(old: &Value, new: &Value) -> Vec<String> {
     let mut found = inputs_of(&KINDS, old, new);
-    let [old_missing, new_missing] = [old, new].map(|it| json!({"missing": set(&it["missing"])}));
+    let [old_missing, new_missing] = [old, new].map(|all| json!({"missing": set(&all["missing"])}));
     found.extend(changes(&old_missing, &new_missing));
     found.extend(changes(&old["settings"], &new["settings"]));
     found
 }
 
 /// An input's name in backticks, and its settings.
-pub(crate) type Input<'a> = (String, &'a Value);
+pub type Input<'a> = (String, &'a Value);
 
 /// Returns the inputs of one of the [`KINDS`], in order.
-pub(crate) fn named<'a>(all: &'a Value, kind: &str) -> Vec<Input<'a>> {
+pub fn named<'a>(all: &'a Value, kind: &str) -> Vec<Input<'a>> {
     let mut seen = BTreeMap::new();
     let inputs = all[format!("{kind}s")].as_array().into_iter().flatten();
     let named = inputs.map(|input| {
@@ -99,7 +122,8 @@ fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
         found.extend((!names.is_empty()).then(|| format!("{} {verb} {state}", subject(&names))));
     }
     if kept_old != kept_new {
-        let (old, new) = (kept_old.join(", "), kept_new.join(", "));
+        let old = kept_old.join(", ");
+        let new = kept_new.join(", ");
         found.push(format!("the order of the {kind}s was {old} and is {new}"));
     }
     // Inputs with the same change are reported together, because one line of the file can set all.
@@ -118,8 +142,8 @@ fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
 }
 
 /// Describes each setting that differs between two objects.
-pub(crate) fn changes(old: &Value, new: &Value) -> Vec<String> {
-    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
+pub fn changes(old: &Value, new: &Value) -> Vec<String> {
+    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
     let keys: BTreeSet<&String> = keys.collect();
     let text = |value: &Value| if value.is_null() { "unset".into() } else { value.to_string() };
     let changed = keys.into_iter().filter(|key| old[*key] != new[*key]);
@@ -139,7 +163,7 @@ fn resolved(schema: &Schema) -> Value {
     let blocks = keys.chain(buckets).chain(spec.crosses.iter().map(|cross| json!(cross)));
     let features = blocks.zip(schema.features()).map(|(block, feature)| {
         let mut settings = without(block, &["columns"]);
-        let described = without(describe::feature(feature), &["bucket"]);
+        let described = without(describe::Feature::new(feature), &["bucket"]);
         for (key, value) in described.as_object().into_iter().flatten() {
             settings[if key == "cross" { "columns" } else { key.as_str() }] = value.clone();
         }
@@ -161,9 +185,6 @@ fn resolved(schema: &Schema) -> Value {
         let mut settings = without(block, &MAY_CHANGE_IN_LABEL);
         settings["name"] = label.name.as_str().into();
         settings["objective"] = label.objective.unwrap_or_default().name().into();
-        if settings["objective"].is_null() {
-            settings["objective"] = "binary".into();
-        }
         for key in ["positive", "negative"] {
             settings[key] = set(&settings[key]);
         }
@@ -179,7 +200,7 @@ fn resolved(schema: &Schema) -> Value {
 }
 
 /// Serializes `object` and removes `keys` from it.
-pub(crate) fn without(object: impl Serialize, keys: &[&str]) -> Value {
+pub fn without(object: impl Serialize, keys: &[&str]) -> Value {
     let mut value = json!(object);
     if let Some(object) = value.as_object_mut() {
         object.retain(|key, _| !keys.contains(&key.as_str()));
@@ -205,7 +226,8 @@ mod tests {
 
     fn differences(old: &str, new: &str) -> String {
         assert!(SCHEMA.contains(old), "{old}");
-        let [old, new] = [SCHEMA, &SCHEMA.replace(old, new)].map(|it| Schema::parse(it).unwrap());
+        let [old, new] =
+            [SCHEMA, &SCHEMA.replace(old, new)].map(|text| Schema::parse(text).unwrap());
         schemas(&old, &new).join("; ")
     }
 

@@ -1,0 +1,231 @@
+//! The labels of a job: the facts that it stores beside its variables.
+//!
+//! To the coordinators, a label is a text that workers set, or change by compare-and-set. Every
+//! checkpoint has a copy of all labels. This module declares each label and its type. The engine
+//! sends the changes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
+use std::str::FromStr;
+
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_core::hash::salt;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::graph::Graph;
+use crate::{Error, ModelSpec, Result};
+
+/// What the weights mean. It changes only by compare-and-set, so of two workers with different
+/// models only one can start.
+pub const DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
+/// The dense network of a Python model.
+pub const GRAPH: Label<Graph> = Label::json("graph");
+/// The paths of the latest training data, which exports profile.
+pub const TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
+/// The Delta tables and versions of the current run, for people to read.
+pub const DELTA_TABLES: Label<String> = Label::plain("delta-tables");
+/// The datasets that the job has trained on.
+pub const DATASETS: Label<Datasets> = Label::json("datasets");
+/// The job's warm start, and how far it has come.
+pub const WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
+/// The validation whose model has the best score. The validator sets it before it takes the
+/// checkpoint, because the task queue records that checkpoint only afterward.
+pub const BEST_VALIDATION: Label<ValidationId> = Label::json("best-validation");
+/// The time of the last import of rows, in microseconds since the Unix epoch.
+pub const LAST_IMPORT: Label<u64> = Label::plain("last-import");
+/// The session of the chief that reset the job. Other workers that request a reset wait for this
+/// label and then join.
+pub const STARTED_OVER: Label<u64> = Label::plain("started-over");
+/// The ID of the job's MLflow run.
+pub const MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
+/// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the
+/// server is down, so every checkpoint leads to the run.
+pub const MLFLOW_KEY: Label<String> = Label::plain("mlflow-key");
+/// The name of the worker that creates the MLflow run and sends the job's parameters.
+pub const MLFLOW_OWNER: Label<String> = Label::plain("mlflow-owner");
+/// The name of the worker that sends the training curves to MLflow.
+pub const MLFLOW_WRITER: Label<String> = Label::plain("mlflow-writer");
+
+/// A label whose text stands for a `T`.
+pub struct Label<T> {
+    key: &'static str,
+    parse: fn(&str) -> std::result::Result<T, String>,
+    print: fn(&T) -> String,
+}
+
+impl<T> Clone for Label<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Label<T> {}
+
+/// The labels in a job's status or in a checkpoint's manifest.
+pub trait LabelMap {
+    /// Returns the text of the label `key`.
+    fn text(&self, key: &str) -> Option<&str>;
+}
+
+impl LabelMap for BTreeMap<String, String> {
+    fn text(&self, key: &str) -> Option<&str> {
+        self.get(key).map(String::as_str)
+    }
+}
+
+impl LabelMap for HashMap<String, String> {
+    fn text(&self, key: &str) -> Option<&str> {
+        self.get(key).map(String::as_str)
+    }
+}
+
+impl<T> Label<T> {
+    const fn json(key: &'static str) -> Self
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        Self {
+            key,
+            parse: |text| serde_json::from_str(text).map_err(|error| error.to_string()),
+            print: |value| serde_json::to_string(value).expect("a label serializes to JSON"),
+        }
+    }
+
+    const fn plain(key: &'static str) -> Self
+    where
+        T: FromStr<Err: Display> + Display,
+    {
+        Self {
+            key,
+            parse: |text| text.parse::<T>().map_err(|error| error.to_string()),
+            print: T::to_string,
+        }
+    }
+
+    /// Returns the name under which the coordinators store the label.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        self.key
+    }
+
+    /// Returns the label's value, or `None` if it is not set.
+    ///
+    /// # Errors
+    /// Fails if this version cannot read the text.
+    pub fn get(self, labels: &impl LabelMap) -> Result<Option<T>> {
+        self.text(labels).map(|text| self.parse(text)).transpose()
+    }
+
+    /// Returns the label's text, or `None` if it is not set.
+    pub fn text(self, labels: &impl LabelMap) -> Option<&str> {
+        labels.text(self.key).filter(|text| !text.is_empty())
+    }
+
+    /// Converts the label's text to its value.
+    ///
+    /// # Errors
+    /// Fails if this version cannot read the text.
+    pub fn parse(self, text: &str) -> Result<T> {
+        (self.parse)(text).map_err(|problem| {
+            let problem = format!("{problem}; use the version of Downpour that wrote it");
+            Error::invalid(format!("the job's label {}", self.key), problem)
+        })
+    }
+
+    /// Converts a value to the label's text. `None` becomes the empty text, which removes a label.
+    #[must_use]
+    pub fn print(self, value: Option<&T>) -> String {
+        value.map(self.print).unwrap_or_default()
+    }
+}
+
+/// The hashed IDs of the datasets that a job has trained on, oldest first.
+///
+/// The task queue knows only the current dataset. A program that trains on several in turn needs
+/// this list, or a worker that starts late or restarts would train on the earlier ones again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Datasets(Vec<u64>);
+
+impl Datasets {
+    /// The number of most recent datasets that are kept.
+    const ENTRIES_MAX: usize = 512;
+
+    /// Adds a dataset, unless it is already listed.
+    pub fn record(&mut self, id: &str) {
+        if !self.0.contains(&salt(id)) {
+            self.0.push(salt(id));
+            self.0.drain(..self.0.len().saturating_sub(Self::ENTRIES_MAX));
+        }
+    }
+
+    /// Returns true if another dataset was recorded after this one.
+    #[must_use]
+    pub fn has_moved_past(&self, id: &str) -> bool {
+        self.0.split_last().is_some_and(|(_, earlier)| earlier.contains(&salt(id)))
+    }
+}
+
+/// The value of [`WARM_START`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarmStartProgress {
+    /// The job, checkpoint or export, as the user named it.
+    pub source: String,
+    /// The patterns that select the variables.
+    pub variables: Vec<String>,
+    /// Whether variables of another size are partly copied.
+    pub overlap: bool,
+    /// The session that has claimed the copy.
+    pub session: Option<u64>,
+    /// Whether all variables have been copied.
+    pub done: bool,
+}
+
+/// Identifies one validation of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ValidationId {
+    /// The ID of the training data.
+    pub data: String,
+    /// The validation phase of the task queue.
+    pub phase: u64,
+}
+
+/// Returns the checkpoint that had the best validation score when this one started, which may be
+/// this one.
+#[must_use]
+pub fn best_checkpoint(manifest: &Manifest) -> Option<CheckpointName> {
+    let queue = manifest.task_queue.as_ref()?;
+    let current = ValidationId { data: queue.plan().data.clone(), phase: queue.validation().phase };
+    if BEST_VALIDATION.get(&manifest.labels).is_ok_and(|best| best == Some(current)) {
+        return Some(manifest.checkpoint.clone());
+    }
+    let best = queue.validation().best.as_ref()?;
+    CheckpointName::new(best.checkpoint.as_str()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_label_is_an_error_that_names_it() {
+        let read =
+            |text: &str| DESCRIPTION.get(&BTreeMap::from([("features/0".into(), text.into())]));
+        assert_eq!(read("").unwrap(), None);
+        let model = ModelSpec::default();
+        assert_eq!(read(&DESCRIPTION.print(Some(&model))).unwrap(), Some(model));
+        for text in ["[]", "7", "{"] {
+            assert!(read(text).unwrap_err().to_string().contains("label features/0"), "{text}");
+        }
+    }
+
+    #[test]
+    fn datasets_keep_the_order_of_their_first_use() {
+        let mut datasets = Datasets::default();
+        ["a", "b", "a"].into_iter().for_each(|id| datasets.record(id));
+        assert_eq!(["a", "b", "c"].map(|id| datasets.has_moved_past(id)), [true, false, false]);
+        (1..Datasets::ENTRIES_MAX).for_each(|number| datasets.record(&number.to_string()));
+        assert_eq!(["a", "b"].map(|id| datasets.has_moved_past(id)), [false, true]);
+    }
+}
