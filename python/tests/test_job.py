@@ -82,6 +82,17 @@ def test_a_trained_model_can_be_opened_exported_and_used_for_a_warm_start(cluste
         cluster.delete_job("warm")
 
 
+def test_a_warm_start_refuses_a_damaged_export(cluster, job, tmp_path):
+    model = Net()
+    train(model, job.optimizer(model))
+    job.export(tmp_path / "export")
+    table = tmp_path / "export" / "table-1.safetensors"
+    table.write_bytes(table.read_bytes()[:-4] + b"\x40" * 4)
+    with pytest.raises(downpour.ModelError, match=r"table-1\.safetensors: the checksum"):
+        cluster.job("warm", shards=2, warm_start=tmp_path / "export")
+    assert "warm" not in cluster.jobs()
+
+
 def test_rows_go_in_and_out_as_numpy_arrays(job):
     module = downpour.nn.Embedding("t", 2)
     optimizer, table = job.optimizer(module, Adagrad(1.0)), job.table("t")

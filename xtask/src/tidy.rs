@@ -75,6 +75,16 @@ const ENDPOINT_MARKER: &str = concat!("tidy: ", "not a location: ");
 /// The number of lines that [`ENDPOINT_MARKER`] exempts.
 const ENDPOINT_LINES: usize = 3;
 const SCHEME_END: &str = concat!(":", "//");
+/// The modules that write and read the files of an export. A second reader would lack some checks.
+const EXPORT_MODULES: [&str; 3] =
+    ["crates/checkpoint/src/export", "crates/predict/src/export", "crates/model/src/export"];
+const EXPORT_FILES: [&str; 4] = [
+    concat!("FEATURES", "_FILE"),
+    concat!("DENSE", "_FILE"),
+    concat!("features", ".json\""),
+    concat!("dense", ".safetensors\""),
+];
+
 /// Code after this line is compiled only for tests.
 const CFG_TEST: &str = "#[cfg(test)]";
 
@@ -168,7 +178,10 @@ fn problems_of<'a>(path: &'a Path, content: &'a [u8]) -> impl Iterator<Item = St
         found.map(move |(word, advice)| format!(":{}: `{word}`: {advice}", index + 1))
     });
     let file = size.into_iter().chain(length).chain(overview);
-    let code = unsimulated(path, text).chain(flags(path, text)).chain(parsed_locations(path, text));
+    let code = unsimulated(path, text)
+        .chain(flags(path, text))
+        .chain(parsed_locations(path, text))
+        .chain(export_readers(path, text));
     file.chain(words).chain(code).chain(too_long(path, text))
 }
 
@@ -280,6 +293,20 @@ fn parsed_locations(path: &Path, text: &str) -> Vec<String> {
     problems
 }
 
+/// Reports production code that opens the files of an export by itself.
+fn export_readers(path: &Path, text: &str) -> Vec<String> {
+    let is_code = path.extension().is_some_and(|extension| extension == "rs")
+        || path.starts_with("python/downpour");
+    let is_owner = EXPORT_MODULES.iter().any(|module| path.with_extension("").starts_with(module));
+    if !is_code || is_owner || is_test(path) {
+        return Vec::new();
+    }
+    let production = (1..).zip(text.lines().take_while(|line| *line != CFG_TEST));
+    let found = production.filter(|(_, line)| EXPORT_FILES.iter().any(|name| line.contains(name)));
+    let advice = "read exports with `downpour_model::export::Export`";
+    found.map(|(number, _)| format!(":{number}: {advice}")).collect()
+}
+
 /// Returns true if `line` has a string that is only a scheme, or formats a `file` URI. Messages and
 /// examples, which have more text, do not count.
 fn handles_scheme(line: &str) -> bool {
@@ -370,6 +397,13 @@ mod tests {
             assert!(matches!(&problems("a.rs", &marked)[..], [one] if one.starts_with(":5: ")));
         }
         assert_eq!(problems("a.rs", r#"f("use s3:// or gs://", "http://{a}", "s3://b")"#), none);
+    }
+
+    #[test]
+    fn only_one_module_reads_exports() {
+        let line = r#"fs::read(dir.join("features.json"))"#;
+        assert_eq!(problems("crates/engine/src/a.rs", line).len(), 1);
+        assert_eq!(problems("crates/model/src/export.rs", line), [""; 0]);
     }
 
     #[test]

@@ -3,12 +3,14 @@
 //! - [`ModelSpec`] describes what a job's weights mean: the schema of the inputs, and the network.
 //! - [`graph`] describes a dense network for scoring, and how to feed it.
 //! - [`labels`] declares everything that a job stores beside its variables, each with a type.
+//! - [`export`] reads exports, for both scoring and warm starts.
 //! - [`compare`] words the differences between two models.
 
 #![warn(missing_docs)]
 
 pub mod compare;
 pub mod describe;
+pub mod export;
 pub mod graph;
 pub mod labels;
 mod spec;
@@ -23,10 +25,21 @@ pub enum Error {
     /// The model is damaged, incomplete or from another version of Downpour.
     #[error("{object}: {problem}")]
     Invalid {
-        /// The label or file.
+        /// The label, export or file.
         object: String,
         /// What is wrong, and how to fix it.
         problem: String,
+    },
+    /// A bucket cannot be read, or a download does not match its checksum.
+    #[error(transparent)]
+    Store(#[from] downpour_checkpoint::Error),
+    /// An operation on a local file failed.
+    #[error("{path}: {source}")]
+    Io {
+        /// The file or directory.
+        path: String,
+        /// The underlying error.
+        source: std::io::Error,
     },
 }
 
@@ -36,5 +49,9 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     fn invalid(object: impl Display, problem: impl Display) -> Self {
         Self::Invalid { object: object.to_string(), problem: problem.to_string() }
+    }
+
+    fn io(path: impl Display) -> impl Fn(std::io::Error) -> Self {
+        move |source| Self::Io { path: path.to_string(), source }
     }
 }

@@ -1,5 +1,6 @@
 //! Writes a self-contained model from a checkpoint (docs/reference/export-format.md).
 
+mod destination;
 mod exporter;
 mod sample;
 
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::export::{DENSE_FILE, Stage};
+use downpour_checkpoint::export::Stage;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
@@ -17,22 +18,19 @@ use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_model::Network;
-use downpour_model::describe::Inputs;
+use downpour_model::export::{Export, FEATURES_FILE, Features, FileInfo, Onnx, TableInfo, columns};
 use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA};
-use safetensors::SafeTensors;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::features::{
-    FEATURES_FILE, Features, FileInfo, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns,
-};
-pub use crate::location::Destination;
-use crate::location::{Files, seal};
-use crate::onnx::proto::{FLOAT, TensorProto};
+pub use self::destination::{Destination, Interruptible};
+pub use self::exporter::{Exported, Exporter};
+use crate::onnx::proto::TensorProto;
 use crate::table::Table;
 use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx};
-pub use exporter::{Exported, Exporter};
 
+pub(crate) const PROFILE_FILE: &str = "profile.json";
+const ONNX_FILE: &str = "dense.onnx";
 /// Memory limit for sorting a table's rows. Larger tables spill to disk.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
@@ -209,7 +207,7 @@ impl Staged {
             self.convert_tables(&counts)?;
         }
         if let (Some(exact), Some(data)) = (exact, data) {
-            let model = Predictor::open(&self.files())?;
+            let model = Predictor::open(&self.export()?)?;
             let (profile, change) = data.profile(&model, is_lossy.then_some(&exact))?;
             (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
             self.write_json(PROFILE_FILE, &profile)?;
@@ -218,8 +216,8 @@ impl Staged {
         Ok(self.summary)
     }
 
-    fn files(&self) -> Files {
-        Files::staged(&self.directory, &self.features)
+    fn export(&self) -> Result<Export> {
+        Ok(Export::staged(&self.directory, &self.features)?)
     }
 
     /// Writes and checks `dense.onnx`. Returns the model if it can score raw rows.
@@ -232,20 +230,14 @@ impl Staged {
             );
             return Ok(None);
         };
-        let dense = self.files().read(DENSE_FILE)?;
-        let dense = SafeTensors::deserialize(&dense).map_err(|it| Error::model(DENSE_FILE, it))?;
+        let dense = self.export()?.dense()?;
         let weight = |name: &String| {
             let absent =
                 "the model uses it, but the checkpoint lacks it; export a later checkpoint";
-            let tensor = dense.tensor(name);
-            let tensor = tensor.map_err(|_| Error::model(format!("variable {name:?}"), absent))?;
-            let dims = tensor.shape().iter().map(|&length| length as i64).collect();
-            Ok(TensorProto {
-                dims,
-                data_type: FLOAT,
-                name: name.clone(),
-                raw_data: tensor.data().into(),
-            })
+            let tensor = dense.get(name);
+            let tensor =
+                tensor.ok_or_else(|| Error::model(format!("variable {name:?}"), absent))?;
+            Ok(TensorProto::floats(name, &tensor.shape, &tensor.values))
         };
         let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
         self.summary.check_difference = onnx::verify(&graph, &weights)?;
@@ -258,7 +250,7 @@ impl Staged {
             built_in.check = None;
         }
         self.features.onnx = Some(Onnx { file: ONNX_FILE.into(), template_bytes, graph });
-        match Predictor::open(&self.files()) {
+        match Predictor::open(&self.export()?) {
             Ok(model) => {
                 (self.summary.scores_raw_rows, self.features.inputs) =
                     (true, columns(model.schema()));
@@ -275,10 +267,11 @@ impl Staged {
     /// Rewrites the tables in the requested type, without rare rows. `counts` holds the number of
     /// occurrences of each row, by table.
     fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
-        let (files, total) = (self.files(), self.summary.tables.len() as u64);
+        let export = self.export()?;
+        let total = self.summary.tables.len() as u64;
         for (done, written) in (0..).zip(&mut self.summary.tables) {
             self.options.advance("converted", done, total, "tables")?;
-            let table = Table::open(&written.name, &files.file(&written.file)?, &files.features)?;
+            let table = Table::open(&export, &written.name)?;
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;
             let counts = counts.get(&written.name);
@@ -311,17 +304,14 @@ impl Staged {
             self.features.files.insert(entry.file_name().to_string_lossy().into(), info);
         }
         self.summary.rows = self.summary.tables.iter().map(|table| table.rows).sum();
-        let inputs = self.features.model.schema.as_ref().map(Inputs::new);
-        self.write_json(FEATURES_FILE, &FeaturesFile { features: &self.features, inputs })?;
+        self.write_json(FEATURES_FILE, &self.features.with_inputs())?;
         seal(&self.directory.join(FEATURES_FILE), None).map(drop).map_err(failed)
     }
 }
 
-/// All of `features.json`.
-#[derive(Serialize)]
-struct FeaturesFile<'a> {
-    #[serde(flatten)]
-    features: &'a Features,
-    #[serde(flatten)]
-    inputs: Option<Inputs<'a>>,
+/// Flushes a file to disk, and returns its size and checksum, which it computes unless `known`.
+fn seal(path: &Path, known: Option<FileInfo>) -> std::io::Result<FileInfo> {
+    let file = fs::File::open(path)?;
+    file.sync_all()?;
+    known.map_or_else(|| FileInfo::of(&file), Ok)
 }

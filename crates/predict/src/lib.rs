@@ -24,10 +24,8 @@
 pub mod builtin;
 mod drift;
 pub mod export;
-mod features;
 mod feed;
 mod follow;
-mod location;
 pub mod onnx;
 mod predictor;
 pub mod recommend;
@@ -40,13 +38,12 @@ mod tests;
 use std::fmt::Display;
 
 pub use downpour_data::Encoded;
+pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
 pub use drift::{Drift, Report, Tally};
-pub use features::{Column, ColumnKind, Unseen};
+pub use export::Interruptible;
 pub use follow::Follower;
-pub use location::Interruptible;
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor};
-pub use table::RowType;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust/predict.md")]
@@ -89,6 +86,8 @@ impl From<downpour_model::Error> for Error {
     fn from(error: downpour_model::Error) -> Self {
         match error {
             downpour_model::Error::Invalid { object, problem } => Self::Model { object, problem },
+            downpour_model::Error::Store(error) => Self::Checkpoint(error),
+            downpour_model::Error::Io { path, source } => Self::Io { path, source },
         }
     }
 }

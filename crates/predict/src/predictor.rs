@@ -5,11 +5,11 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Task, select_columns};
+use downpour_model::export::{Export, Features, columns};
 
 use crate::drift::Profile;
-use crate::features::{Features, PROFILE_FILE, columns};
+use crate::export::PROFILE_FILE;
 use crate::feed::Feed;
-use crate::location::Files;
 use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
@@ -75,27 +75,26 @@ impl Predictor {
     /// # Errors
     /// See [`Predictor::load`].
     pub fn load_verifying(path: &str, bytes_max: u64) -> Result<Self> {
-        let files = Files::open(path)?;
-        files.verify_tables(bytes_max)?;
-        Self::open(&files)
+        let export = Export::open(path)?;
+        export.verify_tables(bytes_max)?;
+        Self::open(&export)
     }
 
-    pub(crate) fn open(files: &Files) -> Result<Self> {
-        let features = files.features.clone();
-        let invalid = |problem: &str| Error::model(&files.path, problem);
+    pub(crate) fn open(export: &Export) -> Result<Self> {
+        let features = export.features().clone();
+        let invalid = |problem: &str| Error::model(export.name(), problem);
         let Some(onnx) = &features.onnx else {
             return Err(invalid(
                 "the export has no dense network. Export a Python model with `job.export(path, \
                  example=batch)`, and a built-in model with this version's `psctl export`",
             ));
         };
-        let schema = features.schema()?.ok_or_else(|| {
-            invalid("the export has no schema; train the job with this version, and export again")
-        })?;
-        let table =
-            |name: &String| Table::open(name, &files.file(&features.tables[name].file)?, &features);
+        let schema = features
+            .schema()?
+            .ok_or_else(|| invalid("the export has no schema, so it cannot score raw rows"))?;
+        let table = |name: &String| Table::open(export, name);
         let tables = features.tables.keys().map(table).collect::<Result<Vec<_>>>()?;
-        let network = Network::new(files.read(&onnx.file)?)?;
+        let network = Network::new(export.read(&onnx.file)?)?;
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
@@ -103,7 +102,7 @@ impl Predictor {
         let feed = feed.map_err(|problem| invalid(&problem))?;
         let mut profile = Profile::empty(&schema, &graph.predictions);
         if features.files.contains_key(PROFILE_FILE) {
-            let stored = serde_json::from_slice(&files.read(PROFILE_FILE)?).ok();
+            let stored = serde_json::from_slice(&export.read(PROFILE_FILE)?).ok();
             profile = stored.filter(|stored| profile.fits(stored)).ok_or_else(|| {
                 invalid("profile.json does not describe this model's features; export again")
             })?;

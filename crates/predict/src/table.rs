@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,81 +9,14 @@ use downpour_checkpoint::export::header;
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::row_format::{from_bf16, to_bf16};
 use downpour_core::simd::prefetch::prefetch;
+use downpour_model::export::{Export, TableFile};
 use foldhash::HashMap;
-use half::f16;
-use half::slice::HalfFloatSliceExt as _;
-use memmap2::{Advice, Mmap};
-use safetensors::{Dtype, SafeTensors};
-use serde::{Deserialize, Serialize};
 
-use crate::features::{Features, TableInfo};
-use crate::{Error, Result, Unseen};
+use crate::{Error, Result, RowType, Unseen};
 
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
 /// Building one for a larger table would delay loading.
 const INDEXED_ROWS_MAX: usize = 1 << 14;
-
-/// How an export stores the rows of its tables.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "snake_case")]
-pub enum RowType {
-    /// 32-bit floats, without loss
-    #[default]
-    #[value(alias = "fp32")]
-    F32,
-    /// 16-bit floats
-    #[value(alias = "f16")]
-    Fp16,
-    /// 8-bit integers, with a scale and an offset for each row
-    Int8,
-}
-
-impl RowType {
-    /// Returns the safetensors type and the size in bytes of one element.
-    fn element(self) -> (Dtype, usize) {
-        match self {
-            Self::F32 => (Dtype::F32, 4),
-            Self::Fp16 => (Dtype::F16, 2),
-            Self::Int8 => (Dtype::I8, 1),
-        }
-    }
-
-    /// Returns the scale and offset that map -127..=127 to the range of `row`.
-    fn scale(row: &[f32]) -> [f32; 2] {
-        let (low, high) = row.iter().fold((f32::MAX, f32::MIN), |(a, b), &x| (x.min(a), x.max(b)));
-        [high / 254.0 - low / 254.0, high / 2.0 + low / 2.0]
-    }
-
-    /// Replaces `out` by the stored form of `row`. Returns false if a value does not fit.
-    fn encode(self, row: &[f32], out: &mut Vec<u8>) -> bool {
-        out.clear();
-        match self {
-            Self::F32 => out.extend(bytemuck::cast_slice::<_, u8>(row)),
-            Self::Fp16 => out.extend(row.iter().flat_map(|&x| f16::from_f32(x).to_le_bytes())),
-            Self::Int8 => {
-                let [scale, offset] = Self::scale(row);
-                // A constant row has the scale 0, and the cast turns the resulting NaN into 0.
-                out.extend(row.iter().map(|x| ((x - offset) / scale).round() as i8 as u8));
-            }
-        }
-        self != Self::Fp16 || row.iter().all(|&x| f16::from_f32(x).is_finite())
-    }
-
-    fn decode(self, bytes: &[u8], [scale, offset]: [f32; 2], out: &mut [f32]) {
-        match self {
-            Self::F32 => bytemuck::cast_slice_mut(out).copy_from_slice(bytes),
-            Self::Fp16 => {
-                let bits: &[u16] = bytemuck::cast_slice(bytes);
-                half::slice::HalfBitsSliceExt::reinterpret_cast::<f16>(bits)
-                    .convert_to_f32_slice(out);
-            }
-            Self::Int8 => {
-                let value = |&byte: &u8| f32::from(byte as i8) * scale + offset;
-                out.iter_mut().zip(bytes).for_each(|(out, byte)| *out = value(byte));
-            }
-        }
-    }
-}
 
 fn too_large(table: &str) -> Error {
     Error::model(format!("table {table:?}"), "has values too large for fp16; use f32 or int8 rows")
@@ -131,15 +63,10 @@ pub(crate) enum Row<'a> {
 pub(crate) struct Table {
     pub(crate) name: String,
     pub(crate) dim: usize,
-    row_type: RowType,
     bf16: bool,
     /// `None` if unseen keys get zeros.
     initializer: Option<Initializer>,
-    file: Arc<Mmap>,
-    /// The positions of the tensors in `file`, in bytes.
-    keys: Range<usize>,
-    rows: Range<usize>,
-    scales: Range<usize>,
+    file: Arc<TableFile>,
     /// The position of each key, for a small table.
     index: Option<Arc<HashMap<u64, u32>>>,
     /// Oldest first. Versions share these, and each is more than twice as large as the next, so
@@ -149,42 +76,21 @@ pub(crate) struct Table {
 
 impl Table {
     /// Maps the table's file into memory. This reads only the header.
-    pub(crate) fn open(name: &str, file: &File, features: &Features) -> Result<Self> {
-        let info @ TableInfo { dim, .. } = &features.tables[name];
-        let invalid =
-            |problem: String| Error::model(&info.file, format!("{problem}; export again"));
-        // SAFETY: The files of an export are never modified. They are only created and deleted.
-        let file = unsafe { Mmap::map(file) }.map_err(Error::io(&info.file))?;
-        // Reading ahead around every row would fill the page cache with cold rows.
-        _ = file.advise(Advice::Random);
-        let tensors = SafeTensors::deserialize(&file).map_err(|it| invalid(it.to_string()))?;
-        let locate = |name: &str, (dtype, size): (Dtype, usize), shape: &[usize]| {
-            let tensor = tensors.tensor(name).map_err(|error| invalid(error.to_string()))?;
-            let start = tensor.data().as_ptr().addr() - file.as_ptr().addr();
-            match (tensor.dtype(), tensor.shape()) == (dtype, shape) && start.is_multiple_of(size) {
-                true => Ok(start..start + tensor.data().len()),
-                false => Err(invalid(format!("{name} is not an aligned {dtype:?} {shape:?}"))),
-            }
-        };
-        let (count, row_type, init) =
-            (info.rows as usize, features.row_type, Init::from(info.init));
-        init.validate().map_err(|error| invalid(error.to_string()))?;
-        let keys = locate("keys", (Dtype::U64, 8), &[count])?;
-        let index = || bytemuck::cast_slice(&file[keys.clone()]).iter().copied().zip(0..).collect();
+    pub(crate) fn open(export: &Export, name: &str) -> Result<Self> {
+        let file = export.table(name)?;
+        let features = export.features();
+        let info = &features.tables[name];
+        let init = Init::from(info.init);
+        init.validate()
+            .map_err(|error| Error::model(&info.file, format!("{error}; export again")))?;
+        let index = || file.keys().iter().copied().zip(0..).collect();
         Ok(Self {
             name: name.into(),
-            index: (count <= INDEXED_ROWS_MAX).then(|| Arc::new(index())),
-            dim: *dim,
-            row_type,
+            index: (file.keys().len() <= INDEXED_ROWS_MAX).then(|| Arc::new(index())),
+            dim: info.dim,
             bf16: info.bf16,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
-            keys,
-            rows: locate("rows", row_type.element(), &[count, *dim])?,
-            scales: match row_type {
-                RowType::Int8 => locate("scales", (Dtype::F32, 4), &[count, 2])?,
-                _ => 0..0,
-            },
             file: file.into(),
             changes: Vec::new(),
         })
@@ -192,7 +98,7 @@ impl Table {
 
     /// Returns the keys in the file, in ascending order.
     pub(crate) fn keys(&self) -> &[u64] {
-        bytemuck::cast_slice(&self.file[self.keys.clone()])
+        self.file.keys()
     }
 
     /// Returns the index of `key` in [`Table::keys`].
@@ -204,32 +110,18 @@ impl Table {
         }
     }
 
-    fn bytes(&self, index: usize) -> &[u8] {
-        let bytes = self.dim * self.row_type.element().1;
-        &self.file[self.rows.start + index * bytes..][..bytes]
-    }
-
-    fn stored(&self, index: usize, out: &mut [f32]) {
-        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
-        self.row_type.decode(
-            self.bytes(index),
-            scales.get(index).copied().unwrap_or_default(),
-            out,
-        );
-    }
-
     /// Finds the row of `key`, and starts loading it into the CPU's cache. Finding many rows before
     /// reading any lets their cache misses overlap.
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Row<'_> {
         let mut changes = self.changes.iter().rev();
-        if let Some(row) = changes.find_map(|it| Some(it.floats.get(*it.starts.get(&key)?..))) {
+        if let Some(row) = changes.find_map(|new| Some(new.floats.get(*new.starts.get(&key)?..))) {
             let Some(row) = row else { return Row::Unseen(key) };
             prefetch(row.as_ptr());
             return Row::Changed(&row[..self.dim]);
         }
         let Some(index) = self.position(key) else { return Row::Unseen(key) };
-        let bytes = self.bytes(index).as_ptr_range();
+        let bytes = self.file.bytes(index).as_ptr_range();
         prefetch(bytes.start);
         prefetch(bytes.end.wrapping_sub(1));
         Row::Stored(index)
@@ -239,7 +131,7 @@ impl Table {
     pub(crate) fn read(&self, row: Row, samples: &mut NormalSamples, out: &mut [f32]) {
         match (row, &self.initializer) {
             (Row::Changed(row), _) => out.copy_from_slice(row),
-            (Row::Stored(index), _) => self.stored(index, out),
+            (Row::Stored(index), _) => self.file.read(index, out),
             (Row::Unseen(key), Some(initializer)) => initializer.write(key, samples, out),
             (Row::Unseen(_), None) => out.fill(0.0),
         }
@@ -252,14 +144,14 @@ impl Table {
     pub(crate) fn with(&self, mut changes: Changes) -> Result<Self> {
         let mut bytes = Vec::new();
         for row in changes.floats.chunks_exact_mut(self.dim) {
-            if !self.row_type.encode(row, &mut bytes) {
+            if !self.file.row_type().encode(row, &mut bytes) {
                 return Err(too_large(&self.name));
             }
-            self.row_type.decode(&bytes, RowType::scale(row), row);
+            self.file.row_type().decode(&bytes, RowType::scale(row), row);
         }
         let mut table = self.clone();
         while let Some(older) =
-            table.changes.pop_if(|it| it.starts.len() <= 2 * changes.starts.len())
+            table.changes.pop_if(|older| older.starts.len() <= 2 * changes.starts.len())
         {
             let newer = std::mem::replace(&mut changes, Arc::unwrap_or_clone(older));
             for (&key, &start) in &newer.starts {
@@ -280,11 +172,13 @@ impl Table {
         row_type: RowType,
         keep: impl Fn(usize) -> bool,
     ) -> Result<u64> {
-        _ = self.file.advise(Advice::Sequential);
+        self.file.read_ahead();
         let kept = || (0..self.keys().len()).filter(|&index| keep(index));
-        let (count, dim, (dtype, size)) =
-            (kept().count() as u64, self.dim as u64, row_type.element());
-        let (dtype, has_scales) = (format!("{dtype:?}"), row_type == RowType::Int8);
+        let count = kept().count() as u64;
+        let dim = self.dim as u64;
+        let (dtype, size) = row_type.element();
+        let dtype = format!("{dtype:?}");
+        let has_scales = row_type == RowType::Int8;
         let tensors = [
             Some(("keys", "U64", vec![count], count * 8)),
             has_scales.then(|| ("scales", "F32", vec![count, 2], count * 8)),
@@ -294,13 +188,14 @@ impl Table {
         let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(Error::io(path));
         write(&header(tensors.into_iter().flatten()))?;
         kept().try_for_each(|index| write(&self.keys()[index].to_le_bytes()))?;
-        let (mut row, mut bytes) = (vec![0.0; self.dim], Vec::new());
+        let mut row = vec![0.0; self.dim];
+        let mut bytes = Vec::new();
         for index in kept().take_while(|_| has_scales) {
-            self.stored(index, &mut row);
+            self.file.read(index, &mut row);
             write(bytemuck::cast_slice(&RowType::scale(&row)))?;
         }
         for index in kept() {
-            self.stored(index, &mut row);
+            self.file.read(index, &mut row);
             if !row_type.encode(&row, &mut bytes) {
                 return Err(too_large(&self.name));
             }
@@ -317,7 +212,8 @@ impl Table {
 /// pages than a binary search. The window around the guess doubles until it holds the key, which
 /// bounds the cost for raw keys at twice that of a binary search.
 fn position(keys: &[u64], key: u64) -> Option<usize> {
-    let (&first, &last) = (keys.first()?, keys.last()?);
+    let first = *keys.first()?;
+    let last = *keys.last()?;
     let end = keys.len() - 1;
     let density = end as f64 / (last.wrapping_sub(first) as f64).max(1.0);
     let mut guess = 0;
@@ -328,7 +224,9 @@ fn position(keys: &[u64], key: u64) -> Option<usize> {
             false => guess.saturating_sub(step),
         };
     }
-    let (mut low, mut high, mut width) = (guess, guess, 4);
+    let mut low = guess;
+    let mut high = guess;
+    let mut width = 4;
     while (low > 0 && keys[low] > key) || (high < end && keys[high] < key) {
         (low, high) = match keys[low] > key && low > 0 {
             true => (low.saturating_sub(width), low),
@@ -349,7 +247,9 @@ mod tests {
     fn search_agrees_with_binary_search() {
         let shapes: [fn(u64) -> u64; 4] =
             [mix64, |i| 3 * i + 5, |i| i.pow(5), |i| if i % 2 == 0 { i } else { u64::MAX - i }];
-        for (shape, count) in shapes.iter().flat_map(|it| [0, 1, 2, 17, 3000].map(|n| (it, n))) {
+        for (shape, count) in
+            shapes.iter().flat_map(|shape| [0, 1, 2, 17, 3000].map(|n| (shape, n)))
+        {
             let mut keys = Vec::from_iter((0..count).map(shape));
             keys.sort_unstable();
             let near = keys.iter().flat_map(|&key| [key.wrapping_sub(1), key, key.wrapping_add(1)]);
@@ -357,21 +257,5 @@ mod tests {
                 assert_eq!(position(&keys, key), keys.binary_search(&key).ok(), "{key} of {count}");
             }
         }
-    }
-
-    #[test]
-    fn rounding_stays_within_half_a_step() {
-        let rows = [[0.3, -1.7, 0.0, 2.2], [5.0; 4], [0.0; 4], [1e-3, 2e-3, 1.5e-3, 1.1e-3]];
-        for (row, row_type) in rows.iter().flat_map(|it| [(it, RowType::Fp16), (it, RowType::Int8)])
-        {
-            let (mut bytes, mut back, scale) = (Vec::new(), [0.0; 4], RowType::scale(row));
-            assert!(row_type.encode(row, &mut bytes));
-            row_type.decode(&bytes, scale, &mut back);
-            for (x, y) in row.iter().zip(back) {
-                let step = if row_type == RowType::Int8 { scale[0] } else { x.abs() / 1024.0 };
-                assert!((x - y).abs() <= step * 0.501, "{row_type:?}: {x} became {y}");
-            }
-        }
-        assert!(!RowType::Fp16.encode(&[1e5], &mut Vec::new()));
     }
 }

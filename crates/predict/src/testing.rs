@@ -56,7 +56,10 @@ pub fn write_export(directory: &Path) {
         job.save(ROWS, 0.1, false).await;
         job.export(directory, Options::default()).await.expect("the export succeeds");
     };
-    crate::location::block_on(write).expect("a runtime starts");
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    std::thread::scope(|scope| {
+        scope.spawn(|| runtime().expect("a runtime starts").block_on(write));
+    });
 }
 
 /// Writes the checkpoints of the tiny job.

@@ -6,23 +6,21 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use downpour_checkpoint::catalog::{Catalog, chain_files};
-use downpour_checkpoint::export::DENSE_FILE;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_client::Session;
 use downpour_core::id::ShardId;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
-use downpour_data::TensorFile;
+use downpour_model::export::Export;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1::snapshot_chunk::Chunk;
-use serde_json::Value;
 
 use super::{Cluster, ModelSpec};
 use crate::{Error, Result};
 
 /// Approximate number of floats in a page of an export's table.
-const PAGE_FLOATS: u64 = 1 << 18;
+const PAGE_FLOATS: usize = 1 << 18;
 
 /// The kind and size of a variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +84,6 @@ pub struct SavedModel {
     cluster: Cluster,
     name: String,
     model: ModelSpec,
-    /// The description of the inputs (`docs/reference/export-format.md`), or null.
-    description: Value,
     variables: BTreeMap<String, SavedVariable>,
     storage: Storage,
 }
@@ -96,8 +92,7 @@ enum Storage {
     Job(Session),
     /// The checkpoint is the last of the chain.
     Checkpoint(Catalog, Vec<Manifest>),
-    /// The directory.
-    Export(String),
+    Export(Box<Export>),
 }
 
 impl SavedModel {
@@ -123,13 +118,25 @@ impl SavedModel {
         matches!(&self.storage, Storage::Job(session) if session.state().view.spec.name == name)
     }
 
+    /// Fails if the model is an export with a damaged table. This reads all of the export.
+    pub(super) fn verify(&self) -> Result<()> {
+        let Storage::Export(export) = &self.storage else { return Ok(()) };
+        export.verify_tables(u64::MAX)?;
+        // Tables in a bucket are verified as they are downloaded.
+        for name in export.features().tables.keys() {
+            export.table(name)?;
+        }
+        Ok(())
+    }
+
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.
     ///
     /// Each row is passed once, in pieces of about 1 MiB. Only the dense variables, and the keys of
     /// one shard of a checkpoint, are held in memory. A job that is training is read as it changes.
     ///
     /// # Errors
-    /// Fails if the source cannot be read, a dense variable has no values, or `each` fails.
+    /// Fails if the source cannot be read or is damaged, a dense variable has no values, or `each`
+    /// fails.
     pub fn read(
         &self,
         wanted: impl Fn(&str) -> bool,
@@ -155,7 +162,7 @@ impl SavedModel {
             }
         };
         let variables = match &self.storage {
-            Storage::Export(dir) => return self.read_export(dir, wanted, each),
+            Storage::Export(export) => return read_export(export, wanted, each),
             Storage::Checkpoint(catalog, chain) => {
                 self.read_checkpoint(catalog, chain, &wanted, &mut add)?;
                 chain.last().map(|manifest| manifest.variables.clone()).unwrap_or_default()
@@ -249,38 +256,30 @@ impl SavedModel {
         }
         Ok(())
     }
+}
 
-    fn read_export(
-        &self,
-        dir: &str,
-        wanted: impl Fn(&str) -> bool,
-        mut each: impl FnMut(&str, Piece) -> Result<()>,
-    ) -> Result<()> {
-        let dense = TensorFile::open(&format!("{dir}/{DENSE_FILE}"))?;
-        for (name, variable) in self.variables.iter().filter(|(name, _)| wanted(name)) {
-            match &variable.shape {
-                VariableShape::Dense(shape) => {
-                    let values = dense.floats(name, 0..shape.iter().product())?;
-                    each(name, Piece { keys: vec![0], values, steps: None })?;
-                }
-                VariableShape::Table(dim) => {
-                    let (file, rows, _) =
-                        locate::exported_table(dir, &self.description["tables"][name])?;
-                    let dim = u64::from(*dim);
-                    let count = PAGE_FLOATS.div_ceil(dim);
-                    for start in (0..rows).step_by(count as usize) {
-                        let end = rows.min(start + count);
-                        let (keys, values) = (
-                            file.keys("keys", start..end)?,
-                            file.floats("rows", start * dim..end * dim)?,
-                        );
-                        each(name, Piece { keys, values, steps: None })?;
-                    }
-                }
-            }
-        }
-        Ok(())
+fn read_export(
+    export: &Export,
+    wanted: impl Fn(&str) -> bool,
+    mut each: impl FnMut(&str, Piece) -> Result<()>,
+) -> Result<()> {
+    export.verify_tables(u64::MAX)?;
+    for (name, tensor) in export.dense()?.into_iter().filter(|(name, _)| wanted(name)) {
+        each(&name, Piece { keys: vec![0], values: tensor.values, steps: None })?;
     }
+    for (name, info) in export.features().tables.iter().filter(|(name, _)| wanted(name)) {
+        let table = export.table(name)?;
+        table.read_ahead();
+        let page_rows = PAGE_FLOATS.div_ceil(info.dim);
+        for (page, keys) in table.keys().chunks(page_rows).enumerate() {
+            let mut values = vec![0.0; keys.len() * info.dim];
+            for (index, row) in (page * page_rows..).zip(values.chunks_exact_mut(info.dim)) {
+                table.read(index, row);
+            }
+            each(name, Piece { keys: keys.into(), values, steps: None })?;
+        }
+    }
+    Ok(())
 }
 
 impl Drop for SavedModel {

@@ -136,6 +136,10 @@ impl JobBuilder {
         if let Some((model, variables)) = &warm_start.expected {
             Plan::new(warm_start, &source, model, variables)?;
         }
+        // Only the chief replaces a job, and whichever worker copies verifies the source again.
+        if self.worker == 0 {
+            source.verify()?;
+        }
         Ok(())
     }
 }

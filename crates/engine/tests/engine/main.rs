@@ -4,3 +4,4 @@ mod consistency;
 mod logistic;
 mod resume;
 mod support;
+mod warm_start;

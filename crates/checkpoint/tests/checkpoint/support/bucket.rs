@@ -40,7 +40,7 @@ fn start(path: &str) -> Server {
 
 /// Runs `test` with the environment configured for an empty bucket named `models`. A test cannot
 /// safely change its own environment, so the calling test is rerun in a child process.
-pub fn with_bucket(test: impl FnOnce()) {
+pub(crate) fn with_bucket(test: impl FnOnce()) {
     if std::env::var_os(CHILD).is_some() {
         return test();
     }

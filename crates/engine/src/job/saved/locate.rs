@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::export::DENSE_FILE;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
-use downpour_core::model::spec::{DIM_MAX, Variable};
-use downpour_data::TensorFile;
-use downpour_model::labels::DESCRIPTION;
+use downpour_core::model::spec::Variable;
+use downpour_model::export::Export;
+use downpour_model::labels::{DESCRIPTION, LabelMap};
 use downpour_proto::v1;
-use serde_json::Value;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
 use crate::job::{Cluster, resume, temporary, warm_start};
@@ -25,18 +23,18 @@ impl Cluster {
     ///   This process must be able to read it.
     /// - `LOCATION/JOB`, or `LOCATION` if it holds one job, for the latest complete checkpoint.
     /// - `LOCATION/JOB/best` for the checkpoint with the best validation score.
-    /// - The directory of an export.
+    /// - The location of an export.
     /// - `job:NAME`, or `NAME` if it is none of the above, for a job in this cluster.
     ///
     /// # Errors
     /// Fails if there is no such model, or it cannot be read.
     pub fn saved_model(&self, source: &str) -> Result<SavedModel> {
+        // An invalid location is the caller's mistake, and not a damaged export.
+        temporary::parse_location(source)?;
+        if let Some(export) = Export::find(source)? {
+            return self.exported(export);
+        }
         self.block_on_interruptible(async {
-            let location = temporary::parse_location(source)?;
-            let directory = location.directory();
-            if directory.is_some_and(|directory| directory.join("features.json").is_file()) {
-                return self.exported(&location.to_string());
-            }
             // `best` is not a directory, but the name of a checkpoint that a manifest records.
             let listed = temporary::parse_location(source.strip_suffix("/best").unwrap_or(source));
             let is_location = Location::is_uri(source)
@@ -60,8 +58,8 @@ impl Cluster {
         let session =
             Session::open(self.coordinators(), &Job::Existing(job.into()), options).await?;
         let variables = listed(&session.state().view.variables);
-        let labels = status.labels.into_iter().collect();
-        self.saved(format!("job {job:?}"), &labels, variables, Storage::Job(session)).map(Some)
+        self.saved(format!("job {job:?}"), &status.labels, variables, Storage::Job(session))
+            .map(Some)
     }
 
     async fn checkpointed(&self, source: &str) -> Result<Option<SavedModel>> {
@@ -91,46 +89,35 @@ impl Cluster {
         self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain)).map(Some)
     }
 
-    fn exported(&self, dir: &str) -> Result<SavedModel> {
-        let path = format!("{dir}/features.json");
-        let invalid = |problem: String| Error::usage(format!("{path}: {problem}"));
-        let text = std::fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
-        let description: Value =
-            serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
-        let mut shapes = Vec::new();
-        for (name, table) in description["tables"].as_object().into_iter().flatten() {
-            shapes.push((name.clone(), VariableShape::Table(exported_table(dir, table)?.2)));
+    fn exported(&self, export: Export) -> Result<SavedModel> {
+        let mut variables = BTreeMap::new();
+        let mut add =
+            |name, shape| variables.insert(name, SavedVariable { shape, optimizer: None });
+        for (name, table) in &export.features().tables {
+            add(name.clone(), VariableShape::Table(table.dim as u32));
         }
-        let dense = TensorFile::open(&format!("{dir}/{DENSE_FILE}"))?;
-        shapes.extend(
-            dense.shapes().map(|(name, shape)| (name.into(), VariableShape::Dense(shape.into()))),
-        );
-        let variables = shapes
-            .into_iter()
-            .map(|(name, shape)| (name, SavedVariable { shape, optimizer: None }));
-        let labels = BTreeMap::from([(DESCRIPTION.key().to_owned(), text)]);
-        self.saved(
-            format!("the export in {dir}"),
-            &labels,
-            variables.collect(),
-            Storage::Export(dir.into()),
-        )
+        for (name, tensor) in export.dense()? {
+            add(name, VariableShape::Dense(tensor.shape));
+        }
+        Ok(SavedModel {
+            cluster: self.clone(),
+            name: format!("the export in {}", export.name()),
+            model: export.features().model.clone(),
+            variables,
+            storage: Storage::Export(export.into()),
+        })
     }
 
     fn saved(
         &self,
         name: String,
-        labels: &BTreeMap<String, String>,
+        labels: &impl LabelMap,
         variables: BTreeMap<String, SavedVariable>,
         storage: Storage,
     ) -> Result<SavedModel> {
         warm_start::require_finished(&name, labels)?;
         let model = DESCRIPTION.get(labels)?.unwrap_or_default();
-        let description = DESCRIPTION
-            .text(labels)
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
-        Ok(SavedModel { cluster: self.clone(), name, model, description, variables, storage })
+        Ok(SavedModel { cluster: self.clone(), name, model, variables, storage })
     }
 }
 
@@ -142,16 +129,4 @@ fn listed(variables: &[Variable]) -> BTreeMap<String, SavedVariable> {
         )
     });
     listed.collect()
-}
-
-/// Opens the file of a table in `features.json`, and returns it with its row count and width.
-pub(super) fn exported_table(dir: &str, table: &Value) -> Result<(TensorFile, u64, u32)> {
-    let path = format!("{dir}/{}", table["file"].as_str().unwrap_or_default());
-    let file = TensorFile::open(&path)?;
-    match (file.shape("keys")?, file.shape("rows")?) {
-        (&[keys], &[rows, dim]) if keys == rows && (1..=DIM_MAX.into()).contains(&dim) => {
-            Ok((file, rows, dim as u32))
-        }
-        _ => Err(Error::usage(format!("{path}: the shapes of `keys` and `rows` do not match"))),
-    }
 }

@@ -1,20 +1,18 @@
-//! Reads and writes the files of an export, in a directory or a bucket.
+//! Publishes the files of an export, in a directory or a bucket.
 //!
 //! `features.json` lists the other files and is written last, so an export exists only once it is
 //! complete.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use downpour_checkpoint::store::{Access, Location, Store, Stored};
+use downpour_checkpoint::store::{Access, Location, Store};
+use downpour_model::export::{Export, FEATURES_FILE};
 use tempfile::TempDir;
 
-use crate::features::{FEATURES_FILE, Features, FileInfo};
 use crate::{Error, Result};
-
-const FEATURES_BYTES_MAX: u64 = 64 << 20;
 
 enum Place {
     Directory(PathBuf),
@@ -51,130 +49,6 @@ impl<R: io::Read, F: Fn(u64)> io::Read for Counted<R, F> {
         self.2(self.1);
         Ok(count)
     }
-}
-
-/// Waits for a request to a bucket. The caller may be inside another runtime.
-pub(crate) fn block_on<T: Send>(request: impl Future<Output = T> + Send) -> Result<T> {
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = std::thread::scope(|scope| scope.spawn(|| Ok(run()?.block_on(request))).join());
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(Error::io("runtime"))
-}
-
-/// An export that is open for reading.
-pub(crate) struct Files {
-    pub(crate) path: String,
-    pub(crate) features: Features,
-    place: Place,
-}
-
-impl Files {
-    pub(crate) fn open(path: &str) -> Result<Self> {
-        let (place, name) =
-            (Place::parse(path)?, format!("{}/{FEATURES_FILE}", path.trim_end_matches('/')));
-        let text = match &place {
-            Place::Directory(directory) => match fs::read(directory.join(FEATURES_FILE)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                read => Some(read.map_err(Error::io(&name))?),
-            },
-            Place::Bucket(store) => {
-                let read = async {
-                    let store = Store::connect(store.uri(), Access::Read).await?;
-                    store.read(FEATURES_FILE, FEATURES_BYTES_MAX).await
-                };
-                match block_on(read)? {
-                    Err(downpour_checkpoint::Error::Missing(_)) => None,
-                    read => Some(read?.into()),
-                }
-            }
-        };
-        let absent = "not found; pass the location of an export";
-        let features = serde_json::from_slice(&text.ok_or_else(|| Error::model(&name, absent))?);
-        let features = features.map_err(|error| {
-            Error::model(name, format!("{error}; export the model again with this version"))
-        })?;
-        Ok(Self { path: path.into(), features, place })
-    }
-
-    /// Opens an export whose `features.json` has not been written yet.
-    pub(crate) fn staged(directory: &Path, features: &Features) -> Self {
-        let path = format!("job {:?}", features.job);
-        Self { path, features: features.clone(), place: Place::Directory(directory.into()) }
-    }
-
-    fn damaged(&self, name: &str, problem: String) -> Error {
-        let problem = format!("{problem}; copy or export the model again");
-        Error::model(format!("{}/{name}", self.path), problem)
-    }
-
-    /// Opens a file and checks its size. A download is also checked against its checksum.
-    pub(crate) fn file(&self, name: &str) -> Result<File> {
-        if name.contains('/') {
-            return Err(self.damaged(name, "the file is outside of the export".into()));
-        }
-        let expected = self.features.files.get(name);
-        match (&self.place, expected) {
-            (Place::Directory(directory), _) => {
-                let path = directory.join(name);
-                let file = File::open(&path).map_err(Error::io(&path))?;
-                let size = file.metadata().map_err(Error::io(&path))?.len();
-                match expected.map(|it| it.bytes).filter(|&bytes| bytes != size) {
-                    Some(bytes) => {
-                        Err(self.damaged(name, format!("has {size} bytes, not {bytes}")))
-                    }
-                    None => Ok(file),
-                }
-            }
-            (Place::Bucket(store), Some(&FileInfo { bytes, crc32 })) => {
-                // Connections belong to the runtime that opened them.
-                let store = Store::open(store.uri(), Access::Read)?;
-                Ok(block_on(store.fetch(name, Stored { bytes, crc32 }))??)
-            }
-            (Place::Bucket(_), None) => Err(self.damaged(name, "the file has no checksum".into())),
-        }
-    }
-
-    /// Verifies the checksums of local tables, unless the export is larger than `bytes_max`.
-    pub(crate) fn verify_tables(&self, bytes_max: u64) -> Result<()> {
-        let Features { files, tables, .. } = &self.features;
-        let bytes = files.values().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
-        if bytes > bytes_max || matches!(self.place, Place::Bucket(_)) {
-            return Ok(());
-        }
-        for name in tables.values().map(|table| &table.file) {
-            let found = checksum(&self.file(name)?).map_err(Error::io(name))?;
-            if files.get(name).is_some_and(|expected| *expected != found) {
-                return Err(self.damaged(name, "the checksum does not match".into()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads a whole file and verifies its checksum.
-    pub(crate) fn read(&self, name: &str) -> Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        self.file(name)?.read_to_end(&mut bytes).map_err(Error::io(name))?;
-        match self.features.files.get(name).is_none_or(|it| it.crc32 == crc32fast::hash(&bytes)) {
-            true => Ok(bytes),
-            false => Err(self.damaged(name, "the checksum does not match".into())),
-        }
-    }
-}
-
-/// Flushes a file to disk, and returns its size and checksum, which it computes unless `known`.
-pub(crate) fn seal(path: &Path, known: Option<FileInfo>) -> io::Result<FileInfo> {
-    let file = File::open(path)?;
-    file.sync_all()?;
-    known.map_or_else(|| checksum(&file), Ok)
-}
-
-fn checksum(mut file: &File) -> io::Result<FileInfo> {
-    let mut buffer = vec![0; 1 << 16];
-    let (mut bytes, mut crc32) = (0, crc32fast::Hasher::new());
-    while let count @ 1.. = file.read(&mut buffer)? {
-        crc32.update(&buffer[..count]);
-        bytes += count as u64;
-    }
-    Ok(FileInfo { bytes, crc32: crc32.finalize() })
 }
 
 /// Where an export goes. Files are written to a hidden directory, which is removed on drop.
@@ -243,7 +117,8 @@ impl Destination {
         interrupted: impl Fn() -> bool + Clone + Send + 'static,
     ) -> Result<PathBuf> {
         let staged = self.staging();
-        let features = Files::open(&staged.to_string_lossy())?.features;
+        let export = Export::open(&staged.to_string_lossy())?;
+        let features = export.features();
         let names = features.files.keys().map(String::as_str).chain([FEATURES_FILE]);
         match &self.place {
             Place::Bucket(store) => {
@@ -254,11 +129,12 @@ impl Destination {
                 Ok(staged)
             }
             Place::Directory(directory) => {
-                let moved = match staged.ancestors().nth(2).is_some_and(|it| same(it, directory)) {
-                    true => move_files(&staged, directory, names.collect()),
-                    false => fs::create_dir_all(directory.parent().unwrap_or(directory))
-                        .and_then(|()| fs::rename(&staged, directory)),
-                };
+                let moved =
+                    match staged.ancestors().nth(2).is_some_and(|parent| same(parent, directory)) {
+                        true => move_files(&staged, directory, names.collect()),
+                        false => fs::create_dir_all(directory.parent().unwrap_or(directory))
+                            .and_then(|()| fs::rename(&staged, directory)),
+                    };
                 let sync = |path: &Path| File::open(path)?.sync_all();
                 let synced =
                     moved.and_then(|()| sync(directory)).and_then(|()| sync(&directory.join("..")));
@@ -276,7 +152,9 @@ fn same(a: &Path, b: &Path) -> bool {
 /// Moves files in order. After a failure, it deletes them, so that the export can be retried.
 fn move_files(staged: &Path, directory: &Path, names: Vec<&str>) -> io::Result<()> {
     for (done, name) in names.iter().enumerate() {
-        let (from, to, cwd) = (staged.join(name), directory.join(name), rustix::fs::CWD);
+        let from = staged.join(name);
+        let to = directory.join(name);
+        let cwd = rustix::fs::CWD;
         let flags = rustix::fs::RenameFlags::NOREPLACE;
         let moved = match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
             // Some network file systems do not support the flag.

@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use downpour_core::model::init::Init;
 use downpour_data::schema::Part;
 use downpour_data::{Schema, Source};
-use downpour_model::ModelSpec;
 use serde::{Deserialize, Serialize};
 
-use crate::{Graph, Result, RowType};
-
-pub(crate) const FEATURES_FILE: &str = "features.json";
-pub(crate) const ONNX_FILE: &str = "dense.onnx";
-pub(crate) const PROFILE_FILE: &str = "profile.json";
+use super::RowType;
+use crate::describe::Inputs;
+use crate::graph::Graph;
+use crate::{Error, ModelSpec, Result};
 
 /// The row that a key gets if its table does not have it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -49,59 +47,79 @@ pub enum ColumnKind {
     Weights,
 }
 
+/// The contents of `features.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Features {
-    #[serde(default)]
-    pub(crate) job: String,
-    pub(crate) checkpoint: String,
-    #[serde(default)]
-    pub(crate) created_ms: u64,
-    pub(crate) seed: u64,
-    #[serde(default)]
-    pub(crate) unseen: Unseen,
-    #[serde(default)]
-    pub(crate) row_type: RowType,
-    pub(crate) tables: BTreeMap<String, TableInfo>,
+pub struct Features {
+    /// The job that trained the model.
+    pub job: String,
+    /// The name of the exported checkpoint.
+    pub checkpoint: String,
+    /// When that checkpoint was taken, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The seed of the job's initial rows.
+    pub seed: u64,
+    /// The row of keys that the tables do not have.
+    pub unseen: Unseen,
+    /// How the tables store their rows.
+    pub row_type: RowType,
+    /// The embedding tables, by name.
+    pub tables: BTreeMap<String, TableInfo>,
+    /// The dense network, if the export has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) onnx: Option<Onnx>,
+    pub onnx: Option<Onnx>,
+    /// The raw columns that the model reads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) inputs: Vec<Column>,
-    #[serde(default)]
-    pub(crate) files: BTreeMap<String, FileInfo>,
+    pub inputs: Vec<Column>,
+    /// All other files of the export, by name.
+    pub files: BTreeMap<String, FileInfo>,
     /// The description that training stored with the job.
     #[serde(flatten)]
-    pub(crate) model: ModelSpec,
+    pub model: ModelSpec,
 }
 
+/// The ONNX file of an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Onnx {
-    pub(crate) file: String,
+pub struct Onnx {
+    /// The file's name.
+    pub file: String,
     /// The length of the file's prefix that is the template of `graph`.
-    pub(crate) template_bytes: usize,
+    pub template_bytes: usize,
+    /// The network, without its template.
     #[serde(flatten)]
-    pub(crate) graph: Graph,
+    pub graph: Graph,
 }
 
+/// The size and checksum of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileInfo {
-    pub(crate) bytes: u64,
-    pub(crate) crc32: u32,
+pub struct FileInfo {
+    /// The size in bytes.
+    pub bytes: u64,
+    /// The CRC-32 (IEEE).
+    pub crc32: u32,
 }
 
+/// An embedding table of an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct TableInfo {
-    pub(crate) file: String,
-    pub(crate) rows: u64,
-    pub(crate) dim: usize,
-    pub(crate) salt: u64,
-    pub(crate) init: InitInfo,
-    pub(crate) bf16: bool,
+pub struct TableInfo {
+    /// The file's name.
+    pub file: String,
+    /// The number of rows.
+    pub rows: u64,
+    /// The number of floats in a row.
+    pub dim: usize,
+    /// The salt of the initializer.
+    pub salt: u64,
+    /// The initializer.
+    pub init: InitInfo,
+    /// Whether training rounded the rows to bfloat16 before it used them.
+    pub bf16: bool,
 }
 
 /// An [`Init`] with `f64` fields, so that readers in other languages get the exact values.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum InitInfo {
+#[allow(missing_docs)]
+pub enum InitInfo {
     Constant { constant: f64 },
     Uniform { low: f64, high: f64 },
     Normal { mean: f64, std: f64 },
@@ -130,16 +148,33 @@ impl From<InitInfo> for Init {
 
 impl Features {
     /// Returns the schema that the dense network's inputs refer to, if one was stored.
-    pub(crate) fn schema(&self) -> Result<Option<Schema>> {
+    ///
+    /// # Errors
+    /// Fails if the schema of the network is invalid.
+    pub fn schema(&self) -> Result<Option<Schema>> {
         let own = self.onnx.as_ref().and_then(|onnx| onnx.graph.schema.clone());
         let own = own.map(Schema::new).transpose();
-        let own = own.map_err(|error| crate::Error::model("the stored model", error))?;
+        let own = own.map_err(|error| Error::invalid("the stored model", error))?;
         Ok(own.or_else(|| self.model.schema.clone()))
+    }
+
+    /// Returns what `features.json` holds: these fields, and the [`Inputs`] of the schema.
+    #[must_use]
+    pub fn with_inputs(&self) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Described<'a> {
+            #[serde(flatten)]
+            features: &'a Features,
+            #[serde(flatten)]
+            inputs: Option<Inputs<'a>>,
+        }
+        Described { features: self, inputs: self.model.schema.as_ref().map(Inputs::new) }
     }
 }
 
 /// Lists the columns that the features and numbers of `schema` read, each once.
-pub(crate) fn columns(schema: &Schema) -> Vec<Column> {
+#[must_use]
+pub fn columns(schema: &Schema) -> Vec<Column> {
     let mut uses = Vec::new();
     for feature in schema.features() {
         match &feature.source {

@@ -1,0 +1,282 @@
+//! Reads an export, in a directory or a bucket (docs/reference/export-format.md). No other module
+//! does, so scoring and warm starts accept the same exports.
+//!
+//! `features.json` lists the other files and is written last, so an export exists only once it is
+//! complete.
+
+mod features;
+mod table;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::store::{Access, Location, Store, Stored};
+use downpour_core::model::spec::DIM_MAX;
+use downpour_core::model::tensor_bytes::floats;
+use downpour_data::schema::check_encoding;
+pub use features::{
+    Column, ColumnKind, Features, FileInfo, InitInfo, Onnx, TableInfo, Unseen, columns,
+};
+use safetensors::{Dtype, SafeTensors};
+use serde::Deserialize;
+pub use table::{RowType, TableFile};
+
+use crate::{Error, Result};
+
+/// The name of the file that describes an export.
+pub const FEATURES_FILE: &str = "features.json";
+const FEATURES_BYTES_MAX: u64 = 64 << 20;
+
+/// An export that is open for reading. Its methods block, but may be called inside a runtime.
+pub struct Export {
+    /// What errors call the export.
+    name: String,
+    location: Location,
+    features: Features,
+}
+
+/// A dense variable of an export.
+#[derive(Clone, Debug, PartialEq)]
+pub struct DenseTensor {
+    /// The variable's shape.
+    pub shape: Vec<u64>,
+    /// The weights, row-major.
+    pub values: Vec<f32>,
+}
+
+impl Export {
+    /// Opens the export in a directory or at `s3://bucket/prefix`. This reads only `features.json`.
+    ///
+    /// # Errors
+    /// Fails as [`Export::find`] does, or if there is no export.
+    pub fn open(path: &str) -> Result<Self> {
+        Self::find(path)?.ok_or_else(|| {
+            let file = format!("{}/{FEATURES_FILE}", path.trim_end_matches('/'));
+            Error::invalid(file, "not found; pass the location of an export")
+        })
+    }
+
+    /// Like [`Export::open`], but returns `None` if there is no export at `path`.
+    ///
+    /// # Errors
+    /// Fails if `path` is invalid or cannot be read, or if `features.json` is damaged or from a
+    /// version of Downpour whose keys differ.
+    pub fn find(path: &str) -> Result<Option<Self>> {
+        let location = parse_location(path)?;
+        let name = path.trim_end_matches('/').to_owned();
+        let file = format!("{name}/{FEATURES_FILE}");
+        let text = match location.directory() {
+            Some(directory) => match fs::read(directory.join(FEATURES_FILE)) {
+                Err(error) if is_absent(&error) => return Ok(None),
+                read => read.map_err(Error::io(&file))?,
+            },
+            None => {
+                let read = async {
+                    let store = Store::connect(location.uri(), Access::Read).await?;
+                    store.read(FEATURES_FILE, FEATURES_BYTES_MAX).await
+                };
+                match block_on(read)? {
+                    Err(downpour_checkpoint::Error::Missing(_)) => return Ok(None),
+                    read => read?.into(),
+                }
+            }
+        };
+        let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
+        Ok(Some(Self { name, location, features }))
+    }
+
+    /// Opens an export whose `features.json` has not been written yet.
+    ///
+    /// # Errors
+    /// Fails if `directory` is not a valid location.
+    pub fn staged(directory: &Path, features: &Features) -> Result<Self> {
+        Ok(Self {
+            name: format!("job {:?}", features.job),
+            location: parse_location(&directory.to_string_lossy())?,
+            features: features.clone(),
+        })
+    }
+
+    /// Returns what messages call the export: its path as it was given.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the contents of `features.json`.
+    #[must_use]
+    pub fn features(&self) -> &Features {
+        &self.features
+    }
+
+    /// Maps a table into memory. From a bucket, it is first downloaded to the temporary directory
+    /// (`TMPDIR`), and its checksum is verified. For a local one, call [`Export::verify_tables`].
+    ///
+    /// # Errors
+    /// Fails if the export has no such table, or if its file has the wrong size or header.
+    pub fn table(&self, name: &str) -> Result<TableFile> {
+        let info = self.features.tables.get(name);
+        let info =
+            info.ok_or_else(|| Error::invalid(&self.name, format!("has no table {name:?}")))?;
+        TableFile::open(&self.file(&info.file)?, info, self.features.row_type)
+            .map_err(|problem| self.damaged(&info.file, &problem))
+    }
+
+    /// Verifies the checksums of local tables, unless the export is larger than `bytes_max`.
+    ///
+    /// # Errors
+    /// Fails with the name of the first file that is missing or damaged.
+    pub fn verify_tables(&self, bytes_max: u64) -> Result<()> {
+        let Features { files, tables, .. } = &self.features;
+        let bytes = files.values().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
+        if bytes > bytes_max || self.location.directory().is_none() {
+            return Ok(());
+        }
+        for name in tables.values().map(|table| &table.file) {
+            let found = FileInfo::of(&self.file(name)?).map_err(Error::io(name))?;
+            if files.get(name) != Some(&found) {
+                return Err(self.damaged(name, "the checksum does not match"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the dense variables, by name.
+    ///
+    /// # Errors
+    /// Fails if their file is missing or damaged.
+    pub fn dense(&self) -> Result<BTreeMap<String, DenseTensor>> {
+        let bytes = self.read(DENSE_FILE)?;
+        let tensors = SafeTensors::deserialize(&bytes)
+            .map_err(|error| self.damaged(DENSE_FILE, &error.to_string()))?;
+        let mut dense = BTreeMap::new();
+        for (name, tensor) in tensors.tensors() {
+            if tensor.dtype() != Dtype::F32 {
+                return Err(self.damaged(DENSE_FILE, &format!("{name} is not F32")));
+            }
+            let shape = tensor.shape().iter().map(|&length| length as u64).collect();
+            dense.insert(name, DenseTensor { shape, values: floats(tensor.data()).collect() });
+        }
+        Ok(dense)
+    }
+
+    /// Reads a whole file and verifies its checksum.
+    ///
+    /// # Errors
+    /// Fails if the file is missing or damaged.
+    pub fn read(&self, name: &str) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.file(name)?.read_to_end(&mut bytes).map_err(Error::io(name))?;
+        match self.features.files.get(name) {
+            Some(expected) if expected.crc32 != crc32fast::hash(&bytes) => {
+                Err(self.damaged(name, "the checksum does not match"))
+            }
+            _ => Ok(bytes),
+        }
+    }
+
+    /// Opens a file and checks its size. A download is also checked against its checksum.
+    fn file(&self, name: &str) -> Result<File> {
+        if name.contains('/') {
+            return Err(self.damaged(name, "the file is outside of the export"));
+        }
+        match (self.location.directory(), self.features.files.get(name)) {
+            (Some(directory), Some(expected)) => {
+                let path = directory.join(name);
+                let file = File::open(&path).map_err(Error::io(path.display()))?;
+                let size = file.metadata().map_err(Error::io(path.display()))?.len();
+                if size != expected.bytes {
+                    let problem = format!("has {size} bytes, not {}", expected.bytes);
+                    return Err(self.damaged(name, &problem));
+                }
+                Ok(file)
+            }
+            // Only a staged export lists no files.
+            (Some(directory), None) if self.features.files.is_empty() => {
+                let path = directory.join(name);
+                File::open(&path).map_err(Error::io(path.display()))
+            }
+            (None, Some(&FileInfo { bytes, crc32 })) => {
+                // Connections belong to the runtime that opened them.
+                let store = Store::open(self.location.uri(), Access::Read)?;
+                Ok(block_on(store.fetch(name, Stored { bytes, crc32 }))??)
+            }
+            (_, None) => Err(self.damaged(name, "the file has no checksum")),
+        }
+    }
+
+    fn damaged(&self, file: &str, problem: &str) -> Error {
+        let problem = format!("{problem}; copy or export the model again");
+        Error::invalid(format!("{}/{file}", self.name), problem)
+    }
+}
+
+impl FileInfo {
+    /// Reads `file` to its end, and returns its size and checksum.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn of(mut file: &File) -> io::Result<Self> {
+        let mut buffer = vec![0; 1 << 16];
+        let mut bytes = 0;
+        let mut crc32 = crc32fast::Hasher::new();
+        while let count @ 1.. = file.read(&mut buffer)? {
+            crc32.update(&buffer[..count]);
+            bytes += count as u64;
+        }
+        Ok(Self { bytes, crc32: crc32.finalize() })
+    }
+}
+
+fn parse_location(path: &str) -> Result<Location> {
+    Location::parse(path).map_err(|error| Error::invalid("invalid location", error))
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
+fn parse_features(text: &[u8]) -> std::result::Result<Features, String> {
+    /// The encoding is read first, because it explains why other fields are absent.
+    #[derive(Deserialize)]
+    struct Version {
+        encoding: Option<u32>,
+    }
+    let unreadable = |problem: &dyn std::fmt::Display| {
+        format!("{problem}; export the model again with this version")
+    };
+    let version: Version = serde_json::from_slice(text).map_err(|error| unreadable(&error))?;
+    check_encoding(version.encoding.unwrap_or(1))
+        .map_err(|problem| problem + "; train the model again")?;
+    let features: Features = serde_json::from_slice(text).map_err(|error| unreadable(&error))?;
+    if !features.files.contains_key(DENSE_FILE) {
+        return Err(unreadable(&format!("`files` lacks {DENSE_FILE}")));
+    }
+    match features.tables.iter().find(|(_, table)| !(1..=DIM_MAX as usize).contains(&table.dim)) {
+        Some((name, table)) => Err(unreadable(&format!("table {name:?} has dim {}", table.dim))),
+        None => Ok(features),
+    }
+}
+
+/// Waits for a request to a bucket. The caller may be inside another runtime.
+fn block_on<T: Send>(request: impl Future<Output = T> + Send) -> Result<T> {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = std::thread::scope(|scope| scope.spawn(|| Ok(run()?.block_on(request))).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(Error::io("runtime"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn export_of_another_encoding_is_refused_by_name() {
+        for text in [r#"{"checkpoint":"a"}"#, r#"{"encoding":1}"#] {
+            let error = parse_features(text.as_bytes()).unwrap_err();
+            assert!(error.starts_with("encoding 1 is not supported"), "{error}");
+        }
+    }
+}

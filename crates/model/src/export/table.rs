@@ -1,0 +1,184 @@
+//! The file of one embedding table, mapped into memory.
+//!
+//! The functions that handle single rows are inlined, so they are optimized with their callers.
+
+use std::fs::File;
+use std::ops::Range;
+
+use half::f16;
+use half::slice::HalfFloatSliceExt as _;
+use memmap2::{Advice, Mmap};
+use safetensors::{Dtype, SafeTensors};
+use serde::{Deserialize, Serialize};
+
+use super::TableInfo;
+
+/// How an export stores the rows of its tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum RowType {
+    /// 32-bit floats, without loss
+    #[default]
+    #[value(alias = "fp32")]
+    F32,
+    /// 16-bit floats
+    #[value(alias = "f16")]
+    Fp16,
+    /// 8-bit integers, with a scale and an offset for each row
+    Int8,
+}
+
+impl RowType {
+    /// Returns the safetensors type and the size in bytes of one element.
+    #[inline]
+    #[must_use]
+    pub fn element(self) -> (Dtype, usize) {
+        match self {
+            Self::F32 => (Dtype::F32, 4),
+            Self::Fp16 => (Dtype::F16, 2),
+            Self::Int8 => (Dtype::I8, 1),
+        }
+    }
+
+    /// Returns the scale and offset that map -127..=127 to the range of `row`.
+    #[inline]
+    #[must_use]
+    pub fn scale(row: &[f32]) -> [f32; 2] {
+        let (low, high) = row.iter().fold((f32::MAX, f32::MIN), |(a, b), &x| (x.min(a), x.max(b)));
+        [high / 254.0 - low / 254.0, high / 2.0 + low / 2.0]
+    }
+
+    /// Replaces `out` by the stored form of `row`. Returns false if a value does not fit.
+    #[inline]
+    pub fn encode(self, row: &[f32], out: &mut Vec<u8>) -> bool {
+        out.clear();
+        match self {
+            Self::F32 => out.extend(bytemuck::cast_slice::<_, u8>(row)),
+            Self::Fp16 => out.extend(row.iter().flat_map(|&x| f16::from_f32(x).to_le_bytes())),
+            Self::Int8 => {
+                let [scale, offset] = Self::scale(row);
+                // A constant row has the scale 0, and the cast turns the resulting NaN into 0.
+                out.extend(row.iter().map(|x| ((x - offset) / scale).round() as i8 as u8));
+            }
+        }
+        self != Self::Fp16 || row.iter().all(|&x| f16::from_f32(x).is_finite())
+    }
+
+    /// Writes the values of a stored row to `out`. Only 8-bit rows use the [scale](Self::scale).
+    #[inline]
+    pub fn decode(self, bytes: &[u8], [scale, offset]: [f32; 2], out: &mut [f32]) {
+        match self {
+            Self::F32 => bytemuck::cast_slice_mut(out).copy_from_slice(bytes),
+            Self::Fp16 => {
+                let bits: &[u16] = bytemuck::cast_slice(bytes);
+                half::slice::HalfBitsSliceExt::reinterpret_cast::<f16>(bits)
+                    .convert_to_f32_slice(out);
+            }
+            Self::Int8 => {
+                let value = |&byte: &u8| f32::from(byte as i8) * scale + offset;
+                out.iter_mut().zip(bytes).for_each(|(out, byte)| *out = value(byte));
+            }
+        }
+    }
+}
+
+/// The keys and rows of an exported table. Opened by [`Export::table`](super::Export::table).
+pub struct TableFile {
+    dim: usize,
+    row_type: RowType,
+    file: Mmap,
+    /// The positions of the tensors in `file`, in bytes.
+    keys: Range<usize>,
+    rows: Range<usize>,
+    scales: Range<usize>,
+}
+
+impl TableFile {
+    /// Maps the file into memory, and checks its header against `info`.
+    pub(super) fn open(file: &File, info: &TableInfo, row_type: RowType) -> Result<Self, String> {
+        // SAFETY: The files of an export are never modified. They are only created and deleted.
+        let file = unsafe { Mmap::map(file) }.map_err(|error| error.to_string())?;
+        // Reading ahead around every row would fill the page cache with cold rows.
+        _ = file.advise(Advice::Random);
+        let tensors = SafeTensors::deserialize(&file).map_err(|error| error.to_string())?;
+        let locate = |name: &str, (dtype, size): (Dtype, usize), shape: &[usize]| {
+            let tensor = tensors.tensor(name).map_err(|error| error.to_string())?;
+            let start = tensor.data().as_ptr().addr() - file.as_ptr().addr();
+            match (tensor.dtype(), tensor.shape()) == (dtype, shape) && start.is_multiple_of(size) {
+                true => Ok(start..start + tensor.data().len()),
+                false => Err(format!("{name} is not an aligned {dtype:?} {shape:?}")),
+            }
+        };
+        let count = info.rows as usize;
+        Ok(Self {
+            dim: info.dim,
+            row_type,
+            keys: locate("keys", (Dtype::U64, 8), &[count])?,
+            rows: locate("rows", row_type.element(), &[count, info.dim])?,
+            scales: match row_type {
+                RowType::Int8 => locate("scales", (Dtype::F32, 4), &[count, 2])?,
+                _ => 0..0,
+            },
+            file,
+        })
+    }
+
+    /// Tells the operating system that the rows will be read in order.
+    pub fn read_ahead(&self) {
+        _ = self.file.advise(Advice::Sequential);
+    }
+
+    /// Returns how the rows are stored.
+    #[inline]
+    #[must_use]
+    pub fn row_type(&self) -> RowType {
+        self.row_type
+    }
+
+    /// Returns the keys, in ascending order.
+    #[inline]
+    #[must_use]
+    pub fn keys(&self) -> &[u64] {
+        bytemuck::cast_slice(&self.file[self.keys.clone()])
+    }
+
+    /// Returns the stored form of the row of `keys()[index]`.
+    #[inline]
+    #[must_use]
+    pub fn bytes(&self, index: usize) -> &[u8] {
+        let bytes = self.dim * self.row_type.element().1;
+        &self.file[self.rows.start + index * bytes..][..bytes]
+    }
+
+    /// Writes the row of `keys()[index]` to `out`, whose length is the table's dimension.
+    #[inline]
+    pub fn read(&self, index: usize, out: &mut [f32]) {
+        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
+        let scale = scales.get(index).copied().unwrap_or_default();
+        self.row_type.decode(self.bytes(index), scale, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounding_stays_within_half_a_step() {
+        let rows = [[0.3, -1.7, 0.0, 2.2], [5.0; 4], [0.0; 4], [1e-3, 2e-3, 1.5e-3, 1.1e-3]];
+        for (row, row_type) in
+            rows.iter().flat_map(|row| [(row, RowType::Fp16), (row, RowType::Int8)])
+        {
+            let mut bytes = Vec::new();
+            let mut back = [0.0; 4];
+            let scale = RowType::scale(row);
+            assert!(row_type.encode(row, &mut bytes));
+            row_type.decode(&bytes, scale, &mut back);
+            for (x, y) in row.iter().zip(back) {
+                let step = if row_type == RowType::Int8 { scale[0] } else { x.abs() / 1024.0 };
+                assert!((x - y).abs() <= step * 0.501, "{row_type:?}: {x} became {y}");
+            }
+        }
+        assert!(!RowType::Fp16.encode(&[1e5], &mut Vec::new()));
+    }
+}
