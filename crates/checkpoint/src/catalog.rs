@@ -440,7 +440,7 @@ impl Catalog {
         let files = chain_files(chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?;
         for (manifest, file) in files {
             let (reader, meter) = (self.open_file(manifest, shard).await?, tracker.meter());
-            blocking(file.entry.object(shard), move || meter.read(reader, |_| Ok(()))).await?;
+            blocking(file.entry.object(shard), move || meter.check(reader)).await?;
         }
         Ok(())
     }

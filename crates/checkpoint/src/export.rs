@@ -4,7 +4,7 @@
 //! Several threads read the shards and write sorted runs to temporary files. Each table's runs are
 //! then merged straight into its file, whose layout follows from the number of rows in the runs.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::num::NonZeroU64;
@@ -16,19 +16,20 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use downpour_core::id::ShardId;
 use downpour_core::model::spec::{Shape, Variable};
-use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::KEY_BYTES;
-use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::catalog::{CONCURRENT_READS, Catalog, chain_files};
+use crate::catalog::{CONCURRENT_READS, Catalog};
+use crate::chain::{ChainReader, Rows};
 use crate::checksum::Checksum;
 use crate::layout::encode_header;
 use crate::manifest::Manifest;
 use crate::progress::{Meter, Tracker};
+use crate::read::ShardReader;
 use crate::sort::{Runs, SortFile, Unsorted};
 use crate::store::Stored;
 use crate::{Error, Malformed, blocking};
@@ -84,21 +85,23 @@ pub async fn export(
     let model = Arc::new(Model::new(manifest, dir, memory_bytes_max)?);
     let reading = progress.clone();
     let reading = move |done, total| reading(Stage::Reading, done, total);
-    let (tracker, next) = (Tracker::new(catalog.chain_bytes(chain)?, reading), AtomicU32::new(0));
+    let tracker = Tracker::new(catalog.chain_bytes(chain)?, reading);
+    let next = AtomicU32::new(0);
+    let chain = Arc::from(chain);
     let lanes =
-        [(); CONCURRENT_READS].map(|()| read_shards(catalog, chain, &next, &model, &tracker));
+        [(); CONCURRENT_READS].map(|()| read_shards(catalog, &chain, &next, &model, &tracker));
     try_join_all(lanes).await?;
     let writing = move |done, total| progress(Stage::Writing, done, total);
     let tracker = Tracker::new(model.table_bytes(), writing);
-    let (meter, model) = (tracker.meter(), Arc::into_inner(model));
-    let model = model.expect("the readers have finished");
+    let meter = tracker.meter();
+    let model = Arc::into_inner(model).expect("the readers have finished");
     blocking(dir.display().to_string(), move || model.write(&meter)).await
 }
 
 /// Takes shards from the counter `next` and reads them until none is left.
 async fn read_shards(
     catalog: &Catalog,
-    chain: &[Manifest],
+    chain: &Arc<[Manifest]>,
     next: &AtomicU32,
     model: &Arc<Model>,
     tracker: &Tracker,
@@ -110,15 +113,11 @@ async fn read_shards(
         if shard.0 >= shards {
             return blocking(model.checkpoint.clone(), move || lane.spill(0)).await;
         }
-        let files =
-            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
-        lane.newer.clear();
-        // The newest version of a row wins, so the files are read from the newest to the oldest.
-        for (position, (manifest, file)) in files.into_iter().enumerate().rev() {
-            let reader = catalog.open_file(manifest, shard).await?.without_slots();
+        let mut reader = ChainReader::new(catalog, chain, shard)?.without_slots();
+        while reader.open_next().await? {
             let meter = tracker.meter();
-            lane = blocking(file.entry.object(shard), move || {
-                meter.read(reader, |piece| lane.add(piece, position > 0)).map(|()| lane)
+            (lane, reader) = blocking(model.checkpoint.clone(), move || {
+                lane.read_file(&mut reader, &meter).map(|()| (lane, reader))
             })
             .await?;
         }
@@ -130,66 +129,42 @@ struct Lane {
     model: Arc<Model>,
     tables: BTreeMap<u32, Unsorted>,
     bytes: usize,
-    /// The keys that the newer files of the current shard hold or removed, by table.
-    newer: BTreeMap<u32, HashSet<u64>>,
-    /// The removals of the current file, which apply only to older files.
-    removals: Vec<v1::SnapshotKeys>,
 }
 
 impl Lane {
     fn new(model: Arc<Model>) -> Self {
-        Lane {
-            model,
-            tables: BTreeMap::new(),
-            bytes: 0,
-            newer: BTreeMap::new(),
-            removals: Vec::new(),
+        Lane { model, tables: BTreeMap::new(), bytes: 0 }
+    }
+
+    /// Adds the rows of the reader's open file, and counts the file's bytes.
+    fn read_file(&mut self, reader: &mut ChainReader, meter: &Meter) -> Result<(), Error> {
+        let mut counted = 0;
+        loop {
+            let rows = reader.next_rows()?;
+            let bytes_read = reader.file().map_or(counted, ShardReader::bytes_read);
+            meter.add(bytes_read - counted).map_err(io_error(&self.model.dir))?;
+            counted = bytes_read;
+            let Some(rows) = rows else { return Ok(()) };
+            self.add(rows)?;
         }
     }
 
-    /// Adds the weights in `piece`, except those that a newer file has replaced or removed.
-    /// `has_base` is true if older files follow.
-    fn add(&mut self, piece: Chunk, has_base: bool) -> Result<(), Error> {
-        match piece {
-            Chunk::Rows(rows) => self.add_rows(rows, has_base),
-            Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, floats, .. }) => {
-                // A reader returns one block per piece.
-                let mut dense = self.model.dense.lock();
-                if let (Some(values), &[block]) = (dense.get_mut(&variable), &blocks[..]) {
-                    values.entry(block).or_insert(floats);
-                }
-                Ok(())
+    fn add(&mut self, rows: Rows) -> Result<(), Error> {
+        let variable = rows.variable.0;
+        let Some(runs) = self.model.tables.get(&variable) else {
+            let mut dense = self.model.dense.lock();
+            if let (Some(blocks), &[(_, block)]) = (dense.get_mut(&variable), &rows.keys[..]) {
+                blocks.insert(block as u32, rows.floats);
             }
-            Chunk::Keys(keys) if !keys.removed.is_empty() => {
-                self.removals.push(keys);
-                Ok(())
-            }
-            Chunk::End(_) => {
-                for v1::SnapshotKeys { variable, removed, .. } in self.removals.drain(..) {
-                    self.newer.entry(variable).or_default().extend(tensor_bytes::keys(&removed));
-                }
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn add_rows(&mut self, rows: v1::SnapshotRows, has_base: bool) -> Result<(), Error> {
-        let v1::SnapshotRows { variable, keys, floats, .. } = rows;
-        let Some(runs) = self.model.tables.get(&variable) else { return Ok(()) };
-        if floats.len() != keys.len() / KEY_BYTES * runs.row_bytes() {
+            return Ok(());
+        };
+        if rows.row_bytes != runs.row_bytes() {
             let problem = format!("table {variable} has another dimension in a base checkpoint");
             return Err(Malformed::new("chain", problem).in_object(self.model.checkpoint.as_str()));
         }
-        let newer = self.newer.entry(variable).or_default();
-        let rows = (0..).zip(tensor_bytes::keys(&keys));
-        let rows = rows.filter(|(_, key)| match has_base {
-            true => newer.insert(*key),
-            false => !newer.contains(key),
-        });
         let unsorted = self.tables.entry(variable).or_default();
         self.bytes -= unsorted.bytes();
-        unsorted.push(floats, rows);
+        unsorted.push(rows.floats, rows.keys.into_iter());
         self.bytes += unsorted.bytes();
         self.spill(self.model.memory_bytes_max / CONCURRENT_READS)
     }
@@ -403,9 +378,8 @@ mod tests {
         for key in 0..2u64 {
             for variable in 1..=TABLES {
                 let floats = (variable as f32 + key as f32 / 2.0).to_le_bytes().to_vec().into();
-                let keys = key.to_le_bytes().to_vec().into();
-                let rows = v1::SnapshotRows { variable, keys, floats, ..Default::default() };
-                lane.add_rows(rows, false).unwrap();
+                let variable = VariableId(variable);
+                lane.add(Rows { variable, row_bytes: 4, floats, keys: vec![(0, key)] }).unwrap();
             }
         }
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count();

@@ -9,6 +9,7 @@
 //! To restore, [`catalog::Catalog`] finds the manifest and its chain of base checkpoints.
 //! A [`read::ShardReader`] streams the rows of each file, validates every tensor, and fails at the
 //! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
+//! Exports and warm starts use a [`chain::ChainReader`], which yields each row only once.
 //!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.
@@ -17,6 +18,7 @@
 #![warn(missing_docs)]
 
 pub mod catalog;
+pub mod chain;
 mod checksum;
 pub mod export;
 pub mod head;

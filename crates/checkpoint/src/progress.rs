@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use downpour_proto::v1::snapshot_chunk::Chunk;
 use parking_lot::Mutex;
 
 use crate::Error;
@@ -40,15 +39,10 @@ impl Meter {
         self.0.upgrade().map(|count| count(bytes)).ok_or_else(|| io::Error::other("canceled"))
     }
 
-    /// Passes each piece of a file to `each`, and counts the file's bytes.
-    pub(crate) fn read(
-        &self,
-        mut reader: ShardReader,
-        mut each: impl FnMut(Chunk) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    /// Reads and validates a file, and counts its bytes.
+    pub(crate) fn check(&self, mut reader: ShardReader) -> Result<(), Error> {
         let mut counted = 0;
-        while let Some(piece) = reader.next_piece()? {
-            each(piece)?;
+        while reader.next_piece()?.is_some() {
             let added = self.add(reader.bytes_read() - counted);
             added.map_err(|source| Error::Io {
                 object: reader.header().owner.job.clone(),

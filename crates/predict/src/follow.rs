@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use downpour_checkpoint::Error as CheckpointError;
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::chain::Change;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
@@ -13,7 +14,6 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::labels::GRAPH;
-use downpour_proto::v1::snapshot_chunk::Chunk;
 use prost::Message as _;
 
 use crate::export::{self, Options};
@@ -181,7 +181,7 @@ impl Follower {
                 (manifest.checkpoint.to_string(), manifest.created_ms);
             for (shard, file) in (0..).map(ShardId).zip(&manifest.files) {
                 if file.lsn > file.newer_than {
-                    let reader = catalog.open_file(manifest, shard).await?;
+                    let reader = catalog.open_file(manifest, shard).await?.without_slots();
                     delta = blocking(move || delta.read(reader)).await?;
                 }
             }
@@ -247,7 +247,7 @@ impl Delta {
 
     fn read(mut self, mut reader: ShardReader) -> Result<Self> {
         while let Some(piece) = reader.next_piece()? {
-            if self.add(&piece).is_none() {
+            if Change::decode(piece).is_some_and(|change| self.add(&change).is_none()) {
                 let problem = "its variables differ from those of the model in use";
                 return Err(Error::model(format!("checkpoint {}", self.version), problem));
             }
@@ -255,49 +255,39 @@ impl Delta {
         Ok(self)
     }
 
-    /// Adds the weights in `piece`, without their optimizer state. Returns `None` if they do not
-    /// fit the model.
-    fn add(&mut self, piece: &Chunk) -> Option<()> {
-        let spec = |id| self.variables.iter().find(|it| it.id.0 == id).map(|it| &it.spec);
-        let table = |id| {
-            let name = &spec(id)?.name;
-            self.base.tables.iter().position(|table| table.name == *name)
+    /// Applies a change of weights. Returns `None` if it does not fit the model.
+    fn add(&mut self, change: &Change) -> Option<()> {
+        let id = match change {
+            Change::Written(rows) => rows.variable,
+            Change::Removed(variable, _) => *variable,
         };
-        match piece {
-            Chunk::Keys(keys) => {
-                let changes = &mut self.tables[table(keys.variable)?];
-                let removed = keys.removed.as_chunks().0.iter();
-                removed.for_each(|key| changes.remove(u64::from_le_bytes(*key)));
+        let spec = &self.variables.iter().find(|variable| variable.id == id)?.spec;
+        let table = || self.base.tables.iter().position(|table| table.name == spec.name);
+        match (change, &spec.shape) {
+            (Change::Removed(_, keys), _) => {
+                let changes = &mut self.tables[table()?];
+                keys.iter().for_each(|&key| changes.remove(key));
             }
-            Chunk::Rows(rows) => {
-                let index = table(rows.variable)?;
+            (Change::Written(rows), Shape::Table(_)) => {
+                let index = table()?;
                 let mut row = vec![0f32; self.base.tables[index].dim];
-                let keys = rows.keys.as_chunks::<8>().0;
-                let stride = (rows.floats.len() / keys.len().max(1)).max(1);
-                for (key, floats) in keys.iter().zip(rows.floats.chunks_exact(stride)) {
+                for (key, floats) in rows.iter() {
                     let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut row);
                     bytes.copy_from_slice(floats.get(..bytes.len())?);
-                    self.tables[index].insert(u64::from_le_bytes(*key), &row);
+                    self.tables[index].insert(key, &row);
                 }
             }
-            Chunk::Blocks(blocks) => {
-                let spec = spec(blocks.variable)?;
-                let Shape::Dense(dense) = &spec.shape else { return None };
-                let Some(weight) = self.weights.iter_mut().find(|it| it.name == spec.name) else {
+            (Change::Written(blocks), Shape::Dense(dense)) => {
+                let mut weights = self.weights.iter_mut();
+                let Some(weight) = weights.find(|weight| weight.name == spec.name) else {
                     // The network does not use this variable.
                     return Some(());
                 };
-                let length = |&block: &u32| dense.block_len(block) * size_of::<f32>();
-                let slots =
-                    blocks.floats.len() / blocks.blocks.iter().map(length).sum::<usize>().max(1);
-                let mut floats = &blocks.floats[..];
-                for block in &blocks.blocks {
-                    let start = *block as usize * dense.block_floats as usize * size_of::<f32>();
-                    let values = floats.split_off(..length(block) * slots)?.get(..length(block))?;
+                for (block, values) in blocks.iter() {
+                    let start = block as usize * dense.block_floats as usize * size_of::<f32>();
                     weight.raw_data.get_mut(start..start + values.len())?.copy_from_slice(values);
                 }
             }
-            _ => {}
         }
         Some(())
     }

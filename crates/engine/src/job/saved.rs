@@ -2,10 +2,13 @@
 
 mod locate;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
-use downpour_checkpoint::catalog::{Catalog, chain_files};
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::chain::{ChainReader, Rows};
+use downpour_checkpoint::head::ShardHeader;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_client::Session;
 use downpour_core::id::ShardId;
@@ -13,8 +16,6 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_model::export::Export;
-use downpour_proto::tensor::Keys;
-use downpour_proto::v1::snapshot_chunk::Chunk;
 
 use super::{Cluster, ModelSpec};
 use crate::{Error, Result};
@@ -91,7 +92,7 @@ pub struct SavedModel {
 enum Storage {
     Job(Session),
     /// The checkpoint is the last of the chain.
-    Checkpoint(Catalog, Vec<Manifest>),
+    Checkpoint(Catalog, Arc<[Manifest]>),
     Export(Box<Export>),
 }
 
@@ -169,7 +170,8 @@ impl SavedModel {
             }
             Storage::Job(session) => {
                 let variables = session.state().view.variables.clone();
-                for Variable { id, spec, .. } in variables.iter().filter(|it| wanted(&it.spec.name))
+                for Variable { id, spec, .. } in
+                    variables.iter().filter(|variable| wanted(&variable.spec.name))
                 {
                     let mut scan = session.scan(*id);
                     while let Some(page) = self.cluster.block_on_interruptible(scan.next())? {
@@ -182,7 +184,8 @@ impl SavedModel {
                 variables
             }
         };
-        for Variable { spec, .. } in variables.iter().filter(|it| wanted(&it.spec.name)) {
+        for Variable { spec, .. } in variables.iter().filter(|variable| wanted(&variable.spec.name))
+        {
             let Shape::Dense(shape) = &spec.shape else { continue };
             let piece =
                 dense.remove(&spec.name).unwrap_or_default().join(shape).ok_or_else(|| {
@@ -199,63 +202,42 @@ impl SavedModel {
     fn read_checkpoint(
         &self,
         catalog: &Catalog,
-        chain: &[Manifest],
+        chain: &Arc<[Manifest]>,
         wanted: impl Fn(&str) -> bool,
         mut add: impl FnMut(&VariableSpec, Piece) -> Result<()>,
     ) -> Result<()> {
         for shard in (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(ShardId) {
-            let files = chain_files(chain, shard).map_err(|bad| bad.in_object(&self.name))?;
-            // Files are read from the newest to the oldest, and the first version of a row counts.
-            let mut seen = HashSet::new();
-            for (position, (manifest, _)) in files.into_iter().enumerate().rev() {
-                let mut file =
-                    self.cluster.block_on_interruptible(catalog.open_file(manifest, shard))?;
-                let mut removed = Vec::new();
-                while let Some(chunk) = file.next_piece()? {
-                    let (id, keys, values): (_, Vec<u64>, _) = match chunk {
-                        Chunk::Rows(rows) => {
-                            (rows.variable, Keys::trusted(&rows.keys).iter().collect(), rows.floats)
-                        }
-                        Chunk::Blocks(it) => {
-                            (it.variable, it.blocks.into_iter().map(u64::from).collect(), it.floats)
-                        }
-                        Chunk::Keys(it) => {
-                            let keys = Keys::trusted(&it.removed);
-                            removed.extend(keys.iter().map(|key| (it.variable, key)));
-                            continue;
-                        }
-                        _ => continue,
-                    };
-                    let header = file.header();
-                    let mut variables = header.variables().iter().zip(&header.metadata.variables);
-                    let found = variables.find(|(it, _)| it.id.0 == id && wanted(&it.spec.name));
-                    let Some((variable, stored)) = found else { continue };
-                    let mut piece = Piece { steps: Some(stored.steps), ..Piece::default() };
-                    let update_count = usize::from(variable.spec.storage().counts_updates());
-                    // A chunk has rows of equal size, or one block.
-                    for (&key, row) in keys.iter().zip(values.chunks(values.len() / keys.len())) {
-                        let is_newest = if position == 0 {
-                            !seen.contains(&(id, key))
-                        } else {
-                            seen.insert((id, key))
-                        };
-                        if is_newest {
-                            piece.keys.push(key);
-                            piece
-                                .values
-                                .extend(floats(&row[..row.len() - update_count * FLOAT_BYTES]));
-                        }
-                    }
-                    if !piece.keys.is_empty() {
-                        add(&variable.spec, piece)?;
+            let mut reader = ChainReader::new(catalog, chain, shard)?;
+            while self.cluster.block_on_interruptible(reader.open_next())? {
+                while let Some(rows) = reader.next_rows()? {
+                    let piece = reader.file().and_then(|file| piece(file.header(), &rows, &wanted));
+                    if let Some((spec, piece)) = piece {
+                        add(spec, piece)?;
                     }
                 }
-                // A file's removals apply only to older files.
-                seen.extend(removed);
             }
         }
         Ok(())
     }
+}
+
+/// Converts rows of the file with this `header`, if their variable is wanted. The variable is as
+/// that file defines it, because its optimizer may have changed since.
+fn piece<'a>(
+    header: &'a ShardHeader,
+    rows: &Rows,
+    wanted: impl Fn(&str) -> bool,
+) -> Option<(&'a VariableSpec, Piece)> {
+    let mut variables = header.variables().iter().zip(&header.metadata.variables);
+    let (Variable { spec, .. }, stored) = variables
+        .find(|(variable, _)| variable.id == rows.variable && wanted(&variable.spec.name))?;
+    let count_bytes = usize::from(spec.storage().counts_updates()) * FLOAT_BYTES;
+    let mut piece = Piece { steps: Some(stored.steps), ..Piece::default() };
+    for (key, row) in rows.iter() {
+        piece.keys.push(key);
+        piece.values.extend(floats(&row[..row.len() - count_bytes]));
+    }
+    Some((spec, piece))
 }
 
 fn read_export(

@@ -86,7 +86,8 @@ impl Cluster {
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
         let chain = catalog.chain(manifest.clone()).await?;
         let variables = listed(&manifest.variables);
-        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain)).map(Some)
+        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain.into()))
+            .map(Some)
     }
 
     fn exported(&self, export: Export) -> Result<SavedModel> {

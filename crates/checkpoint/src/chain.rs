@@ -1,0 +1,170 @@
+//! Reads the rows of a checkpoint from its own files and those of its bases.
+//!
+//! The newest version of a row wins, and a file's removals apply only to older files.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use downpour_core::id::{ShardId, VariableId};
+use downpour_core::model::tensor_bytes;
+use downpour_proto::v1::snapshot_chunk::Chunk;
+
+use crate::Error;
+use crate::catalog::{Catalog, chain_files};
+use crate::manifest::Manifest;
+use crate::read::ShardReader;
+
+/// What a shard file records about a variable.
+#[derive(Clone, Debug)]
+pub enum Change {
+    /// These rows or blocks have new values.
+    Written(Rows),
+    /// The table no longer has the rows of these keys.
+    Removed(VariableId, Vec<u64>),
+}
+
+/// Some rows of a table, or one block of a dense variable. The key of a block is its number.
+#[derive(Clone, Debug)]
+pub struct Rows {
+    /// The variable.
+    pub variable: VariableId,
+    /// The size of a row in `floats`.
+    pub(crate) row_bytes: usize,
+    /// The rows as they were read, including those that `keys` leaves out.
+    pub(crate) floats: Bytes,
+    /// The position in `floats` and the key of each row.
+    pub(crate) keys: Vec<(u32, u64)>,
+}
+
+impl Change {
+    /// Decodes a piece from a [`ShardReader`]. Returns `None` if it changes no row or block.
+    #[must_use]
+    pub fn decode(piece: Chunk) -> Option<Self> {
+        let (variable, keys, floats): (_, Vec<_>, _) = match piece {
+            Chunk::Rows(rows) => {
+                (rows.variable, (0..).zip(tensor_bytes::keys(&rows.keys)).collect(), rows.floats)
+            }
+            // Blocks can differ in length, but a reader returns one per piece.
+            Chunk::Blocks(blocks) => {
+                (blocks.variable, vec![(0, u64::from(*blocks.blocks.first()?))], blocks.floats)
+            }
+            Chunk::Keys(keys) if !keys.removed.is_empty() => {
+                let removed = tensor_bytes::keys(&keys.removed).collect();
+                return Some(Self::Removed(VariableId(keys.variable), removed));
+            }
+            _ => return None,
+        };
+        let row_bytes = floats.len().checked_div(keys.len())?;
+        Some(Self::Written(Rows { variable: VariableId(variable), row_bytes, floats, keys }))
+    }
+}
+
+impl Rows {
+    /// Returns each key with the little-endian floats of its row: the weights, followed by the
+    /// optimizer's slots and any update count unless the reader leaves those out.
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.keys.iter().map(|&(position, key)| {
+            (key, &self.floats[position as usize * self.row_bytes..][..self.row_bytes])
+        })
+    }
+}
+
+/// Reads each row and block that one shard has in a checkpoint exactly once. It holds the keys of
+/// the shard's incremental files in memory.
+///
+/// Call [`ChainReader::open_next`] until it returns false, and after each call
+/// [`ChainReader::next_rows`] until it returns `None`. Only then has a file's checksum been
+/// verified.
+pub struct ChainReader {
+    catalog: Catalog,
+    chain: Arc<[Manifest]>,
+    shard: ShardId,
+    with_slots: bool,
+    /// The number of the shard's files that are still to be opened, which are the oldest ones.
+    unopened: usize,
+    file: Option<ShardReader>,
+    /// The keys that the files read so far hold or removed, by variable.
+    newer: BTreeMap<VariableId, HashSet<u64>>,
+    /// The removals of the current file.
+    removals: Vec<(VariableId, Vec<u64>)>,
+}
+
+impl ChainReader {
+    /// Creates a reader for a shard of the last checkpoint in `chain`, which is the result of
+    /// [`Catalog::chain`].
+    ///
+    /// # Errors
+    /// Fails if the shard's files do not continue each other.
+    pub fn new(catalog: &Catalog, chain: &Arc<[Manifest]>, shard: ShardId) -> Result<Self, Error> {
+        let files =
+            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
+        Ok(Self {
+            catalog: catalog.clone(),
+            chain: Arc::clone(chain),
+            shard,
+            with_slots: true,
+            unopened: files.len(),
+            file: None,
+            newer: BTreeMap::new(),
+            removals: Vec::new(),
+        })
+    }
+
+    /// Makes the rows contain only weights.
+    #[must_use]
+    pub fn without_slots(self) -> Self {
+        Self { with_slots: false, ..self }
+    }
+
+    /// Opens the next file, from the newest to the oldest. Returns false if there is none.
+    ///
+    /// # Errors
+    /// See [`Catalog::open_file`].
+    pub async fn open_next(&mut self) -> Result<bool, Error> {
+        self.file = None;
+        let Some(position) = self.unopened.checked_sub(1) else { return Ok(false) };
+        self.unopened = position;
+        for (variable, keys) in self.removals.drain(..) {
+            self.newer.entry(variable).or_default().extend(keys);
+        }
+        let files = chain_files(&self.chain, self.shard)
+            .map_err(|bad| bad.in_object(self.catalog.store().uri()))?;
+        let file = self.catalog.open_file(files[position].0, self.shard).await?;
+        self.file = Some(if self.with_slots { file } else { file.without_slots() });
+        Ok(true)
+    }
+
+    /// Returns the file that is open.
+    #[must_use]
+    pub fn file(&self) -> Option<&ShardReader> {
+        self.file.as_ref()
+    }
+
+    /// Returns the next rows of the open file that no newer file has replaced or removed, or `None`
+    /// at its end. This blocks.
+    ///
+    /// # Errors
+    /// See [`ShardReader::next_piece`].
+    pub fn next_rows(&mut self) -> Result<Option<Rows>, Error> {
+        let Some(file) = &mut self.file else { return Ok(None) };
+        while let Some(piece) = file.next_piece()? {
+            match Change::decode(piece) {
+                Some(Change::Written(mut rows)) => {
+                    let newer = self.newer.entry(rows.variable).or_default();
+                    // The oldest file is usually the largest, and no other needs its keys.
+                    match self.unopened {
+                        0 => rows.keys.retain(|(_, key)| !newer.contains(key)),
+                        _ => rows.keys.retain(|&(_, key)| newer.insert(key)),
+                    }
+                    if !rows.keys.is_empty() {
+                        return Ok(Some(rows));
+                    }
+                }
+                Some(Change::Removed(variable, keys)) => self.removals.push((variable, keys)),
+                None => {}
+            }
+        }
+        Ok(None)
+    }
+}
