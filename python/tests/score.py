@@ -19,9 +19,9 @@ spec = json.load(open(f"{directory}/features.json"))
 if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
     sys.exit(f"{directory} is not a built-in model; score it with `psctl predict`")
 dense_weights = {name[4:]: x for name, x in load_file(f"{directory}/dense.safetensors").items()}
-if spec.get("encoding", 1) not in (1, 2):
-    sys.exit(f"{directory} has encoding {spec['encoding']}; use the score.py of the version that exported it")
-CANONICAL, MASK64 = spec.get("encoding", 1) == 2, (1 << 64) - 1
+if spec.get("encoding") != 2:
+    sys.exit(f"{directory} does not have encoding 2; export the model again")
+MASK64 = (1 << 64) - 1
 offset, prime, (m1, m2), stream_increment = (spec["hash"][x] for x in ("offset", "prime", "mix", "stream"))
 
 
@@ -62,29 +62,21 @@ def decode(x, has_uuids):
     if kind.is_temporal(t):
         x = x.cast(pa.date32()) if kind.is_date(t) else x
         ticks = x.cast(pa.int32() if x.type.bit_width == 32 else pa.int64()).to_pylist()
-        if not CANONICAL:
-            return ticks
         nanos = 86400 * 10**9 if kind.is_date(t) else {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}[t.unit]
         if kind.is_duration(t):
             return where_valid(np.float64(v or 0) / (10**9 // nanos) for v in ticks)
         return where_valid(Moment(*divmod((v or 0) * nanos, 10**9), not kind.is_time(t)) for v in ticks)
     if kind.is_floating(t):
-        values = x.to_numpy(zero_copy_only=False)
-        return where_valid(values if CANONICAL else values.astype(np.float64))
+        return where_valid(x.to_numpy(zero_copy_only=False))
     values = x.to_pylist()
-    if CANONICAL and has_uuids and t == pa.binary(16):
+    if has_uuids and t == pa.binary(16):
         values = [v and str(uuid.UUID(bytes=v)) for v in values]
-    if not CANONICAL and kind.is_boolean(t):
-        values = [None if v is None else int(v) for v in values]
-    if not CANONICAL and kind.is_decimal(t) and t.scale and t.bit_width <= 128:
-        exact = decimal.Context(prec=80)
-        values = [None if v is None else np.float64(int(v.scaleb(t.scale, exact))) / 10.0**t.scale for v in values]
     return [v.encode() if isinstance(v, str) else v for v in values]
 
 
 def read_parquet(path):
     """Returns the number of rows, and a function that decodes each column."""
-    file = pq.ParquetFile(path, coerce_int96_timestamp_unit="us" if CANONICAL else "ns")
+    file = pq.ParquetFile(path, coerce_int96_timestamp_unit="us")
     uuids = [column.path + "." for column in file.schema if column.logical_type.type == "UUID"]
     read = lambda name: [
         v for x in file.read([name])[name].chunks for v in decode(x, any(it.startswith(name + ".") for it in uuids))
@@ -105,10 +97,10 @@ def expand(names):
 def read_text(path, is_tsv, options):
     """Like read_parquet. Each row is read with the first kind of quoting that makes it valid."""
     quotes, escape, trim = options.get("quotes"), options.get("escape"), options.get("trim")
-    is_from_spark = CANONICAL and path.name.startswith("part-") and "c000" in path.name
+    is_from_spark = path.name.startswith("part-") and "c000" in path.name
     escapes = [escape] if escape else ["\\", '"'] if is_from_spark else ['"', "\\"]
     if quotes is False or (is_tsv and quotes is None and not escape):
-        escapes = [None] if quotes is False or not CANONICAL else escapes + [None]
+        escapes = [None] if quotes is False else escapes + [None]
     delimiter = re.escape(options.get("delimiter", "\t" if is_tsv else ","))
     space, end = rf"(?:(?!{delimiter})[ \t])*" if trim else "", rf"(?:(?P<more>{delimiter})|\r?\n|\r?\Z)"
     inside = {'"': r'(?:[^"]|"")*', "\\": r'(?:[^"\\]|\\["\\]|\\(?!["\\]))*'}
@@ -230,11 +222,9 @@ def canonical(v):
     if not isinstance(v, bytes):
         if v != v:
             return b""
-        if v != int(v) or isinstance(v, np.floating) and abs(int(v)) >= (2 << np.finfo(v).nmant) + (not CANONICAL):
+        if v != int(v) or isinstance(v, np.floating) and abs(int(v)) >= 2 << np.finfo(v).nmant:
             raise ValueError(f"{v} cannot be a key: it is not an integer, or is a float that may have lost digits")
         return str(int(v)).encode()
-    if not CANONICAL:
-        return v
     if WHOLE.fullmatch(v) and (x := decimal.Decimal(v.decode())) == int(x):
         is_float = b"e" in v.lower() or (v.endswith(b".0") and abs(int(x)) < 10**16)
         if is_float and 2**53 <= abs(int(x)) < 10**20:
@@ -253,10 +243,9 @@ def attempt(function, v):
 
 
 MISSING = {b"", *(word.encode() for word in spec["missing"])}
-MISSING_NUMBERS = [x for word in spec["missing"] if CANONICAL and (x := attempt(float, word)) is not None]
-if CANONICAL:
-    MISSING |= {attempt(canonical, word) for word in MISSING} - {None}
-    MISSING |= {word for digit, word in ((b"1", b"true"), (b"0", b"false")) if digit in MISSING}
+MISSING_NUMBERS = [x for word in spec["missing"] if (x := attempt(float, word)) is not None]
+MISSING |= {attempt(canonical, word) for word in MISSING} - {None}
+MISSING |= {word for digit, word in ((b"1", b"true"), (b"0", b"false")) if digit in MISSING}
 
 
 def is_missing_number(x):
@@ -272,12 +261,12 @@ def to_bytes(v):
     if (isinstance(v, np.floating) and is_missing_number(v)) or (is_fraction and is_missing_number(float(v))):
         return None
     text = canonical(v)
-    return None if CANONICAL and text in MISSING else text
+    return None if text in MISSING else text
 
 
 def to_float(v):
     """Returns a number in the precision of its column, or NaN for a null."""
-    if isinstance(v, bytes) and CANONICAL and attempt(float, v) is None:
+    if isinstance(v, bytes) and attempt(float, v) is None:
         word = WORDS.get(v.strip(), v.strip())
         v = word == b"true" if word in (b"true", b"false") else parse_moment(word) or v
     if isinstance(v, Moment):
@@ -310,7 +299,7 @@ def comparable(x):
     """Returns the decimal that a float stands for, also if it was widened from 32 bits."""
     x = float(str(x))
     short = float(f"{x:.5e}")
-    return short if CANONICAL and x % 1 and float(np.float32(short)) == x else x
+    return short if x % 1 and float(np.float32(short)) == x else x
 
 
 def bucket(b):
