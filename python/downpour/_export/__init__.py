@@ -91,7 +91,7 @@ def _is_in_use(path: str) -> bool:
 
 def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None, dict[str, str]]:
     """Converts the model. A failure is only a warning if the caller did not ask for a network."""
-    is_requested = any(it is not None for it in given)
+    is_requested = any(value is not None for value in given)
     if job._model is None and not is_requested:
         return None, {}
     model = job._attached()
@@ -122,9 +122,10 @@ def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None,
 
 def _store(job: "Job", network: str) -> None:
     """Stores the network with the job, or else removes an earlier one, which would be outdated."""
-    model, cause = job._attached(), None
+    model = job._attached()
+    cause = None
     local = [*model.module.parameters(), *model.module.buffers()] if not model.shares_dense else []
-    if any(id(it) not in model.table_of and it.numel() for it in local):
+    if any(id(tensor) not in model.table_of and tensor.numel() for tensor in local):
         cause = "its dense weights are not on the servers"
     elif len(network) > _LABEL_BYTES_MAX:
         cause = f"it takes {len(network)} bytes, and the limit is {_LABEL_BYTES_MAX}"

@@ -38,18 +38,20 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
     """Returns the schema, and makes the descriptions of `inputs` refer to its features."""
     lookups = [
         (part, ids)
-        for it in inputs.values()
-        for part, ids in zip(it.description.get("parts", ()), it.ids, strict=True)
+        for source in inputs.values()
+        for part, ids in zip(source.description.get("parts", ()), source.ids, strict=True)
         if ids is not None
     ]
     # A column has one list per sample, so it cannot be split into bags in two ways.
     splits = Counter(name for name, _ in {(ids.name, ids.offsets) for _, ids in lookups})
     lookups = [(part, ids) for part, ids in lookups if splits[ids.name] == 1]
-    arguments = {name: it for name, it in inputs.items() if it.description["kind"] == "argument"}
+    arguments = {
+        name: source for name, source in inputs.items() if source.description["kind"] == "argument"
+    }
     columns = _column_names(
         {*arguments, *(name for _, ids in lookups for name in (ids.name, ids.weights) if name)}
     )
-    lengths = {name: math.prod(it.value.shape[1:]) for name, it in arguments.items()}
+    lengths = {name: math.prod(argument.value.shape[1:]) for name, argument in arguments.items()}
     lengths |= {ids.name: ids.length for _, ids in lookups if ids.length}
     keys: dict[str, Json] = {}
     first: dict[str, str] = {}
@@ -58,7 +60,8 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
         key |= {"column": columns[name]}
         if lengths.get(name, 1) > 1:
             key |= {"pool": "padded", "max_len": lengths[name]}
-        chosen, uses = columns[name], 1
+        chosen = columns[name]
+        uses = 1
         while keys.setdefault(chosen, key) != key:
             uses += 1
             chosen = f"{columns[name]}#{uses}"
@@ -78,7 +81,8 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
         part["features"] = [
             feature(ids.name, table=part["table"], dim=ids.dim, raw=is_raw, **weights)
         ]
-    numbers, end = [], 0
+    numbers = []
+    end = 0
     for name, (value, description, _) in arguments.items():
         if value.is_floating_point():
             length = lengths[name]
@@ -94,11 +98,18 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
 
 def _column_names(arguments: set[str]) -> dict[str, str]:
     """Names each argument after its parameter or key, or by its whole path if that is unclear."""
-    paths = {it: it.removeprefix("input.").replace("[", ".").rstrip("]") for it in arguments}
-    short = {it: it.partition("[")[2][:-1] or it.rpartition(".")[2] for it in arguments}
+    paths = {
+        argument: argument.removeprefix("input.").replace("[", ".").rstrip("]")
+        for argument in arguments
+    }
+    short = {
+        argument: argument.partition("[")[2][:-1] or argument.rpartition(".")[2]
+        for argument in arguments
+    }
     counts = Counter(short.values())
     return {
-        it: paths[it] if counts[name] > 1 or name.isdigit() else name for it, name in short.items()
+        argument: paths[argument] if counts[name] > 1 or name.isdigit() else name
+        for argument, name in short.items()
     }
 
 
@@ -112,9 +123,9 @@ def _is_raw(ids: Ids, column: str, padding: int | None) -> bool:
     array = _array(ids.value, ids.name)
     items = array.ravel().tolist()
     # Bags of different lengths are an array of lists.
-    items = [item for it in items for item in (it if isinstance(it, list | tuple) else [it])]
+    items = [item for row in items for item in (row if isinstance(row, list | tuple) else [row])]
     if array.dtype.kind in "iu" or (items and all(map(_is_integer, items))):
-        keys = [it % 2**64 for it in items if it % 2**64 != padding]
+        keys = [item % 2**64 for item in items if item % 2**64 != padding]
         if keys and min(keys) >= 2**40 and max(keys) < 2**64 - 2**40 and max(keys) >= 2**63:
             logging.getLogger("downpour").warning(
                 "the export uses the integers of column %r as keys without hashing them; if they "

@@ -70,18 +70,18 @@ def build(
         network["schema"] = derive_schema(inputs)
     elif dense.schema is not None and model.job.schema is None:
         network["schema"] = dense.schema._spec
-    network["inputs"] = [{"name": name, **it.description} for name, it in inputs.items()]
+    network["inputs"] = [{"name": name, **source.description} for name, source in inputs.items()]
     _warn_of_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
     return network | ({"check": check} if check else {}), notes
 
 
 def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
     causes = []
-    for it in inputs:
-        if it["kind"] == "argument":
-            causes.append(f"{it['name']} is not a feature or number of the job's schema")
-        elif any(part["features"] is None for part in it.get("parts", ())):
-            causes.append(f"the IDs of {it['name']} do not come unchanged from a column")
+    for source in inputs:
+        if source["kind"] == "argument":
+            causes.append(f"{source['name']} is not a feature or number of the job's schema")
+        elif any(part["features"] is None for part in source.get("parts", ())):
+            causes.append(f"the IDs of {source['name']} do not come unchanged from a column")
     fix = (
         "Pass IDs to the embedding modules as the model receives them"
         if has_columns
@@ -93,7 +93,8 @@ def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
 
 def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
     """Returns the synthetic values of `check`, as `downpour_predict::probe` does."""
-    count, text = math.prod(shape), name.encode()
+    count = math.prod(shape)
+    text = name.encode()
     scale = math.sqrt(shape[0] / count) if is_weight and len(shape) > 1 else 0.5
     values = np.sin(0.37 * len(text) + 1.7 * np.arange(count) + 0.013 * sum(text)) * scale
     values += is_weight and name.endswith("running_var")
@@ -106,14 +107,16 @@ class _Session:
     def __init__(self, dense: _onnx.Dense, proto: Any) -> None:
         runtime = importlib.import_module("onnxruntime")
         options = runtime.SessionOptions()
-        options.intra_op_num_threads, options.log_severity_level = 1, 4
+        options.intra_op_num_threads = 1
+        options.log_severity_level = 4
         self._session = runtime.InferenceSession(
             proto.SerializeToString(), options, providers=["CPUExecutionProvider"]
         )
-        self.dense, self.names = dense, [it.name for it in proto.graph.input]
-        self._example = {name: it.cpu() for name, it in dense.example().items()}
-        tensors = [it.value for it in dense.inputs.values()] + list(dense.parameters())
-        is_half = any(it.dtype in (torch.float16, torch.bfloat16) for it in tensors)
+        self.dense = dense
+        self.names = [value.name for value in proto.graph.input]
+        self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
+        tensors = [source.value for source in dense.inputs.values()] + list(dense.parameters())
+        is_half = any(tensor.dtype in (torch.float16, torch.bfloat16) for tensor in tensors)
         self._tolerance = 1e-2 if is_half else 1e-3
 
     def _run(self, values: Values) -> list[NDArray[np.float32]]:
@@ -127,7 +130,8 @@ class _Session:
 
     def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
         for actual, tensor in zip(self._run(values), expected, strict=True):
-            actual, wanted = actual.ravel(), tensor.float().cpu().numpy().ravel()
+            actual = actual.ravel()
+            wanted = tensor.float().cpu().numpy().ravel()
             limit = tolerance * np.abs(wanted[np.isfinite(wanted)]).max(initial=1e-2)
             if len(actual) != len(wanted) or not np.allclose(actual, wanted, 0, limit, True):
                 return False
@@ -143,7 +147,7 @@ class _Session:
                 "between calls"
             )
         for other in (size + 1, 1):
-            expected = [it[torch.arange(other) % size] for it in results.values()]
+            expected = [result[torch.arange(other) % size] for result in results.values()]
             if not self._agrees(self._values(other), expected, self._tolerance):
                 raise UsageError(
                     f"model cannot be exported, because its results for a batch of {other} and one "
@@ -178,10 +182,10 @@ class _Session:
 
     def _synthetic(self, size: int) -> Values:
         return {
-            name: _probe(name, it.shape, name in self.dense.variables)
-            if it.is_floating_point()
-            else it
-            for name, it in self._values(size).items()
+            name: _probe(name, tensor.shape, name in self.dense.variables)
+            if tensor.is_floating_point()
+            else tensor
+            for name, tensor in self._values(size).items()
         }
 
     def check(self) -> Json | None:
@@ -192,7 +196,7 @@ class _Session:
         values = self._synthetic(_CHECK_ROWS)
         try:
             expected = self.dense.run(values)
-            is_fit = all(it.isfinite().all() for it in expected)
+            is_fit = all(result.isfinite().all() for result in expected)
             is_fit = is_fit and self._agrees(values, expected, 1e-5)
         except Exception:
             is_fit = False
@@ -203,7 +207,7 @@ class _Session:
         return {
             "rows": _CHECK_ROWS,
             "keys": {name: values[name].flatten().tolist() for name in keys},
-            "outputs": [it.flatten().tolist() for it in expected],
+            "outputs": [result.flatten().tolist() for result in expected],
         }
 
     def could_be_logits(self) -> list[Any]:
@@ -212,16 +216,18 @@ class _Session:
         With the trained weights, a probability stays between 0 and 1 for all inputs, however the
         model computes it. With any weights, a log-probability or a rate has only one sign.
         """
-        size, generator = 64, torch.Generator().manual_seed(0)
-        real, synthetic = self._values(size), self._synthetic(size)
+        size = 64
+        generator = torch.Generator().manual_seed(0)
+        real = self._values(size)
+        synthetic = self._synthetic(size)
         runs = []
         for draw in range(24):
             values = dict(real)
-            for name, it in self.dense.inputs.items() if draw else ():
-                if it.description["kind"] == "rows":
+            for name, source in self.dense.inputs.items() if draw else ():
+                if source.description["kind"] == "rows":
                     noise = torch.randn(real[name].shape, generator=generator)
                     values[name] = noise * 10.0 ** (draw % 4 - 1)
-                elif it.value.is_floating_point() and draw > 3:
+                elif source.value.is_floating_point() and draw > 3:
                     # A negative number could be outside of the model's domain.
                     values[name] = (
                         real[name] * 100 * torch.rand(real[name].shape, generator=generator)
@@ -236,8 +242,10 @@ class _Session:
                     raise
         found = []
         for at in range(len(runs[0][1])):
-            trained = np.concatenate([it[at].reshape(size, -1) for is_real, it in runs if is_real])
-            every = np.concatenate([it[at].reshape(size, -1) for _, it in runs])
+            trained = np.concatenate(
+                [run[at].reshape(size, -1) for is_real, run in runs if is_real]
+            )
+            every = np.concatenate([run[at].reshape(size, -1) for _, run in runs])
             is_unbounded = (np.abs(trained - 0.5) > 0.501).any(0)
             found.append(is_unbounded & (every < -1e-3).any(0) & (every > 1e-3).any(0))
         return found
@@ -246,7 +254,8 @@ class _Session:
 def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | None:
     """Returns whether a label of the schema is binary, or `None` if that is unknown."""
     assert dense.schema is not None
-    label, batch = dense.schema._spec["label"][index], dense.batch
+    label = dense.schema._spec["label"][index]
+    batch = dense.batch
     if "objective" in label or label.keys() & _BINARY_SETTINGS:
         return bool(label.get("objective") != "regression")
     # As in `Job.evaluate`, the values decide for a label that names no objective.
@@ -264,9 +273,9 @@ def _predictions(
     """Names the results, and decides which of them get the sigmoid."""
     schema = session.dense.schema
     labels, specs = (schema.labels, schema._spec.get("label", ())) if schema else ((), ())
-    objectives = zip(labels, (it.get("objective") for it in specs), strict=True)
+    objectives = zip(labels, (spec.get("objective") for spec in specs), strict=True)
     regressions = [name for name, objective in objectives if objective == "regression"]
-    named = {name.removeprefix("output."): it for name, it in results.items()}
+    named = {name.removeprefix("output."): result for name, result in results.items()}
     vectors = ("user", "item") if _onnx.is_retrieval(named) else ()
     if vectors:
         product = (named["user"] * named["item"]).sum(1).float()
@@ -277,7 +286,8 @@ def _predictions(
                 "which items are ranked; scale the vectors instead, or give the score another name"
             )
     could_be_logits = session.could_be_logits() if labels or outputs else []
-    predictions, notes = [], {}
+    predictions = []
+    notes = {}
     for at, (output, (key, tensor)) in enumerate(zip(results, named.items(), strict=True)):
         width = tensor[0].numel()
         spans = [(output if key.isdigit() else key, 0, width)]

@@ -54,7 +54,9 @@ def evaluating(model: AttachedModel) -> Iterator[None]:
         for module in model.module.modules():
             undo.callback(setattr, module, "training", module.training)
         model.module.eval()
-        undo.enter_context(_replacing([(it, it.clone()) for it in model.module.buffers()]))
+        undo.enter_context(
+            _replacing([(buffer, buffer.clone()) for buffer in model.module.buffers()])
+        )
         undo.enter_context(torch.random.fork_rng(devices=[]))
         undo.enter_context(torch.compiler.set_stance("force_eager"))
         undo.enter_context(torch.enable_grad())
@@ -92,7 +94,10 @@ class _Batch(Batch):
     """A `Batch` whose tensors pass through `take`."""
 
     def __init__(self, batch: Batch, prefix: str, take: Callable[..., Any]) -> None:
-        self._batch, self._prefix, self._take, self.epoch = batch, prefix, take, batch.epoch
+        self._batch = batch
+        self._prefix = prefix
+        self._take = take
+        self.epoch = batch.epoch
         self.sparse = take(prefix + "sparse", batch.sparse)
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
         for name in ("labels", "weights", "users"):
@@ -113,7 +118,9 @@ class _Batch(Batch):
             bags = bags._replace(per_sample_weights=bags.input.float())
         parts = zip(Bags._fields, bags, strict=True)
         prefix = f"{self._prefix}bags({name!r})"
-        return Bags(*(self._take(f"{prefix}.{part}", it, "bags", [name]) for part, it in parts))
+        return Bags(
+            *(self._take(f"{prefix}.{part}", tensor, "bags", [name]) for part, tensor in parts)
+        )
 
     def _map(self, change: Callable[[Tensor], Tensor]) -> Batch:
         return self
@@ -134,10 +141,10 @@ class Dense(torch.nn.Module):
         model = getattr(attached.module, "_orig_mod", attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
-        self.variables = {it.name: it for it in attached.variables}
+        self.variables = {variable.name: variable for variable in attached.variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
-        self._functions = [getattr(it, "forward", it) for it in self._predict]
+        self._functions = [getattr(function, "forward", function) for function in self._predict]
         self._functions += [module.forward for module in self.model.modules()]
         arguments = example if type(example) is tuple else (example,)
         try:
@@ -147,11 +154,11 @@ class Dense(torch.nn.Module):
         self._arguments: Json = {}
         for name, value in bound.arguments.items():
             if bound.signature.parameters[name].kind == inspect.Parameter.VAR_POSITIONAL:
-                self._arguments |= {f"{name}.{index}": it for index, it in enumerate(value)}
+                self._arguments |= {f"{name}.{index}": item for index, item in enumerate(value)}
             else:
                 self._arguments[name] = value
         leaves = pytree.tree_leaves(self._arguments, is_leaf=_is_ids)
-        batches = [it for it in leaves if isinstance(it, Batch)]
+        batches = [leaf for leaf in leaves if isinstance(leaf, Batch)]
         self.batch = batch = batches[0] if len(batches) == 1 else None
         self.schema = attached.job.schema or (None if batch is None else Schema(batch._spec))
         self._has_schema = (
@@ -161,7 +168,7 @@ class Dense(torch.nn.Module):
             and batch.numbers.shape[1] == len(self.schema.numbers)
         )
         # Tensors that a schema has hashed or standardized are not raw columns.
-        is_encoded = any(isinstance(it, Batch | SparseFeatures) for it in leaves)
+        is_encoded = any(isinstance(leaf, Batch | SparseFeatures) for leaf in leaves)
         self.derives_schema = self.schema is None and not is_encoded
         self.inputs: dict[str, Input] = {}
         #: For integer inputs, the value that stands in for a missing one.
@@ -170,7 +177,10 @@ class Dense(torch.nn.Module):
 
     def _run(self, take: Callable[..., Any], look_up: Callable[..., Any]) -> dict[str, Tensor]:
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
-        paths = {id(it): name.replace("_orig_mod.", "") for name, it in self.model.named_modules()}
+        paths = {
+            id(module): name.replace("_orig_mod.", "")
+            for name, module in self.model.named_modules()
+        }
         calls: Counter[int] = Counter()
 
         def part(path: Any, value: Any) -> Any:
@@ -212,7 +222,7 @@ class Dense(torch.nn.Module):
             score = (result["user"] * result["item"]).sum(1)
             result = {"score": score, **result}
         leaves = pytree.tree_flatten_with_path(result)[0]
-        return {_name("output", path): it for path, it in leaves if it is not None}
+        return {_name("output", path): leaf for path, leaf in leaves if leaf is not None}
 
     def record(self) -> dict[str, Tensor]:
         """Runs the real model on the example, fills `inputs`, and returns the model's outputs."""
@@ -233,21 +243,22 @@ class Dense(torch.nn.Module):
             return value
 
         def origin(value: Any) -> str | None:
-            return next((name for name, it in handed if _is_same(it, value)), None)
+            return next((name for name, given in handed if _is_same(given, value)), None)
 
         def look_up(name: str, forward: Callable[..., Any], module: Any, *args: Any) -> Any:
-            if any(isinstance(it, Tensor) and it.requires_grad for it in args):
+            if any(isinstance(arg, Tensor) and arg.requires_grad for arg in args):
                 raise UsageError(
                     f"model computes the per_sample_weights of {module} from its parameters, which "
                     "cannot be exported; look up the rows with Embedding and pool them yourself"
                 )
-            origins = [origin(it) for it in args if it is not None]
+            origins = [origin(arg) for arg in args if arg is not None]
             if len(args) == 3 and module.mode != "sum" and origins[-1] in ragged:
                 # This bag takes no weights, so those of a feature without entries are not real.
                 args = args if args[2] is None or args[2].numel() else (*args[:2], None)
             rows = forward(module, *args)
             if isinstance(module, nn.EmbeddingBagCollection):
-                rows, found = rows.values(), self._collection_parts(module, args[0], origins[0])
+                rows = rows.values()
+                found = self._collection_parts(module, args[0], origins[0])
             else:
                 if isinstance(module, nn.EmbeddingBag) and args[1] is not None:
                     ragged.update(origins)
@@ -257,9 +268,13 @@ class Dense(torch.nn.Module):
             return rows
 
         outputs = self._run(take, look_up)
-        for name in (name for name, it in handed if isinstance(it, Tensor) and it._version):
+        for name in (
+            name for name, given in handed if isinstance(given, Tensor) and given._version
+        ):
             raise UsageError(f"model cannot be exported, because it changes {name} in place")
-        if not outputs or not all(isinstance(it, Tensor) and it.ndim for it in outputs.values()):
+        if not outputs or not all(
+            isinstance(output, Tensor) and output.ndim for output in outputs.values()
+        ):
             raise UsageError(
                 "model must return a tensor with the batch as its first dimension, or a tuple, "
                 "list or dictionary of them, and example must have at least 2 samples"
@@ -267,9 +282,10 @@ class Dense(torch.nn.Module):
         self.size = len(next(iter(outputs.values())))
         if self.size < 2:
             raise UsageError(f"example must have at least 2 samples, got {self.size}")
-        for name in (name for name, it in outputs.items() if len(it) != self.size):
+        for name in (name for name, output in outputs.items() if len(output) != self.size):
             raise UsageError(f"model cannot be exported: {name} must have one row per sample")
-        rows, others = {}, {}
+        rows = {}
+        others = {}
         for name, (value, description, _) in self.inputs.items():
             is_batched = isinstance(value, Tensor) and value.shape[:1] == (self.size,)
             if description["kind"] == "rows":
@@ -282,18 +298,19 @@ class Dense(torch.nn.Module):
                     self._fills.setdefault(name, 0)
         # The graph reads the batch size from its first input, which should not be one of IDs.
         self.inputs = rows | others
-        return {name: it.detach() for name, it in outputs.items()}
+        return {name: output.detach() for name, output in outputs.items()}
 
     def _part(
         self, module: Any, args: Any, origins: list[str | None], rows: Tensor
     ) -> tuple[Json, Ids | None]:
         """Describes a lookup, and which arguments of the model it received unchanged, if any."""
         is_bag = isinstance(module, nn.EmbeddingBag)
-        is_flat, is_weighted = is_bag and args[1] is not None, is_bag and args[2] is not None
+        is_flat = is_bag and args[1] is not None
+        is_weighted = is_bag and args[2] is not None
         first = origins[0] or ""
         source = self.inputs[first].description if first else {}
         if source.get("kind") == "bags":
-            expected = [f"{first.rpartition('.')[0]}.{it}" for it in Bags._fields]
+            expected = [f"{first.rpartition('.')[0]}.{field}" for field in Bags._fields]
             is_known = is_flat and origins == expected[: len(origins)]
         else:
             is_known = source.get("kind") == "keys" and len(origins) == 1
@@ -325,7 +342,8 @@ class Dense(torch.nn.Module):
         names = [feature.name for feature in self.schema.features] if self.schema else None
         is_known = origin and isinstance(sparse, SparseFeatures) and sparse.keys() == names
         is_known = is_known and (self._has_schema or self.batch is None)
-        jagged, found = Jagged(sparse, None), []
+        jagged = Jagged(sparse, None)
+        found = []
         for config in module.embedding_bag_configs():
             for key in config.feature_names or [config.name]:
                 part = {
@@ -345,25 +363,29 @@ class Dense(torch.nn.Module):
 
     def example(self) -> dict[str, Tensor]:
         """Returns the inputs and weights of the graph for the example, in the graph's types."""
-        tensors = {name: it.value for name, it in self.inputs.items()}
-        tensors |= {name: it.tensor.detach() for name, it in self.variables.items()}
+        tensors = {name: source.value for name, source in self.inputs.items()}
+        tensors |= {name: variable.tensor.detach() for name, variable in self.variables.items()}
         return {
-            name: it.to(torch.float32 if it.is_floating_point() else torch.int64).contiguous()
-            for name, it in tensors.items()
+            name: tensor.to(
+                torch.float32 if tensor.is_floating_point() else torch.int64
+            ).contiguous()
+            for name, tensor in tensors.items()
         }
 
     def run(self, values: Mapping[str, Tensor]) -> list[Tensor]:
         """Runs the model in PyTorch, on values like those of `example`."""
-        with _replacing([(it.tensor, values[name]) for name, it in self.variables.items()]):
-            tensors = [values[name].to(it.value.device) for name, it in self.inputs.items()]
-            return [it.detach() for it in self(tensors)]
+        with _replacing(
+            [(variable.tensor, values[name]) for name, variable in self.variables.items()]
+        ):
+            tensors = [values[name].to(source.value.device) for name, source in self.inputs.items()]
+            return [output.detach() for output in self(tensors)]
 
     def forward(self, tensors: list[Tensor]) -> tuple[Tensor, ...]:
         given = {}
-        for (name, it), tensor in zip(self.inputs.items(), tensors, strict=True):
+        for (name, source), tensor in zip(self.inputs.items(), tensors, strict=True):
             if name in self._fills:
                 tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
-            given[name] = tensor.to(it.value.dtype)
+            given[name] = tensor.to(source.value.dtype)
 
         def take(name: str, value: Any, *_: Any) -> Any:
             if isinstance(value, _SETTING):
@@ -377,7 +399,7 @@ class Dense(torch.nn.Module):
                 raise _not_batched(name)
             return given[name]
 
-        return tuple(it.float() for it in self._run(take, look_up).values())
+        return tuple(output.float() for output in self._run(take, look_up).values())
 
 
 _DDP = torch.nn.parallel.DistributedDataParallel
@@ -396,7 +418,8 @@ def is_retrieval(result: Any) -> bool:
     """Returns True for a dictionary with the vectors `user` and `item`."""
     if not isinstance(result, Mapping):
         return False
-    user, item = result.get("user"), result.get("item")
+    user = result.get("user")
+    item = result.get("item")
     is_pair = isinstance(user, Tensor) and isinstance(item, Tensor)
     return is_pair and user.ndim == 2 and user.shape == item.shape  # type: ignore[union-attr]
 
@@ -415,7 +438,7 @@ def _is_same(argument: Any, value: Any) -> bool:
 def _is_ids(value: Any) -> bool:
     """Returns True for lists of plain values and for objects that are like a KeyedJaggedTensor."""
     if isinstance(value, list | tuple):
-        return not any(isinstance(it, Tensor | Batch) for it in pytree.tree_leaves(value))
+        return not any(isinstance(leaf, Tensor | Batch) for leaf in pytree.tree_leaves(value))
     return not isinstance(value, dict)
 
 
@@ -450,7 +473,9 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
     _replace_variables(dense, program, converted.model.graph)
     converted.optimize()
     graph = converted.model.graph
-    for value in [it for it in graph.inputs if not it.uses() and not it.is_graph_output()]:
+    for value in [
+        value for value in graph.inputs if not value.uses() and not value.is_graph_output()
+    ]:
         graph.inputs.remove(value)
     for node in graph.all_nodes():
         # These hold stack traces with the paths of this machine.
@@ -473,8 +498,9 @@ def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
         return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
     # Tied weights have several names, and only their memory shows that they are one variable.
-    names = {place(it.tensor): name for name, it in dense.variables.items()}
-    tensors, inputs = {**program.state_dict, **program.constants}, {}
+    names = {place(variable.tensor): name for name, variable in dense.variables.items()}
+    tensors = {**program.state_dict, **program.constants}
+    inputs = {}
     for key, old in list(graph.initializers.items()):
         tensor: Any = tensors.get(key)
         is_dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
@@ -490,7 +516,8 @@ def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
             nodes.insert(0, ir.node("Relu", [inputs[name]]))
             nodes[1].replace_input_with(0, nodes[0].outputs[0])
         new = nodes[-1].outputs[0]
-        new.type, new.shape = old.type, old.shape
+        new.type = old.type
+        new.shape = old.shape
         graph.insert_before(graph[0], nodes)
         ir.convenience.replace_all_uses_with(old, new)
         del graph.initializers[key]

@@ -75,8 +75,10 @@ class Batch:
             return torch.from_numpy(arrays[name]) if arrays[name].size else None
 
         size = arrays["size"]
-        self._features, self._spec = schema.features, schema._spec
-        values, weights = torch.from_numpy(arrays["values"]), optional("value_weights")
+        self._features = schema.features
+        self._spec = schema._spec
+        values = torch.from_numpy(arrays["values"])
+        weights = optional("value_weights")
         pairs = zip(schema.features, arrays["weighted"], strict=True)
         self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
         if weights is None and any(self._weighted):
@@ -122,7 +124,8 @@ class Batch:
             ValueError: A sample has several values, and the feature is not padded.
         """
         index, span, lengths = self._find(name)
-        feature, values = self._features[index], self.sparse.values()[span]
+        feature = self._features[index]
+        values = self.sparse.values()[span]
         is_padded = feature.pooling == "padded"
         if not is_padded and self._longest[index] > 1:
             raise ValueError(
@@ -144,8 +147,11 @@ class Batch:
         Args:
             names: The features. Default: all, in the order of the schema.
         """
-        values, count = self.sparse.values(), len(self._features)
-        plain = not any(self._weighted) and all(it.pooling != "padded" for it in self._features)
+        values = self.sparse.values()
+        count = len(self._features)
+        plain = not any(self._weighted) and all(
+            feature.pooling != "padded" for feature in self._features
+        )
         if names is None and plain and set(self._longest) == {1}:  # noqa: SIM102
             if len(values) == count * len(self):
                 return values.view(count, len(self)).t()
@@ -171,6 +177,8 @@ class Batch:
         batch = copy.copy(self)
         batch.sparse = copy.copy(self.sparse)
         for owner in (batch, batch.sparse):
-            tensors = {name: it for name, it in vars(owner).items() if isinstance(it, Tensor)}
+            tensors = {
+                name: value for name, value in vars(owner).items() if isinstance(value, Tensor)
+            }
             vars(owner).update({name: change(tensor) for name, tensor in tensors.items()})
         return batch

@@ -86,7 +86,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     def __iter__(self) -> Iterator[Batch]:
         index, count = self._share
         if child := torch.utils.data.get_worker_info():
-            index, count = index + count * child.id, count * child.num_workers
+            index = index + count * child.id
+            count = count * child.num_workers
             if child.id > 0 or self._has_warned:
                 logging.getLogger("downpour").addFilter(_is_error)
         paths = _native.Paths(self._paths, self._versions)

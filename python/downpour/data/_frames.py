@@ -26,7 +26,9 @@ _NOT_CONVERTIBLE = (pa.ArrowException, OverflowError, TypeError, ValueError)
 def _is(value: object, module: str, *classes: str) -> bool:
     """Like `isinstance`, but does not import the module."""
     loaded = sys.modules.get(module)
-    return loaded is not None and isinstance(value, tuple(getattr(loaded, it) for it in classes))
+    return loaded is not None and isinstance(
+        value, tuple(getattr(loaded, kind) for kind in classes)
+    )
 
 
 def select(frame: Any, names: Sequence[str]) -> Any:
@@ -71,14 +73,16 @@ def select(frame: Any, names: Sequence[str]) -> Any:
 def like(frame: Any, columns: Mapping[str, Any]) -> Any:
     """Returns a frame of the same kind as `frame`, with these arrays of one or two dimensions."""
     if _is(frame, "pandas", "DataFrame"):
-        data = {name: it if it.ndim == 1 else list(it) for name, it in columns.items()}
+        data = {
+            name: column if column.ndim == 1 else list(column) for name, column in columns.items()
+        }
         return sys.modules["pandas"].DataFrame(data, index=frame.index)
     if _is(frame, "polars", "DataFrame"):
         polars = sys.modules["polars"]
-        return polars.DataFrame([polars.Series(name, it) for name, it in columns.items()])
+        return polars.DataFrame([polars.Series(name, column) for name, column in columns.items()])
     if isinstance(frame, Mapping):
         return dict(columns)
-    return type(frame).from_pydict({name: _from_numpy(it) for name, it in columns.items()})
+    return type(frame).from_pydict({name: _from_numpy(column) for name, column in columns.items()})
 
 
 def _source(name: str, present: Sequence[Any]) -> str:
@@ -106,7 +110,7 @@ def _polars_type(dtype: Any) -> Any:
     if isinstance(dtype, polars.Array):
         return polars.Array(_polars_type(dtype.inner), dtype.size)
     if isinstance(dtype, polars.Struct):
-        return polars.Struct({it.name: _polars_type(it.dtype) for it in dtype.fields})
+        return polars.Struct({field.name: _polars_type(field.dtype) for field in dtype.fields})
     return dtype
 
 
@@ -141,7 +145,8 @@ def _from_numpy(array: Any) -> Any:
 
 def _fields(values: list[Any], path: str) -> list[Any]:
     """Returns the field at a dotted path of each dictionary, also inside lists."""
-    found, records = False, False
+    found = False
+    records = False
 
     def field(value: Any, path: str) -> Any:
         nonlocal found, records
@@ -154,7 +159,8 @@ def _fields(values: list[Any], path: str) -> list[Any]:
         head, _, rest = path.partition(".")
         if path not in value and head in value:
             return field(value[head], rest)
-        found, records = found or path in value, True
+        found = found or path in value
+        records = True
         return value.get(path)
 
     values = [field(value, path) for value in values] if path else values
@@ -175,7 +181,7 @@ def _from_objects(values: list[Any]) -> Any:
         values = [None if _is_missing(value) else value for value in values]
         types = set(map(type, values))
     types.discard(type(None))
-    if any(issubclass(it, (Mapping, *_LISTS)) for it in types):
+    if any(issubclass(kind, (Mapping, *_LISTS)) for kind in types):
         return _from_collections(values)
     if len(types) <= 1 and UUID not in types:
         with suppress(*_NOT_CONVERTIBLE):
@@ -186,7 +192,7 @@ def _from_objects(values: list[Any]) -> Any:
 def _from_collections(values: list[Any]) -> Any:
     """Converts lists, maps or Spark vectors. A single value among lists is a list of one."""
     present = [value for value in values if value is not None]
-    if all(isinstance(it, Mapping) and tuple(it) == _VECTOR_FIELDS for it in present):
+    if all(isinstance(value, Mapping) and tuple(value) == _VECTOR_FIELDS for value in present):
         return pa.array(values)
 
     def items(value: Any) -> Any:
@@ -195,14 +201,18 @@ def _from_collections(values: list[Any]) -> Any:
         return () if value is None else value if isinstance(value, _LISTS) else (value,)
 
     rows = list(map(items, values))
-    offsets, mask = np.cumsum([0, *map(len, rows)]), pa.array([it is None for it in values])
-    dtypes = {it.dtype if isinstance(it, np.ndarray) and it.ndim == 1 else None for it in present}
+    offsets = np.cumsum([0, *map(len, rows)])
+    mask = pa.array([value is None for value in values])
+    dtypes = {
+        value.dtype if isinstance(value, np.ndarray) and value.ndim == 1 else None
+        for value in present
+    }
     if len(dtypes) == 1 and (dtype := dtypes.pop()) is not None and dtype.kind in "biuf":
         return pa.LargeListArray.from_arrays(offsets, np.concatenate(present), mask=mask)
     flat = [item for row in rows for item in row]
     # pyarrow gives pandas a map as a list of pairs.
     if flat and all(isinstance(item, tuple) and len(item) == 2 for item in flat):
-        keys, weights = (_from_objects(list(it)) for it in zip(*flat, strict=True))
+        keys, weights = (_from_objects(list(part)) for part in zip(*flat, strict=True))
         if keys.null_count:
             raise ValueError("the key of a map is missing")
         return pa.MapArray.from_arrays(pa.array(offsets, pa.int32()), keys, weights, mask=mask)

@@ -119,7 +119,9 @@ class Loader:
         validation: Validation | None,
         progress: bool | None,
     ) -> None:
-        self._job, self._options, self._validation = job, options, validation
+        self._job = job
+        self._options = options
+        self._validation = validation
         self._progress = progress
         #: The data of the validations by its paths, so that all of them read the same files.
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
@@ -136,7 +138,8 @@ class Loader:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
     def _start(self, model: AttachedModel) -> _native.Loop:
-        job, options = self._job, self._options
+        job = self._job
+        options = self._options
         for feature in self.schema.features:
             if feature.table not in model.tables:
                 raise ValueError(
@@ -163,15 +166,17 @@ class Loader:
         loop = _native.Loop(model.native, paths, self.schema._native, options)
         self._versions = paths.versions()
         if options["train"]:
-            job._loop, job._last_loss = loop, None
+            job._loop = loop
+            job._last_loss = None
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
-        job, trains = self._job, self._options["train"]
+        job = self._job
+        trains = self._options["train"]
         model = job._attached()
         loop = self._loop = self._start(model)
         smallest = self._options["batch_size"] if self._options["drop_last"] else 1
-        if trains and any(isinstance(it, _BatchNorm) for it in model.module.modules()):
+        if trains and any(isinstance(module, _BatchNorm) for module in model.module.modules()):
             smallest = max(smallest, min(2, self._options["batch_size"]))
         if self._was_left_early:
             warnings.warn(
@@ -192,7 +197,9 @@ class Loader:
             leave=trains,
             disable=hidden if self._progress is None else not self._progress,
         )
-        steps_before, is_waiting, longest = model.steps, False, 1
+        steps_before = model.steps
+        is_waiting = False
+        longest = 1
         try:
             while True:
                 is_waiting = True
@@ -215,7 +222,8 @@ class Loader:
                 model.observe(self.schema, arrays["labels"])
                 if trains and arrays["size"] > longest:
                     # The training loop may replace the attributes of the batch that it gets.
-                    model.batch, longest = copy.copy(batch), arrays["size"]
+                    model.batch = copy.copy(batch)
+                    longest = arrays["size"]
                 yield batch
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
@@ -244,23 +252,26 @@ class Loader:
             metrics = self._validation.evaluate()
         finally:
             self._job._validation_data = None
-        name, expected = "the result of evaluate", "a dictionary of metrics"
+        name = "the result of evaluate"
+        expected = "a dictionary of metrics"
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
         loop.validated(json.dumps(_plain(metrics)))
 
     def _finish(self, model: AttachedModel) -> None:
-        job, report = self._job, self._report
-        self.best, self.stopped_early = report.get("best"), report.get("stopped_early", False)
+        job = self._job
+        report = self._report
+        self.best = report.get("best")
+        self.stopped_early = report.get("stopped_early", False)
         if report.get("skipped") or report["already_done"]:
             if report.get("skipped"):
-                state, fix = "has moved on from this data", "pass another `seed`"
+                state = "has moved on from this data"
+                fix = "pass another `seed`"
             elif self.stopped_early:
-                state, fix = "has already stopped early on this data", "pass another `seed`"
+                state = "has already stopped early on this data"
+                fix = "pass another `seed`"
             else:
-                state, fix = (
-                    f"has already done {report['epochs']} epochs on this data",
-                    "raise `epochs`",
-                )
+                state = f"has already done {report['epochs']} epochs on this data"
+                fix = "raise `epochs`"
             _log.warning(
                 "job %r %s, so the loader yields nothing; to train on it again, %s",
                 job.name,
@@ -272,7 +283,7 @@ class Loader:
         else:
             job._mark_changed()
         # The statistics of accumulated batches belong to a step that may follow the loop.
-        is_finite = all(it.tensor.isfinite().all() for it in model.buffers)
+        is_finite = all(buffer.tensor.isfinite().all() for buffer in model.buffers)
         is_pending = model.has_gradients and is_finite
         model.refresh(keep_buffers=is_pending and self.best is None)
 

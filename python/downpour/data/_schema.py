@@ -63,7 +63,9 @@ class Schema:
         self._native: _native.Schema = source
         described = json.loads(source.describe())
         self._spec: dict[str, Any] = described["spec"]
-        self._storage = {table: Storage(**it) for table, it in described["storage"].items()}
+        self._storage = {
+            table: Storage(**settings) for table, settings in described["storage"].items()
+        }
         self.features = tuple(Feature(**feature) for feature in described["features"])
         self.numbers: tuple[str, ...] = tuple(described["numbers"])
         self.labels: tuple[str, ...] = tuple(described["labels"])

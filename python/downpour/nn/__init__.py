@@ -21,7 +21,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _check, _native
+from downpour import _check
 from downpour._storage import Storage
 from downpour.data._batch import SparseFeatures
 from downpour.data._keys import Ids, to_keys
@@ -55,7 +55,9 @@ class _SingleTable(EmbeddingModule):
         if weight is not None:
             raise ValueError("_weight is not supported; use job.table(name).write(ids, rows)")
         super().__init__([table], device, dtype)
-        self.name, self.embedding_dim, self.padding_idx = table.name, table.dim, padding_idx
+        self.name = table.name
+        self.embedding_dim = table.dim
+        self.padding_idx = padding_idx
         #: The key of `padding_idx`.
         self._padding: int | None = None
         if padding_idx is not None:
@@ -197,12 +199,14 @@ class EmbeddingBag(_SingleTable):
     def forward(
         self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
     ) -> Tensor:
-        device, has_last = self._device_of(input), self.include_last_offset
+        device = self._device_of(input)
+        has_last = self.include_last_offset
         is_nested = isinstance(input, list | tuple) and all(
             isinstance(bag, list | tuple) for bag in input
         )
         if offsets is None and is_nested and len({len(bag) for bag in input}) != 1:
-            offsets, has_last = np.cumsum([0, *map(len, input)]), True
+            offsets = np.cumsum([0, *map(len, input)])
+            has_last = True
             input = [item for bag in input for item in bag]
         keys = to_keys(input, self.name, "input")
         if keys.ndim not in (1, 2):
@@ -210,7 +214,8 @@ class EmbeddingBag(_SingleTable):
         if (keys.ndim == 2) != (offsets is None):
             raise ValueError("offsets must be given if input has 1 dimension, and only then")
         if offsets is None:
-            offsets, has_last = np.arange(len(keys)) * keys.shape[1], False
+            offsets = np.arange(len(keys)) * keys.shape[1]
+            has_last = False
         starts = check_offsets(offsets, keys.size, has_last, device)
         weights = per_sample_weights
         if weights is not None:
@@ -310,17 +315,19 @@ class EmbeddingBagCollection(EmbeddingModule):
         dtype: torch.dtype | None = None,
     ) -> None:
         self._configs = configs = [
-            it if isinstance(it, EmbeddingBagConfig) else _from_torchrec(it, is_weighted)
-            for it in _check.instance("tables", tables, Iterable, "a list")  # type: ignore[type-abstract]
+            config
+            if isinstance(config, EmbeddingBagConfig)
+            else _from_torchrec(config, is_weighted)
+            for config in _check.instance("tables", tables, Iterable, "a list")  # type: ignore[type-abstract]
         ]
         checked = [
-            TableDefinition.checked(it.name, it.embedding_dim, it.init, it.storage)
-            for it in configs
+            TableDefinition.checked(config.name, config.embedding_dim, config.init, config.storage)
+            for config in configs
         ]
         distinct = {table.name: table for table in checked}
         if not checked:
             raise ValueError("tables must not be empty")
-        for table in (it for it in checked if it != distinct[it.name]):
+        for table in (table for table in checked if table != distinct[table.name]):
             raise ValueError(f"tables defines {table.name!r} twice, with different settings")
         super().__init__(list(distinct.values()), device, dtype)
         self._is_weighted = is_weighted
@@ -334,7 +341,9 @@ class EmbeddingBagCollection(EmbeddingModule):
             uses += [(name, config, pooling) for name in config.feature_names or [config.name]]
         features = [name for name, _, _ in uses]
         self._dims = [config.embedding_dim for _, config, _ in uses]
-        self._names = [f"{f}@{it.name}" if features.count(f) > 1 else f for f, it, _ in uses]
+        self._names = [
+            f"{f}@{config.name}" if features.count(f) > 1 else f for f, config, _ in uses
+        ]
         self.output_dim = sum(self._dims)
         #: The output index, feature and pooling of each use, by dimension and table.
         self._groups: dict[int, dict[str, list[tuple[int, str, str]]]] = {}
@@ -352,11 +361,19 @@ class EmbeddingBagCollection(EmbeddingModule):
         vectors, which the schema does not mention.
         """
         schema = Schema(schema)
-        features, storage = schema.features, schema._storage
+        features = schema.features
+        storage = schema._storage
         pooled = [feature for feature in features if feature.pooling != "padded"]
         configs = [
-            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init, storage.get(it.table))
-            for it in pooled
+            EmbeddingBagConfig(
+                feature.table,
+                feature.dim,
+                [feature.name],
+                feature.pooling,
+                init,
+                storage.get(feature.table),
+            )
+            for feature in pooled
         ]
         module = cls(configs, is_weighted=any(feature.weighted for feature in features))
         module._follows_input = not module._is_weighted
@@ -389,7 +406,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         self._count_samples(jagged.batch_size)
         parts: dict[int, Tensor] = {}
         for (dim, group), found in zip(self._groups.items(), results, strict=True):
-            indices, names, poolings = zip(*(it for uses in group.values() for it in uses))  # noqa: B905
+            indices, names, poolings = zip(*(use for uses in group.values() for use in uses))  # noqa: B905
             lengths = jagged.lengths(names)
             weights = jagged.coefficients(names, poolings, found)
             if weights is None and (lengths == 1).all():

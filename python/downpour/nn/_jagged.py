@@ -23,7 +23,9 @@ class KeyedTensor:
     """
 
     def __init__(self, keys: list[str], length_per_key: list[int], values: Tensor) -> None:
-        self._keys, self._lengths, self._values = keys, length_per_key, values
+        self._keys = keys
+        self._lengths = length_per_key
+        self._values = values
 
     def keys(self) -> list[str]:
         """Returns the names of the features."""
@@ -154,10 +156,7 @@ class Jagged:
 
     def keys(self, table: str, names: Sequence[str]) -> Keys:
         """Returns the keys of these features, one feature after the other."""
-        parts = [
-            to_keys(self._ids[span], table, "features.values")
-            for span in self._spans(names)
-        ]
+        parts = [to_keys(self._ids[span], table, "features.values") for span in self._spans(names)]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def lengths(self, names: Sequence[str]) -> NDArray[np.int64]:
@@ -168,7 +167,8 @@ class Jagged:
         self, names: Sequence[str], poolings: Sequence[str], found: Found
     ) -> Tensor | None:
         """Returns the factor of each key in the sum of its bag, or `None` if all are 1."""
-        lengths, device = self.lengths(names), found.rows.device
+        lengths = self.lengths(names)
+        device = found.rows.device
         if self._weights is not None:
             check_weights("features.weights", self._weights, [self._starts[-1]], device)
             weights = torch.cat([self._weights[span] for span in self._spans(names)])

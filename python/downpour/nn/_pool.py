@@ -33,11 +33,15 @@ def pool(
     found: Found, starts: Tensor | None = None, mode: str = "sum", weights: Tensor | None = None
 ) -> Tensor:
     """Returns one row per bag. Without `starts`, each of the flattened positions is a bag."""
-    rows, positions = found.rows, found.positions.contiguous().flatten()
+    rows = found.rows
+    positions = found.positions.contiguous().flatten()
     weights = None if weights is None else weights.to(rows.dtype)
     is_fixed_sum = mode == "sum" and not (weights is not None and weights.requires_grad)
     if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:
-        arrays: Any = [it if it is None else it.contiguous().numpy() for it in (starts, weights)]
+        arrays: Any = [
+            tensor if tensor is None else tensor.contiguous().numpy()
+            for tensor in (starts, weights)
+        ]
         pooling = _native.Pooling((len(rows), rows.shape[1]), positions.numpy(), *arrays)
         sums: Tensor = _Sum.apply(rows, pooling)
         return sums

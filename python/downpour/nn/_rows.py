@@ -72,14 +72,16 @@ class TableRows:
                 index = torch.from_numpy(inverse).to(values.device)
                 gradient = torch.zeros_like(values).index_add_(0, index, parts)
             parameter.grad = None
-        self.keys, parameter.data = keys, values
+        self.keys = keys
+        parameter.data = values
         parameter.grad = gradient
 
     def release(self) -> None:
         """Discards the gradient."""
         self.parameter.grad = None
         if self._empty is not None:
-            self.parameter.data, self._empty = self._empty, None
+            self.parameter.data = self._empty
+            self._empty = None
 
 
 class Request(NamedTuple):
@@ -156,10 +158,8 @@ class EmbeddingModule(nn.Module):
         if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
             for attribute, definition in self._tables.items():
                 # With dense=None, the optimizer's parameter is not the one that users freeze.
-                own, is_trained = (
-                    model.tables[definition.name],
-                    getattr(self, attribute).requires_grad,
-                )
+                own = model.tables[definition.name]
+                is_trained = getattr(self, attribute).requires_grad
                 own.parameter.requires_grad = is_trained
                 own.expects_gradient |= is_trained
         found = []
@@ -171,8 +171,12 @@ class EmbeddingModule(nn.Module):
                 _track(rows, tables, keys, counts)
                 if not model.shares_dense:
                     # DistributedDataParallel waits for a gradient of every registered parameter.
-                    empty = [it for it in self.parameters() if it.shape[1] == rows.shape[1]]
-                    rows = torch.cat([rows, *(it.to(rows) for it in empty)])
+                    empty = [
+                        parameter
+                        for parameter in self.parameters()
+                        if parameter.shape[1] == rows.shape[1]
+                    ]
+                    rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
             padding = len(keys) if len(rows) > len(keys) else None
             found.append(Found(rows, torch.from_numpy(positions).to(device), padding))
         return found
@@ -230,10 +234,13 @@ def _track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int])
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
-        values, gradient, leaf.grad = leaf.detach(), leaf.grad.detach(), None
+        values = leaf.detach()
+        gradient = leaf.grad.detach()
+        leaf.grad = None
         end = 0
         for table, count in zip(tables, counts, strict=True):
-            own, end = slice(end, end + count), end + count
+            own = slice(end, end + count)
+            end = end + count
             if table.parameter.requires_grad:
                 table.accumulate(keys[own], values[own], gradient[own])
 

@@ -29,10 +29,17 @@ class _Group:
         if is_dense and (rule._tables_only or "clip_row_norm" in rule.options):
             what = type(rule).__name__ if rule._tables_only else "clip_row_norm"
             raise ValueError(f"dense: {what} applies only to tables")
-        self.members, self.rule, self.scale = members, rule, 1.0
+        self.members = members
+        self.rule = rule
+        self.scale = 1.0
         self.changes = 0
-        self.names = [it.name if isinstance(it, Variable) else it.table.name for it in members]
-        params = [it.tensor if isinstance(it, Variable) else it.parameter for it in members]
+        self.names = [
+            member.name if isinstance(member, Variable) else member.table.name for member in members
+        ]
+        params = [
+            member.tensor if isinstance(member, Variable) else member.parameter
+            for member in members
+        ]
         self.entry = {"params": params, **rule.options, **({} if name is None else {"name": name})}
 
     def apply(self, entry: dict[str, Any], model: AttachedModel, force: bool = False) -> None:
@@ -41,7 +48,8 @@ class _Group:
         if any(value != self.rule.options[name] for name, value in options.items()):
             rule = self.rule._with(options)
             model.native.set_optimizer(self.names, rule._definition())
-            self.rule, self.changes = rule, self.changes + 1
+            self.rule = rule
+            self.changes = self.changes + 1
             if self.changes == 10:
                 _log.warning(
                     "changing options other than lr takes a request to the coordinators, which "
@@ -67,7 +75,8 @@ def _keep_freed_memory() -> None:
     """
     is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if not is_configured and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
-        trim_threshold, mmap_threshold = -1, -3
+        trim_threshold = -1
+        mmap_threshold = -3
         mallopt(trim_threshold, 256 << 20)
         mallopt(mmap_threshold, 32 << 20)
 
@@ -92,9 +101,10 @@ def _groups(
     groups = []
 
     def add(members: list[_Member], options: dict[str, Any]) -> None:
-        name, own = options.pop("name", None), options.pop("rule", None)
+        name = options.pop("name", None)
+        own = options.pop("rule", None)
         for kind, rule in ((TableRows, sparse), (Variable, dense)):
-            if (of_kind := [it for it in members if isinstance(it, kind)]) and rule:
+            if (of_kind := [member for member in members if isinstance(member, kind)]) and rule:
                 rule = rule if own is None else _rule("groups: rule", own)
                 groups.append(_Group(of_kind, rule._with(options), name))
 
@@ -157,7 +167,9 @@ class Optimizer(torch.optim.Optimizer):
         self._groups = _groups(model, _rule("sparse", sparse), dense, groups)
         # Schedulers look here for the options that they may set in every group.
         first, *others = (group.rule.options for group in self._groups)
-        defaults = {key: value for key, value in first.items() if all(key in it for it in others)}
+        defaults = {
+            key: value for key, value in first.items() if all(key in options for options in others)
+        }
         self._is_built = False
         super().__init__([group.entry for group in self._groups], defaults)
         self._is_built = True
@@ -227,7 +239,7 @@ class Optimizer(torch.optim.Optimizer):
             self._abandon_step()
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
-            for scaled in (it.grad for it in self.parameters() if it.grad is not None):
+            for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.item())
         model.check_unchanged(by_value=model.steps < 2 or model.steps % 100 == 0)
         for group, entry in zip(self._groups, self.param_groups, strict=True):
@@ -249,7 +261,8 @@ class Optimizer(torch.optim.Optimizer):
         model.job._last_loss = loss
         model.job._mark_changed()
         weights = native.push(tables, dense, samples, loss)
-        model.steps, model.is_behind = model.steps + 1, True
+        model.steps = model.steps + 1
+        model.is_behind = True
         model.load(weights)
         return result
 
