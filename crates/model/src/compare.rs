@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::setting::Setting;
 use downpour_data::{Columns, Schema};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -27,12 +28,12 @@ impl ModelSpec {
     pub fn differences(&self, given: &ModelSpec) -> Vec<String> {
         let mut found = Vec::new();
         if let (Some(old), Some(new)) = (self.name(), given.name()) {
-            found.extend(flag("model", &old.into(), &new.into()));
+            found.extend(option("model", &old.into(), &new.into()));
         }
         if let (Some(old), Some(new)) = (self.built_in(), given.built_in()) {
             let old = json!(old.options);
             for (name, new) in json!(new.options).as_object().into_iter().flatten() {
-                found.extend(old.get(name).and_then(|old| flag(name, old, new)));
+                found.extend(old.get(name).and_then(|old| option(name, old, new)));
             }
         }
         if let (Some(old), Some(new)) = (&self.schema, &given.schema) {
@@ -43,7 +44,7 @@ impl ModelSpec {
 }
 
 /// Describes the change of a model option, if any.
-fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
+fn option(name: &str, old: &Value, new: &Value) -> Option<String> {
     fn text(value: &Value) -> String {
         match value {
             Value::String(text) => text.clone(),
@@ -52,8 +53,8 @@ fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
             other => other.to_string(),
         }
     }
-    let name = name.replace('_', "-");
-    (old != new).then(|| format!("`--{name}` was {} and is {}", text(old), text(new)))
+    let option = Setting::ModelOption(name);
+    (old != new).then(|| format!("{option} was {} and is {}", text(old), text(new)))
 }
 
 /// Lists the differences between two schemas.

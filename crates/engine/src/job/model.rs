@@ -1,6 +1,7 @@
 //! The model that a job holds. Every training and evaluation loop compares its inputs with the
 //! stored ones.
 
+use downpour_core::setting::Setting;
 use downpour_data::Schema;
 use downpour_model::labels::{DESCRIPTION, GRAPH};
 use downpour_model::{ModelSpec, Network};
@@ -112,9 +113,12 @@ impl Job {
         };
         Err(Error::usage(format!(
             "{source} was trained with a different model or schema: {}. Use the job's own \
-             (omit --schema and the model flags), train a new --job from these weights with \
-             `--warm-start SOURCE`, or discard them with `train --fresh`",
-            differences.join("; ")
+             (omit {}), train a new job from these weights with {}, or discard them by \
+             training with {}",
+            differences.join("; "),
+            Setting::Model,
+            Setting::WarmStart,
+            Setting::Fresh
         )))
     }
 }
