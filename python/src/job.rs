@@ -296,19 +296,19 @@ impl Job {
         step: Option<u64>,
     ) -> PyResult<()> {
         let values = Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), *value)));
-        self.0.get(py)?.job.log_metrics(&values, step);
+        self.0.get(py)?.job.tracker().log_metrics(&values, step);
         Ok(())
     }
 
     fn log_params(&self, py: Python<'_>, values: Vec<(String, String)>) -> PyResult<()> {
         let values =
             Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), value.clone())));
-        self.0.get(py)?.job.log_params(&values);
+        self.0.get(py)?.job.tracker().log_params(&values);
         Ok(())
     }
 
     fn run_id(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        self.with_job(py, |job| Ok(job.run_id()))
+        self.with_job(py, |job| Ok(job.tracker().run_id()))
     }
 
     /// Waits for the last pushes and leaves the job.
@@ -316,7 +316,7 @@ impl Job {
         self.with_state(py, |job, state| {
             let ended = std::mem::replace(state, without_model(job))
                 .end_manual()
-                .inspect_err(|_| job.mark_failed());
+                .inspect_err(|_| job.tracker().mark_failed());
             let finished = job.finish();
             ended.and(finished)
         })
@@ -329,7 +329,7 @@ impl Job {
         let shared = self.0.get(py)?.clone();
         let job = shared.job.clone();
         if failed {
-            job.mark_failed();
+            job.tracker().mark_failed();
         }
         shared.stop.cancel();
         wait(py, move || {
@@ -340,7 +340,7 @@ impl Job {
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);
-            job.end_run();
+            job.tracker().end();
             Ok(())
         })
     }

@@ -162,11 +162,7 @@ forward!(Job {
         fn has_variables() -> bool;
         fn checkpoint() -> Option<&str>;
         fn warnings() -> Vec<String>;
-        fn log_metrics(values: &[(&str, f64)], step: Option<u64>);
-        fn log_params(values: &[(&str, String)]);
         fn log_evaluation(report: &impl serde::Serialize);
-        fn run_id() -> Option<String>;
-        fn mark_failed();
     }
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;
@@ -193,6 +189,27 @@ forward!(Job {
 });
 
 impl Job {
+    /// See [`downpour_engine::Tracker::log_metrics`].
+    pub fn log_metrics(&self, values: &[(&str, f64)], step: Option<u64>) {
+        self.inner.tracker().log_metrics(values, step);
+    }
+
+    /// See [`downpour_engine::Tracker::log_params`].
+    pub fn log_params(&self, values: &[(&str, String)]) {
+        self.inner.tracker().log_params(values);
+    }
+
+    /// See [`downpour_engine::Tracker::run_id`].
+    #[must_use]
+    pub fn run_id(&self) -> Option<String> {
+        self.inner.tracker().run_id()
+    }
+
+    /// See [`downpour_engine::Tracker::mark_failed`].
+    pub fn mark_failed(&self) {
+        self.inner.tracker().mark_failed();
+    }
+
     /// Binds each trainable tensor of a `VarStore` to a dense variable named `prefix/name`.
     ///
     /// The first worker's values initialize the variables. On all other workers, the tensors are

@@ -11,7 +11,7 @@ mod model;
 mod optimizers;
 mod resume;
 mod saved;
-mod sequence;
+mod sessions;
 mod tasks;
 mod temporary;
 mod tracking;
@@ -40,7 +40,7 @@ use parking_lot::Mutex;
 use crate::batch::{Gather, Rows, lookup, pull};
 use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
-use best::Sessions;
+pub(crate) use best::BestModel;
 pub use cluster::Cluster;
 pub use downpour_model::ModelSpec;
 pub use every::Every;
@@ -50,9 +50,10 @@ pub use optimizers::why_untrainable;
 pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
+use sessions::Sessions;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
-pub(crate) use tracking::Tracker;
+pub use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
 pub(crate) use warnings::Warnings;
@@ -274,8 +275,7 @@ impl JobBuilder {
         let inner = Inner {
             cluster: self.cluster.clone(),
             tracker: Tracker::new(&self.cluster, &session, &self.session.name, self.session.kind),
-            sessions: Sessions::new(session),
-            session_options: self.session,
+            sessions: Sessions::new(session, self.session),
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
             model: Mutex::default(),
@@ -295,7 +295,9 @@ impl JobBuilder {
             // The other workers wait for this label before they join.
             job.labels().set(STARTED_OVER, Some(&job.session().id().0))?;
         }
-        job.announce_warm_start()?;
+        if let Some(warm_start) = &job.inner.warm_start {
+            warm_start.announce(&job)?;
+        }
         Ok(job)
     }
 
@@ -329,7 +331,6 @@ pub struct Job {
 struct Inner {
     cluster: Cluster,
     sessions: Sessions,
-    session_options: SessionOptions,
     checkpoints: Option<Checkpoints>,
     warm_start: Option<WarmStart>,
     /// The stored model, as last seen.
@@ -358,8 +359,8 @@ impl Drop for Inner {
     /// Closes the session if [`Job::finish`] was not called, usually after an error, so that its
     /// tasks can be reassigned immediately.
     fn drop(&mut self) {
-        let (session, stopped) = (self.sessions.current(), self.cluster.stopping());
-        if !stopped {
+        let session = self.sessions.current();
+        if !self.cluster.stopping() {
             self.tracker.mark_failed();
         }
         if session.ended().is_none() {
@@ -369,8 +370,7 @@ impl Drop for Inner {
                 .cluster
                 .block_on(async { tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await });
         }
-        self.tracker.end(stopped);
-        downpour_node::trace::flush();
+        self.tracker.end();
     }
 }
 
@@ -632,9 +632,9 @@ impl Job {
     pub fn finish(&self) -> Result<()> {
         let left = self.leave();
         if left.is_err() && !self.stopping() {
-            self.mark_failed();
+            self.tracker().mark_failed();
         }
-        self.end_run();
+        self.tracker().end();
         left
     }
 
@@ -714,6 +714,13 @@ impl Job {
     /// Fails if the coordinators reject the schedule.
     pub fn schedule_checkpoints(&self) -> Result<()> {
         self.inner.checkpoints.as_ref().map_or(Ok(()), |checkpoints| self.set_schedule(checkpoints))
+    }
+
+    /// Returns the job's checkpoint schedule, if it has one.
+    fn schedule(&self) -> Result<Option<v1::CheckpointSchedule>> {
+        let checkpoints = self.cluster().coordinators().checkpoints(self.session().job());
+        let schedule = self.cluster().block_on(checkpoints)??.0.schedule;
+        Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
     }
 
     fn set_schedule(&self, Checkpoints { to, every, keep }: &Checkpoints) -> Result<()> {

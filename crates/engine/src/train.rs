@@ -35,7 +35,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::job::{
-    Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress, ValidationPlan, data_id,
+    BestModel, Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
+    ValidationPlan, data_id,
 };
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
@@ -272,7 +273,7 @@ impl TrainBuilder {
         let validation = self.validation_plan()?;
         let (layout, mut data) = self.check_data()?;
         let best_location = match self.validation.as_ref().is_some_and(Validation::keeps_best) {
-            true => self.job.missing_best_location(self.out.as_deref())?,
+            true => BestModel::default_location(&self.job, self.out.as_deref())?,
             false => None,
         };
         let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
@@ -291,7 +292,7 @@ impl TrainBuilder {
             }
             self.job.schedule_checkpoints()?;
             if let (Some(to), false) = (best_location, start.done) {
-                self.job.set_best_location(to, tasks)?;
+                BestModel::new(&self.job, tasks).set_location(to)?;
             }
         }
         let (tasks, start_position) = match joined {
@@ -338,7 +339,7 @@ impl TrainBuilder {
             "pipeline_depth": self.pipeline_depth,
             "data": self.source.paths().map(|paths| paths.texts().join(", ")),
         });
-        self.job.track_loop(clock, params);
+        self.job.tracker().start_loop(&self.job, clock, params);
         let metrics = MetricsLogger::new(
             (self.out.as_deref(), appends),
             self.log_every,

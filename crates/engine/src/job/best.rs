@@ -5,12 +5,10 @@
 
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use downpour_client::{
-    Coordinators, Error as ClientError, Job as ClientJob, RejectionKind, Session,
-};
+use downpour_client::{Coordinators, Error as ClientError, RejectionKind};
 use downpour_core::setting::Setting;
 use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT, ValidationId};
 use downpour_proto::v1;
@@ -27,30 +25,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval of the schedule for the default location. It is never due, but its retention
 /// deletes the earlier best checkpoints.
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
-
-/// The sessions that a process has had in a job, oldest first. The list only grows, so references
-/// to a session stay valid.
-pub(super) struct Sessions {
-    session: Session,
-    next: OnceLock<Box<Sessions>>,
-}
-
-impl Sessions {
-    pub(super) fn new(session: Session) -> Self {
-        Self { session, next: OnceLock::new() }
-    }
-
-    pub(super) fn current(&self) -> &Session {
-        self.next.get().map_or(&self.session, |next| next.current())
-    }
-
-    fn push(&self, session: Session) {
-        match self.next.get() {
-            Some(next) => next.push(session),
-            None => _ = self.next.set(Box::new(Self::new(session))),
-        }
-    }
-}
 
 impl Cluster {
     /// Creates the directory in which a job without [checkpoints](crate::JobBuilder::checkpoints)
@@ -72,99 +46,100 @@ impl Cluster {
     }
 }
 
-impl Job {
-    /// Returns the default location of the best model, or `None` if the job has a location that
-    /// was chosen for it. The default of an earlier run does not count.
-    pub(crate) fn missing_best_location(&self, out: Option<&Path>) -> Result<Option<String>> {
-        if self.inner.checkpoints.is_some() {
+/// The best model of a job on the data of one training loop.
+pub(crate) struct BestModel {
+    job: Job,
+    tasks: Arc<Tasks>,
+}
+
+impl BestModel {
+    pub(crate) fn new(job: &Job, tasks: &Arc<Tasks>) -> Self {
+        Self { job: job.clone(), tasks: tasks.clone() }
+    }
+
+    /// Returns the default location, or `None` if the job has a location that was chosen for it.
+    /// The default of an earlier run does not count. A loop calls this before it changes the job.
+    pub(crate) fn default_location(job: &Job, out: Option<&Path>) -> Result<Option<String>> {
+        if job.inner.checkpoints.is_some() {
             return Ok(None);
         }
-        let default = || self.cluster().default_best_location(out);
-        match self.schedule()? {
+        let default = || job.cluster().default_best_location(out);
+        match job.schedule()? {
             None => default().map(Some),
             Some(earlier) if earlier.every_epochs == NEVER_EPOCHS => Ok(default().ok()),
             Some(_) => Ok(None),
         }
     }
 
-    /// Makes the result of [`Job::missing_best_location`] the job's checkpoint location. Once the
-    /// current data has a best checkpoint, the location stays, because later manifests refer to it.
-    pub(crate) fn set_best_location(&self, to: String, tasks: &Tasks) -> Result<()> {
-        let has_best = tasks.validation_since(None).is_some_and(|view| view.best.is_some());
-        if has_best && self.schedule()?.is_some() {
+    /// Makes the [default location](BestModel::default_location) the job's. Once the current data
+    /// has a best checkpoint, the location stays, because later manifests refer to it.
+    pub(crate) fn set_location(&self, to: String) -> Result<()> {
+        let has_best = self.tasks.validation_since(None).is_some_and(|view| view.best.is_some());
+        if has_best && self.job.schedule()?.is_some() {
             return Ok(());
         }
         tracing::info!(
             "saving the best model in {to}; choose the location with {}",
             Setting::Checkpoints
         );
-        self.set_schedule(&Checkpoints { to, every: Every::Epochs(NEVER_EPOCHS), keep: 1 })
+        self.job.set_schedule(&Checkpoints { to, every: Every::Epochs(NEVER_EPOCHS), keep: 1 })
     }
 
-    pub(super) fn schedule(&self) -> Result<Option<v1::CheckpointSchedule>> {
-        let checkpoints = self.cluster().coordinators().checkpoints(self.session().job());
-        let schedule = self.cluster().block_on(checkpoints)??.0.schedule;
-        Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
-    }
-
-    fn current_status(&self) -> Result<v1::JobStatus> {
-        let name = self.job_name();
-        let status = resume::status(self.cluster().coordinators(), &name);
-        Ok(self.cluster().block_on(status)??.unwrap_or_default())
-    }
-
-    /// Returns a value that changes with every import.
+    /// Returns a value that changes with every import. A best model from before it lacks the rows.
     pub(crate) fn last_import(&self) -> Result<Option<u64>> {
-        self.labels().despite_stop().get(LAST_IMPORT)
+        self.job.labels().despite_stop().get(LAST_IMPORT)
     }
 
-    /// Makes the next validation forget the best model, which lacks the imported rows.
-    pub(super) fn record_import(&self) -> Result<()> {
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.labels().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
-        let validation = self.current_status()?.task_queue.and_then(|queue| queue.validation);
-        if validation.is_some_and(|validation| validation.restore_due) {
-            return Err(Error::usage(
-                "training has ended and the job is returning to its best model, which discards \
-                 the imported rows; let the training command finish or run it again, and then \
-                 repeat the import",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Marks the checkpoints that start during this validation phase as the best.
-    pub(crate) fn mark_best(&self, data: &str, phase: u64) -> Result<()> {
-        let validation = ValidationId { data: data.into(), phase };
-        self.labels().despite_stop().set(BEST_VALIDATION, Some(&validation))
+    /// Saves the current model as the best, which the validation of this phase has found it to be.
+    pub(crate) fn replace(&self, phase: u64) -> Result<v1::BestCheckpoint> {
+        // The label marks every checkpoint that starts during this phase.
+        let validation = ValidationId { data: self.tasks.plan().data.clone(), phase };
+        self.job.labels().despite_stop().set(BEST_VALIDATION, Some(&validation))?;
+        self.save()
     }
 
     /// Takes a checkpoint of the current model and returns its location and name.
-    pub(crate) fn save_best(&self) -> Result<v1::BestCheckpoint> {
-        let uri = match &self.inner.checkpoints {
+    pub(crate) fn save(&self) -> Result<v1::BestCheckpoint> {
+        let job = &self.job;
+        let uri = match &job.inner.checkpoints {
             Some(checkpoints) => checkpoints.to.clone(),
-            None => self.schedule()?.unwrap_or_default().uri,
+            None => job.schedule()?.unwrap_or_default().uri,
         };
-        let saved = resume::save(self.cluster().coordinators(), self.session().job(), &uri);
-        let checkpoint = self.cluster().block_on_interruptible(saved)?;
-        Ok(v1::BestCheckpoint { uri, job: self.job_name(), checkpoint })
+        let saved = resume::save(job.cluster().coordinators(), job.session().job(), &uri);
+        let checkpoint = job.cluster().block_on_interruptible(saved)?;
+        Ok(v1::BestCheckpoint { uri, job: job.job_name(), checkpoint })
     }
 
     /// Leaves the job, waits until it holds the best model again, and joins it.
-    pub(crate) fn return_to_best(&self) -> Result<()> {
-        let (coordinators, before) = (self.cluster().coordinators(), self.session());
-        let name = self.job_name();
-        let session = self.cluster().block_on_interruptible(async {
-            before.close().await?;
+    pub(crate) fn restore(&self) -> Result<()> {
+        let job = &self.job;
+        let coordinators = job.cluster().coordinators();
+        let name = job.job_name();
+        job.cluster().block_on_interruptible(async {
+            job.session().close().await?;
             restore_if_due(coordinators, &name, true).await?;
-            let job = ClientJob::Create(coordinators.job(&name).await?.spec);
-            Session::open(coordinators, &job, self.inner.session_options.clone()).await
+            job.inner.sessions.rejoin(coordinators, &name).await
         })?;
-        session.inherit_rolled_back(before.rolled_back());
-        self.tracker().set_session(&session);
-        self.inner.sessions.push(session);
+        job.tracker().set_session(job.session());
         Ok(())
     }
+}
+
+/// Makes the next validation forget the best model, which lacks the imported rows.
+pub(super) fn record_import(job: &Job) -> Result<()> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    job.labels().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
+    let name = job.job_name();
+    let status = job.cluster().block_on(resume::status(job.cluster().coordinators(), &name))??;
+    let validation = status.and_then(|status| status.task_queue?.validation);
+    if validation.is_some_and(|validation| validation.restore_due) {
+        return Err(Error::usage(
+            "training has ended and the job is returning to its best model, which discards the \
+             imported rows; let the training command finish or run it again, and then repeat the \
+             import",
+        ));
+    }
+    Ok(())
 }
 
 /// Restores the best checkpoint if training has ended with a worse model, and then takes a
@@ -208,8 +183,11 @@ pub(super) async fn restore_if_due(
             return Ok(());
         } else {
             if let Some(damaged) = resume::wait_until_loaded(coordinators, name).await? {
-                let (what, code) = ("restore the best checkpoint", RejectionKind::Other);
-                return Err(ClientError::Rejected { what, code, message: damaged.problem });
+                return Err(ClientError::Rejected {
+                    what: "restore the best checkpoint",
+                    code: RejectionKind::Other,
+                    message: damaged.problem,
+                });
             }
             resume::save_once(coordinators, resume::id(&job), &best.uri).await
         };

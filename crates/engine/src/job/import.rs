@@ -183,7 +183,8 @@ impl Import {
     /// # Errors
     /// Fails as [`Job::save`] does.
     pub fn save(&self) -> Result<Option<String>> {
-        let periodic = self.job.schedule()?.filter(|it| it.every_epochs != best::NEVER_EPOCHS);
+        let periodic =
+            self.job.schedule()?.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
         let Some(schedule) = periodic else { return Ok(None) };
         let (cluster, job) = (self.job.cluster(), self.job.session().job());
         Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &schedule.uri))??))
@@ -216,7 +217,7 @@ impl Import {
             Ok::<_, Error>(())
         })?;
         match read == self.rows {
-            true => self.job.record_import(),
+            true => best::record_import(&self.job),
             false => Err(Error::usage("the files changed during the import; run it again")),
         }
     }

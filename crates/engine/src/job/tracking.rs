@@ -18,6 +18,7 @@ use downpour_mlflow::{Client, now_ms};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
 use super::{Cluster, Job};
 
@@ -33,14 +34,19 @@ const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// The curve that every logging interval has a point of.
 const THROUGHPUT: &str = "worker_samples_per_s";
 
-/// A handle to this process's part in the job's run. It does nothing without `MLFLOW_TRACKING_URI`.
+/// A handle to this process's part in the job's MLflow run. Returned by [`Job::tracker`].
+///
+/// Its calls do nothing unless `MLFLOW_TRACKING_URI` is set, and never fail. Logging does not wait
+/// for the server.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tracker(Option<Arc<Shared>>);
+pub struct Tracker(Option<Arc<Shared>>);
 
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    /// Canceled by a stop signal, after which the run ends as `KILLED`.
+    stop: CancellationToken,
 }
 
 #[derive(Debug, Default)]
@@ -102,9 +108,11 @@ impl Tracker {
         let Some(env) = Client::environment() else { return Self::default() };
         let is_worker = kind == SessionKind::Worker;
         let state = Mutex::new(State { session: session.id().0, is_worker, ..State::default() });
-        let shared = Arc::new(Shared { state, changed: Condvar::new() });
+        let shared =
+            Arc::new(Shared { state, changed: Condvar::new(), stop: cluster.stop().clone() });
         let names = (session.state().view.spec.name.clone(), name.to_owned());
-        let (cluster, for_sender) = (cluster.clone(), shared.clone());
+        let cluster = cluster.clone();
+        let for_sender = shared.clone();
         let thread = std::thread::Builder::new().name("downpour-mlflow".into());
         match thread.spawn(move || sender::run(&cluster, &for_sender, env, names)) {
             Ok(_) => Self(Some(shared)),
@@ -113,6 +121,35 @@ impl Tracker {
                 Self::default()
             }
         }
+    }
+
+    /// Adds points to curves of the job's MLflow run. `step` defaults to the job's current step.
+    /// Characters that MLflow rejects in names are replaced.
+    pub fn log_metrics(&self, values: &[(&str, f64)], step: Option<u64>) {
+        self.record(true, |state| {
+            let step = step.unwrap_or(state.clock);
+            state.metrics.extend(metrics(values.iter().copied(), step));
+        });
+    }
+
+    /// Adds parameters to the job's MLflow run. If the run has another value for one, the new value
+    /// becomes the tag `changed.NAME`.
+    pub fn log_params(&self, values: &[(&str, String)]) {
+        let values = values.iter().map(|(name, value)| (valid_name(name), value.clone()));
+        self.record(true, |state| state.params.extend(values));
+    }
+
+    /// Returns the ID of the job's MLflow run, which a worker creates if necessary. The first call
+    /// waits a few seconds for the server. Returns `None` while the run is unknown.
+    #[must_use]
+    pub fn run_id(&self) -> Option<String> {
+        self.record(true, |_| ());
+        let shared = self.0.as_ref()?;
+        let mut state = shared.state.lock();
+        if state.run.is_none() && !std::mem::replace(&mut state.waited_for_run, true) {
+            shared.wait(&mut state, Instant::now(), END_TIMEOUT);
+        }
+        state.run.clone()
     }
 
     fn update(&self, change: impl FnOnce(&mut State)) {
@@ -128,13 +165,26 @@ impl Tracker {
         change(&mut state);
         let trains = state.trains || (trains && state.is_worker);
         if (state.is_active, state.trains) != (true, trains) {
-            (state.is_active, state.trains) = (true, trains);
+            state.is_active = true;
+            state.trains = trains;
             shared.changed.notify_all();
         }
     }
 
     pub(super) fn set_session(&self, session: &Session) {
         self.update(|state| state.session = session.id().0);
+    }
+
+    /// Starts the run for a training loop at `clock`. `options` is an object of its parameters.
+    pub(crate) fn start_loop(&self, job: &Job, clock: u64, options: Value) {
+        if self.0.is_none() {
+            return;
+        }
+        let params = job_params(job, options);
+        self.record(true, |state| {
+            state.clock = state.clock.max(clock);
+            state.job_params.extend(params);
+        });
     }
 
     pub(crate) fn set_clock(&self, clock: u64) {
@@ -146,7 +196,7 @@ impl Tracker {
         self.record(true, |state| {
             let job_rate = state.others_rate.map(|others| others + rate);
             let rates = [("samples_per_s", job_rate), (THROUGHPUT, Some(rate))];
-            let all = values.iter().chain(&rates).filter_map(|&(name, it)| Some((name, it?)));
+            let all = values.iter().chain(&rates).filter_map(|&(name, value)| Some((name, value?)));
             state.curves.extend(metrics(all, step));
         });
     }
@@ -170,15 +220,24 @@ impl Tracker {
         shared.wait(&mut state, since, if hurried { HURRIED_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT });
     }
 
-    pub(super) fn mark_failed(&self) {
+    /// Makes the job's MLflow run end as `FAILED` if this worker is the last to leave. Dropping a
+    /// job without [`Job::finish`] has the same effect.
+    pub fn mark_failed(&self) {
         self.update(|state| state.failed = true);
     }
 
+    /// Ends this process's part in the job's MLflow run, and waits at most 10 seconds for the
+    /// server. Also exports the remaining traces. [`Job::finish`] does this itself.
+    pub fn end(&self) {
+        self.end_run();
+        downpour_node::trace::flush();
+    }
+
     /// Sends the rest and the final status, and stops the sender.
-    pub(super) fn end(&self, stopped: bool) {
+    fn end_run(&self) {
         let Some(shared) = &self.0 else { return };
         let mut state = shared.state.lock();
-        let unless_failed = if stopped { "KILLED" } else { "FINISHED" };
+        let unless_failed = if shared.stop.is_cancelled() { "KILLED" } else { "FINISHED" };
         let outcome = if state.failed { "FAILED" } else { unless_failed };
         state.outcome.get_or_insert(outcome);
         let since = *state.leaving.get_or_insert_with(Instant::now);
@@ -197,24 +256,42 @@ fn metrics<N: Into<String>>(values: impl IntoIterator<Item = (N, f64)>, step: u6
         .collect()
 }
 
-impl Job {
-    /// Adds points to curves of the job's MLflow run. `step` defaults to the job's current step.
-    /// Characters that MLflow rejects in names are replaced.
-    ///
-    /// Like all MLflow calls of a job, this does nothing unless `MLFLOW_TRACKING_URI` is set, and
-    /// never fails. It does not wait for the server.
-    pub fn log_metrics(&self, values: &[(&str, f64)], step: Option<u64>) {
-        self.tracker().record(true, |state| {
-            let step = step.unwrap_or(state.clock);
-            state.metrics.extend(metrics(values.iter().copied(), step));
-        });
+/// Returns the parameters that all workers of a training loop have. `options` are the loop's own.
+fn job_params(job: &Job, options: Value) -> BTreeMap<String, String> {
+    let state = job.session().state();
+    let view = &state.view;
+    let model = job.model_in_use();
+    let mut params = json!({
+        "model": model.name(), "schema": model.schema.as_ref().map(Schema::spec),
+        "shards": view.spec.shards, "replicas": view.spec.replicas,
+        "consistency": view.consistency.to_string(),
+        "warm_start": job.inner.warm_start.as_ref().map(|warm_start| &warm_start.source),
+    });
+    for (kind, is_table) in [("table", true), ("dense", false)] {
+        let optimizers = (view.variables.iter())
+            .filter(|variable| matches!(variable.spec.shape, Shape::Table(_)) == is_table)
+            .map(|variable| variable.spec.optimizer)
+            .filter(OptimizerSpec::is_trainable);
+        let distinct = |texts: BTreeSet<String>| {
+            json!((!texts.is_empty()).then(|| Vec::from_iter(texts).join(", ")))
+        };
+        let rates = optimizers.clone().map(|optimizer| optimizer.base_rate().to_string());
+        params[format!("lr_{kind}")] = distinct(rates.collect());
+        params[format!("optimizer_{kind}")] =
+            distinct(optimizers.map(|optimizer| optimizer.to_string()).collect());
     }
+    let all = [json!(model.built_in().map(|network| &network.options)), params, options];
+    let all =
+        all.iter().filter_map(Value::as_object).flatten().filter(|(_, value)| !value.is_null());
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
+    all.map(|(name, value)| (valid_name(name), text(value))).collect()
+}
 
-    /// Adds parameters to the job's MLflow run. If the run has another value for one, the new value
-    /// becomes the tag `changed.NAME`.
-    pub fn log_params(&self, values: &[(&str, String)]) {
-        let values = values.iter().map(|(name, value)| (valid_name(name), value.clone()));
-        self.tracker().record(true, |state| state.params.extend(values));
+impl Job {
+    /// Returns this process's part in the job's MLflow run.
+    #[must_use]
+    pub fn tracker(&self) -> &Tracker {
+        &self.inner.tracker
     }
 
     /// Records the numbers in `report` as the metrics `final/NAME` of the job's MLflow run, if it
@@ -222,77 +299,12 @@ impl Job {
     /// for a job that was opened from a checkpoint.
     pub fn log_evaluation(&self, report: &impl Serialize) {
         let tasks = self.inner.tasks.lock().clone();
-        let validates = tasks.iter().filter_map(Weak::upgrade).any(|it| it.is_validator());
+        let validates = tasks.iter().filter_map(Weak::upgrade).any(|tasks| tasks.is_validator());
         if !validates && self.checkpoint().is_none() {
             self.tracker().record(false, |state| {
                 let report = serde_json::to_value(report).unwrap_or_default();
                 state.metrics.extend(metrics(numbers("final", &report), 0));
             });
         }
-    }
-
-    /// Returns the ID of the job's MLflow run, which a worker creates if necessary. The first call
-    /// waits a few seconds for the server. Returns `None` while the run is unknown.
-    #[must_use]
-    pub fn run_id(&self) -> Option<String> {
-        self.tracker().record(true, |_| ());
-        let shared = self.tracker().0.as_ref()?;
-        let mut state = shared.state.lock();
-        if state.run.is_none() && !std::mem::replace(&mut state.waited_for_run, true) {
-            shared.wait(&mut state, Instant::now(), END_TIMEOUT);
-        }
-        state.run.clone()
-    }
-
-    /// Makes the job's MLflow run end as `FAILED` if this worker is the last to leave. Dropping a
-    /// job without [`Job::finish`] has the same effect.
-    pub fn mark_failed(&self) {
-        self.tracker().mark_failed();
-    }
-
-    /// Ends this process's part in the job's MLflow run, and waits at most 10 seconds for the
-    /// server. Also exports the remaining traces. [`Job::finish`] does this itself.
-    pub fn end_run(&self) {
-        self.tracker().end(self.stopping());
-        downpour_node::trace::flush();
-    }
-
-    pub(crate) fn tracker(&self) -> &Tracker {
-        &self.inner.tracker
-    }
-
-    /// Starts the run for a training loop at `clock`. `options` is an object of its parameters.
-    pub(crate) fn track_loop(&self, clock: u64, options: Value) {
-        if self.tracker().0.is_none() {
-            return;
-        }
-        let (job, model) = (self.session().state(), self.model_in_use());
-        let mut params = json!({
-            "model": model.name(), "schema": model.schema.as_ref().map(Schema::spec),
-            "shards": job.view.spec.shards, "replicas": job.view.spec.replicas,
-            "consistency": job.view.consistency.to_string(),
-            "warm_start": self.inner.warm_start.as_ref().map(|it| &it.source),
-        });
-        for (kind, is_table) in [("table", true), ("dense", false)] {
-            let optimizers = (job.view.variables.iter())
-                .filter(|it| matches!(it.spec.shape, Shape::Table(_)) == is_table)
-                .map(|it| it.spec.optimizer)
-                .filter(OptimizerSpec::is_trainable);
-            let distinct = |texts: BTreeSet<String>| {
-                json!((!texts.is_empty()).then(|| Vec::from_iter(texts).join(", ")))
-            };
-            let rates = optimizers.clone().map(|it| it.base_rate().to_string());
-            params[format!("lr_{kind}")] = distinct(rates.collect());
-            params[format!("optimizer_{kind}")] =
-                distinct(optimizers.map(|it| it.to_string()).collect());
-        }
-        let all = [json!(model.built_in().map(|network| &network.options)), params, options];
-        let all = all.iter().filter_map(Value::as_object).flatten().filter(|(_, it)| !it.is_null());
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
-        let all = all.map(|(name, value)| (valid_name(name), text(value)));
-        self.tracker().record(true, |state| {
-            state.clock = state.clock.max(clock);
-            state.job_params.extend(all);
-        });
     }
 }

@@ -5,28 +5,25 @@
 //! copy again, which is safe because nothing trains in the meantime. Checkpoints contain the label,
 //! so a restored job is not started again.
 
+mod copier;
 mod overlap;
 mod plan;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use downpour_client::{Assignment, Content};
 use downpour_core::id::SessionId;
-use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::setting::Setting;
 use downpour_model::labels::{LabelMap, WARM_START, WarmStartProgress as Progress};
 
-use super::saved::{Piece, SavedModel, VariableShape, same_state};
+use super::saved::VariableShape;
 use super::{Job, JobBuilder, ModelSpec, resume};
 use crate::{Error, Result};
-use overlap::Mapping;
+use copier::Copier;
 use plan::Plan;
 
 /// Interval between checks for the end of another worker's copy.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between progress messages.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Time that a worker without a source waits for one with a source to start the copy.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +64,20 @@ impl WarmStart {
         Self { source: source.into(), ..Self::default() }
     }
 
+    /// Marks a new job as waiting for this warm start, before it has any variables.
+    pub(super) fn announce(&self, job: &Job) -> Result<()> {
+        let Self { source, variables, overlap, .. } = self.clone();
+        let announced = Progress { source, variables, overlap, ..Progress::default() };
+        let name = job.job_name();
+        self.is_done(&name, Some(&job.status()?))?;
+        job.labels().update(WARM_START, |progress| {
+            progress.get_or_insert_with(|| announced.clone());
+            Ok(())
+        })?;
+        // Another worker may have announced a different warm start first.
+        self.is_done(&name, Some(&job.status()?)).map(drop)
+    }
+
     /// Returns true if the job has finished this warm start. Fails if it has other weights.
     fn is_done(&self, job: &str, status: Option<&downpour_proto::v1::JobStatus>) -> Result<bool> {
         let Some(status) = status else { return Ok(false) };
@@ -74,13 +85,14 @@ impl WarmStart {
         let origin = match WARM_START.get(&status.labels)? {
             None if !has_variables => return Ok(false),
             None => "already has weights".to_owned(),
-            Some(it) if it.source != self.source => {
-                format!("was already warm-started from {}", it.source)
+            Some(begun) if begun.source != self.source => {
+                format!("was already warm-started from {}", begun.source)
             }
-            Some(it)
-                if it.done || (&it.variables, it.overlap) == (&self.variables, self.overlap) =>
+            Some(begun)
+                if begun.done
+                    || (&begun.variables, begun.overlap) == (&self.variables, self.overlap) =>
             {
-                return Ok(it.done);
+                return Ok(begun.done);
             }
             Some(_) => "has begun a warm start with other options".to_owned(),
         };
@@ -145,21 +157,6 @@ impl JobBuilder {
 }
 
 impl Job {
-    /// Marks a new job as waiting for its warm start, before it has any variables.
-    pub(super) fn announce_warm_start(&self) -> Result<()> {
-        let Some(warm_start) = &self.inner.warm_start else { return Ok(()) };
-        let WarmStart { source, variables, overlap, .. } = warm_start.clone();
-        let announced = Progress { source, variables, overlap, ..Progress::default() };
-        let name = self.job_name();
-        warm_start.is_done(&name, Some(&self.status()?))?;
-        self.labels().update(WARM_START, |progress| {
-            progress.get_or_insert_with(|| announced.clone());
-            Ok(())
-        })?;
-        // Another worker may have announced a different warm start first.
-        warm_start.is_done(&name, Some(&self.status()?)).map(drop)
-    }
-
     /// Copies the variables of the [warm start](JobBuilder::warm_start), or waits while another
     /// worker does. Returns at once if the job has no unfinished warm start.
     ///
@@ -170,169 +167,70 @@ impl Job {
     /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
     /// limit, or if the warm start is unfinished and no worker has a source.
     pub fn finish_warm_start(&self) -> Result<()> {
-        let (cluster, session, name) = (self.cluster(), self.session(), self.job_name());
-        let swap = |old: &Progress, new: &Progress| -> Result<bool> {
-            let stored = self.labels().update(WARM_START, |progress| {
-                if progress.as_ref() == Some(old) {
-                    *progress = Some(new.clone());
-                }
-                Ok(())
-            })?;
-            Ok(stored.as_ref() == Some(new))
-        };
-        let (mut claimed_at, mut logged) = (Instant::now(), false);
-        loop {
-            let Some(progress) = self.labels().get(WARM_START)?.filter(|progress| !progress.done)
-            else {
-                return Ok(());
-            };
-            // Later pushes carry this view's version, so no shard takes them before it has closed
-            // the previous session, whose delayed assignments then have no effect.
-            let is_open = |&id: &u64| {
-                id != session.id().0 && !session.state().view.sessions.contains(SessionId(id))
-            };
-            match (progress.session.filter(is_open), &self.inner.warm_start) {
-                (Some(_), _) => claimed_at = Instant::now(),
-                (None, Some(warm_start)) => {
-                    let claim = Progress { session: Some(session.id().0), ..progress.clone() };
-                    if swap(&progress, &claim)? {
-                        self.copy(warm_start)?;
-                        swap(&claim, &Progress { done: true, ..claim.clone() })?;
-                    }
-                    continue;
-                }
-                (None, None) if claimed_at.elapsed() > UNCLAIMED_TIMEOUT => {
-                    return Err(unfinished(&format!("job {name:?}"), &progress));
-                }
-                (None, None) => {}
-            }
-            if !std::mem::replace(&mut logged, true) {
-                tracing::info!("waiting for another worker to finish the warm start");
-            }
-            cluster.block_on_interruptible(async {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                session.ended().map_or(Ok(()), Err)
-            })?;
-        }
+        Finisher::new(self).run()
+    }
+}
+
+/// One worker's part in finishing a warm start: it claims the copy, or waits for the claimant.
+struct Finisher<'a> {
+    job: &'a Job,
+    /// When another worker was last seen to hold the claim.
+    claimed_at: Instant,
+    is_waiting: bool,
+}
+
+impl<'a> Finisher<'a> {
+    fn new(job: &'a Job) -> Self {
+        Self { job, claimed_at: Instant::now(), is_waiting: false }
     }
 
-    fn copy(&self, warm_start: &WarmStart) -> Result<()> {
-        let source = self.cluster().saved_model(&warm_start.source)?;
-        let (state, model) = (self.session().state(), self.model()?);
-        let shapes =
-            state.view.variables.iter().map(|it| (it.spec.name.clone(), (&it.spec.shape).into()));
-        let plan = Plan::new(warm_start, &source, &model, &shapes.collect())?;
-        tracing::info!("warm start from {}", source.name());
-        let (mut copied, mut logged) = (BTreeMap::<String, (usize, bool)>::new(), Instant::now());
-        source.read(
-            |name| plan.taken.contains_key(name),
-            |name, piece| {
-                let found = state.variable_named(name).zip(plan.taken.get(name));
-                let Some((variable, mapping)) = found else { return Ok(()) };
-                let (rows, has_state) = copied.entry(name.into()).or_default();
-                *rows += piece.keys.len();
-                *has_state = self.copy_piece(&source, mapping, variable, piece)?;
-                if logged.elapsed() > LOG_INTERVAL {
-                    tracing::info!(
-                        "warm start: copied {} rows",
-                        copied.values().map(|it| it.0).sum::<usize>()
-                    );
-                    logged = Instant::now();
+    fn run(mut self) -> Result<()> {
+        let job = self.job;
+        while let Some(progress) = job.labels().get(WARM_START)?.filter(|progress| !progress.done) {
+            if self.is_claimed_by_another(&progress) {
+                self.claimed_at = Instant::now();
+            } else if let Some(warm_start) = &job.inner.warm_start {
+                let claim = Progress { session: Some(job.session().id().0), ..progress.clone() };
+                if self.swap(&progress, &claim)? {
+                    Copier::new(job, warm_start)?.run()?;
+                    self.swap(&claim, &Progress { done: true, ..claim.clone() })?;
                 }
-                Ok(())
-            },
-        )?;
-        for Variable { spec, .. } in &state.view.variables {
-            let (name, (rows, has_state)) =
-                (&spec.name, copied.get(&spec.name).copied().unwrap_or_default());
-            if let Some(reason) = plan.fresh.get(name) {
-                tracing::info!("warm start: `{name}` starts fresh: {reason}");
                 continue;
+            } else if self.claimed_at.elapsed() > UNCLAIMED_TIMEOUT {
+                return Err(unfinished(&format!("job {:?}", job.job_name()), &progress));
             }
-            if let Some(budget) = self.row_budget(name).filter(|&budget| rows as u64 > budget) {
-                tracing::warn!(
-                    "warm start: `{name}` keeps at most {budget} of {rows} rows, its budget"
-                );
-            }
-            let rows = if matches!(spec.shape, Shape::Table(_)) {
-                format!("{rows} rows of ")
-            } else {
-                String::new()
-            };
-            let Some(mapping) = plan.taken.get(name) else { continue };
-            let is_whole = mapping.is_identity()
-                && source.variables().get(name).is_some_and(|it| it.shape == (&spec.shape).into());
-            let part = if is_whole { "" } else { "the overlapping part of " };
-            let state = if has_state { "with" } else { "without" };
-            let changes: String =
-                mapping.changes.iter().flat_map(|it| ["; ", it.as_str()]).collect();
-            tracing::info!(
-                "warm start: took {part}{rows}`{name}`, {state} optimizer state{changes}"
-            );
-        }
-        if let Some(change) = &plan.other_labels {
-            tracing::warn!(
-                "the warm start took weights that were trained for other labels: {change}"
-            );
+            self.wait()?;
         }
         Ok(())
     }
 
-    /// Assigns one piece to `variable`. Returns true if it included optimizer state.
-    fn copy_piece(
-        &self,
-        source: &SavedModel,
-        mapping: &Mapping,
-        variable: &Variable,
-        piece: Piece,
-    ) -> Result<bool> {
-        let (id, spec) = (variable.id, &variable.spec);
-        let Some(saved) = source.variables().get(&spec.name) else { return Ok(false) };
-        let steps = piece
-            .steps
-            .filter(|_| saved.optimizer.is_some_and(|it| same_state(&it, &spec.optimizer)));
-        let content = steps.map_or(Content::Weights, |steps| Content::WeightsAndState { steps });
-        let (keys, values, content) = match (&saved.shape, &spec.shape) {
-            (&VariableShape::Table(dim), Shape::Table(table))
-                if dim == table.dim && steps.is_some() =>
-            {
-                (piece.keys, piece.values, content)
+    fn is_claimed_by_another(&self, progress: &Progress) -> bool {
+        let session = self.job.session();
+        // Later pushes carry this view's version, so no shard takes them before it has closed the
+        // previous session, whose delayed assignments then have no effect.
+        progress.session.is_some_and(|id| {
+            id != session.id().0 && !session.state().view.sessions.contains(SessionId(id))
+        })
+    }
+
+    /// Replaces the progress if it is still `old`. Returns true if it is now `new`.
+    fn swap(&self, old: &Progress, new: &Progress) -> Result<bool> {
+        let stored = self.job.labels().update(WARM_START, |progress| {
+            if progress.as_ref() == Some(old) {
+                *progress = Some(new.clone());
             }
-            (&VariableShape::Table(dim), Shape::Table(table)) => {
-                let count = dim.min(table.dim);
-                let Piece { keys, values, .. } = piece.without_state(count as usize);
-                (keys, values, Content::Columns { first: 0, count })
-            }
-            (VariableShape::Dense(_), Shape::Dense(dense)) => {
-                let floats = dense.floats() as usize;
-                let (values, content) = if mapping.is_identity() {
-                    (
-                        if steps.is_some() {
-                            piece.values
-                        } else {
-                            piece.without_state(floats).values
-                        },
-                        content,
-                    )
-                } else {
-                    let current = self.cluster().block_on_interruptible(self.pull_dense(&[id]))?;
-                    let mut values: Vec<f32> = current.into_iter().flat_map(|it| it.1).collect();
-                    mapping.copy(&piece.values, &mut values);
-                    (values, Content::Weights)
-                };
-                // Each block's weights are followed by its part of each slot.
-                let blocks = (0..dense.blocks()).flat_map(|block| {
-                    let start = block as usize * dense.block_floats as usize;
-                    values
-                        .chunks(floats)
-                        .flat_map(move |all| all.iter().skip(start).take(dense.block_len(block)))
-                });
-                ((0..u64::from(dense.blocks())).collect(), blocks.copied().collect(), content)
-            }
-            _ => return Ok(false),
-        };
-        let assignment = Assignment { variable: id, keys: &keys, values: &values, content };
-        self.cluster().block_on_interruptible(self.session().assign(assignment))?;
-        Ok(matches!(content, Content::WeightsAndState { .. }) && !spec.optimizer.slots().is_empty())
+            Ok(())
+        })?;
+        Ok(stored.as_ref() == Some(new))
+    }
+
+    fn wait(&mut self) -> Result<()> {
+        if !std::mem::replace(&mut self.is_waiting, true) {
+            tracing::info!("waiting for another worker to finish the warm start");
+        }
+        self.job.cluster().block_on_interruptible(async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.job.session().ended().map_or(Ok(()), Err)
+        })
     }
 }

@@ -52,7 +52,7 @@ impl Job {
         self.schedule_checkpoints()?;
         self.optimizers().set_plateau_scale(1.0);
         let TrainProgress { clock, samples, .. } = self.progress();
-        self.track_loop(clock, serde_json::Value::Null);
+        self.tracker().start_loop(self, clock, serde_json::Value::Null);
         let every = Every::Steps(100);
         let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
         let context = Context::new(self, Some(metrics), on_nonfinite);

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use downpour_model::labels::DATASETS;
+
 use super::{Steps, TrainBuilder, Validation};
 use crate::{Error, Result};
 
@@ -35,9 +37,13 @@ impl Passes {
         let next = self.next(builder.plan_id()?, epochs, keeps_best)?;
         let job = builder.job.clone();
         let mut steps = None;
-        if !job.has_moved_past(&next.id())? {
+        let id = next.id();
+        if !job.labels().get(DATASETS)?.is_some_and(|datasets| datasets.has_moved_past(&id)) {
             steps = Some(builder.epochs(next.epochs).start()?);
-            job.record_dataset(&next.id())?;
+            job.labels().update(DATASETS, |datasets| {
+                datasets.get_or_insert_default().record(&id);
+                Ok(())
+            })?;
         }
         *self = next;
         Ok(steps)

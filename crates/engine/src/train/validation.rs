@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
 use super::{Step, Steps, TrainBuilder};
-use crate::job::{Job, Tasks, ValidationPlan, versioned_id};
+use crate::job::{BestModel, Job, Tasks, ValidationPlan, versioned_id};
 use crate::spec::Source;
 use crate::{Error, Result};
 
@@ -43,6 +43,7 @@ pub struct ValidationSummary {
 pub(super) struct Validator {
     options: Option<Validation>,
     tasks: Arc<Tasks>,
+    best: BestModel,
     view: v1::Validation,
     state: State,
     log: Option<(PathBuf, File)>,
@@ -114,7 +115,8 @@ impl Validator {
                 Setting::RestartSchedule.if_offered(|restart| format!("{restart} or "))
             );
         }
-        Ok(Self { options, tasks, view, state, log: log.transpose()?, concluded: false })
+        let best = BestModel::new(job, &tasks);
+        Ok(Self { options, tasks, best, view, state, log: log.transpose()?, concluded: false })
     }
 
     /// Logs the latest result if it is new.
@@ -207,12 +209,12 @@ impl Steps {
         if event.is_none() && !self.job.stopping() && !validator.concluded {
             validator.concluded = true;
             if validator.view.restore_due {
-                self.job.return_to_best()?;
+                validator.best.restore()?;
             } else if self.finished_by_us
                 && validator.options.as_ref().is_some_and(Validation::keeps_best)
             {
                 // The best checkpoint was taken before its score was recorded.
-                self.job.save_best()?;
+                validator.best.save()?;
             }
         }
         Ok(event)
@@ -228,7 +230,9 @@ impl Steps {
     /// Fails if no validation is due, if `metrics` lacks the monitored metric, or if the checkpoint
     /// fails.
     pub fn validated(&mut self, metrics: &impl Serialize) -> Result<()> {
-        let Some(Validator { options: Some(options), tasks, state, .. }) = &self.validator else {
+        let Some(Validator { options: Some(options), tasks, best: best_model, state, .. }) =
+            &self.validator
+        else {
             return Err(Error::usage("the loop was started without `validation`"));
         };
         let view = tasks.validation_since(None).unwrap_or_default();
@@ -244,9 +248,11 @@ impl Steps {
         };
         // They have been logged once, and would be repeated with every result.
         line.remove("warnings");
-        let (mut state, clock, epoch) = (state.clone(), view.clock, tasks.epochs_done());
+        let mut state = state.clone();
+        let clock = view.clock;
+        let epoch = tasks.epochs_done();
         let observed =
-            Observed { clock, epoch, import: self.job.last_import()?, rates: rates(&self.job) };
+            Observed { clock, epoch, import: best_model.last_import()?, rates: rates(&self.job) };
         let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
             state.observe(options, &line.clone().into(), observed)?;
         self.job.tracker().log_validation(&json!(line), clock, improved);
@@ -289,8 +295,7 @@ impl Steps {
         }
         let mut best = None;
         if improved && options.keeps_best() {
-            self.job.mark_best(&tasks.plan().data, view.phase)?;
-            best = Some(self.job.save_best()?);
+            best = Some(best_model.replace(view.phase)?);
         }
         let keep_best = options.keeps_best() && state.best.as_ref().is_some_and(|best| best.saved);
         let state = json!(state).to_string();

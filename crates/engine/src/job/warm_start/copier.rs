@@ -1,0 +1,155 @@
+//! Copies the variables of a warm start into the job, and logs where each one came from.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use downpour_client::{Assignment, Content};
+use downpour_core::model::spec::{Shape, Variable, VariableSpec};
+
+use super::WarmStart;
+use super::overlap::Mapping;
+use super::plan::Plan;
+use crate::Result;
+use crate::job::Job;
+use crate::job::saved::{Piece, SavedModel, VariableShape, same_state};
+
+/// Interval between progress messages.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A source, and the plan by which it fits the job's variables.
+pub(super) struct Copier<'a> {
+    job: &'a Job,
+    source: SavedModel,
+    plan: Plan,
+}
+
+/// What has been copied into one variable.
+#[derive(Clone, Copy, Default)]
+struct Copied {
+    rows: usize,
+    has_state: bool,
+}
+
+impl<'a> Copier<'a> {
+    /// Opens the source. The job must have all of its variables.
+    pub(super) fn new(job: &'a Job, warm_start: &WarmStart) -> Result<Self> {
+        let source = job.cluster().saved_model(&warm_start.source)?;
+        let state = job.session().state();
+        let specs = state.view.variables.iter().map(|variable| &variable.spec);
+        let shapes = specs.map(|spec| (spec.name.clone(), (&spec.shape).into()));
+        let plan = Plan::new(warm_start, &source, &job.model()?, &shapes.collect())?;
+        Ok(Self { job, source, plan })
+    }
+
+    pub(super) fn run(&self) -> Result<()> {
+        tracing::info!("warm start from {}", self.source.name());
+        let state = self.job.session().state();
+        let mut all = BTreeMap::<String, Copied>::new();
+        let mut logged = Instant::now();
+        self.source.read(
+            |name| self.plan.taken.contains_key(name),
+            |name, piece| {
+                let found = state.variable_named(name).zip(self.plan.taken.get(name));
+                let Some((variable, mapping)) = found else { return Ok(()) };
+                let copied = all.entry(name.into()).or_default();
+                copied.rows += piece.keys.len();
+                copied.has_state = self.copy_piece(mapping, variable, piece)?;
+                if logged.elapsed() > LOG_INTERVAL {
+                    let rows: usize = all.values().map(|copied| copied.rows).sum();
+                    tracing::info!("warm start: copied {rows} rows");
+                    logged = Instant::now();
+                }
+                Ok(())
+            },
+        )?;
+        for Variable { spec, .. } in &state.view.variables {
+            self.log_outcome(spec, all.get(&spec.name).copied().unwrap_or_default());
+        }
+        if let Some(change) = &self.plan.other_labels {
+            tracing::warn!(
+                "the warm start took weights that were trained for other labels: {change}"
+            );
+        }
+        Ok(())
+    }
+
+    fn log_outcome(&self, spec: &VariableSpec, Copied { rows, has_state }: Copied) {
+        let name = &spec.name;
+        if let Some(reason) = self.plan.fresh.get(name) {
+            tracing::info!("warm start: `{name}` starts fresh: {reason}");
+            return;
+        }
+        if let Some(budget) = self.job.row_budget(name).filter(|&budget| rows as u64 > budget) {
+            tracing::warn!(
+                "warm start: `{name}` keeps at most {budget} of {rows} rows, its budget"
+            );
+        }
+        let Some(mapping) = self.plan.taken.get(name) else { return };
+        let rows = match spec.shape {
+            Shape::Table(_) => format!("{rows} rows of "),
+            Shape::Dense(_) => String::new(),
+        };
+        let saved = self.source.variables().get(name);
+        let is_whole =
+            mapping.is_identity() && saved.is_some_and(|saved| saved.shape == (&spec.shape).into());
+        let part = if is_whole { "" } else { "the overlapping part of " };
+        let state = if has_state { "with" } else { "without" };
+        let changes: String =
+            mapping.changes.iter().flat_map(|change| ["; ", change.as_str()]).collect();
+        tracing::info!("warm start: took {part}{rows}`{name}`, {state} optimizer state{changes}");
+    }
+
+    /// Assigns one piece to `variable`. Returns true if it included optimizer state.
+    fn copy_piece(&self, mapping: &Mapping, variable: &Variable, piece: Piece) -> Result<bool> {
+        let Variable { id, ref spec, .. } = *variable;
+        let Some(saved) = self.source.variables().get(&spec.name) else { return Ok(false) };
+        let steps = piece.steps.filter(|_| {
+            saved.optimizer.is_some_and(|optimizer| same_state(&optimizer, &spec.optimizer))
+        });
+        let content = steps.map_or(Content::Weights, |steps| Content::WeightsAndState { steps });
+        let (keys, values, content) = match (&saved.shape, &spec.shape) {
+            (&VariableShape::Table(dim), Shape::Table(table))
+                if dim == table.dim && steps.is_some() =>
+            {
+                (piece.keys, piece.values, content)
+            }
+            (&VariableShape::Table(dim), Shape::Table(table)) => {
+                let count = dim.min(table.dim);
+                let Piece { keys, values, .. } = piece.without_state(count as usize);
+                (keys, values, Content::Columns { first: 0, count })
+            }
+            (VariableShape::Dense(_), Shape::Dense(dense)) => {
+                let floats = dense.floats() as usize;
+                let (values, content) = if mapping.is_identity() {
+                    (
+                        if steps.is_some() {
+                            piece.values
+                        } else {
+                            piece.without_state(floats).values
+                        },
+                        content,
+                    )
+                } else {
+                    let current =
+                        self.job.cluster().block_on_interruptible(self.job.pull_dense(&[id]))?;
+                    let mut values: Vec<f32> =
+                        current.into_iter().flat_map(|(_, values)| values).collect();
+                    mapping.copy(&piece.values, &mut values);
+                    (values, Content::Weights)
+                };
+                // Each block's weights are followed by its part of each slot.
+                let blocks = (0..dense.blocks()).flat_map(|block| {
+                    let start = block as usize * dense.block_floats as usize;
+                    values
+                        .chunks(floats)
+                        .flat_map(move |all| all.iter().skip(start).take(dense.block_len(block)))
+                });
+                ((0..u64::from(dense.blocks())).collect(), blocks.copied().collect(), content)
+            }
+            _ => return Ok(false),
+        };
+        let assignment = Assignment { variable: id, keys: &keys, values: &values, content };
+        self.job.cluster().block_on_interruptible(self.job.session().assign(assignment))?;
+        Ok(matches!(content, Content::WeightsAndState { .. }) && !spec.optimizer.slots().is_empty())
+    }
+}
