@@ -24,6 +24,16 @@ use crate::name::{CheckpointName, shard_object};
 /// Maximum number of base checkpoints in a chain. A restore reads every one of them.
 pub const CHAIN_MAX: usize = 256;
 
+/// The key of the job label that names the validation whose model has the best score. Retention
+/// needs it. `downpour_model::labels` declares all labels.
+pub const BEST_LABEL: &str = "best-validation";
+
+/// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
+#[must_use]
+pub fn validation_id(data: &str, phase: u64) -> String {
+    format!("{data}-{phase}")
+}
+
 /// The description of a complete checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
@@ -124,6 +134,19 @@ struct ShardEntryJson {
 }
 
 impl Manifest {
+    /// Returns the checkpoint that had the best validation score when this one started, which may
+    /// be this one.
+    #[must_use]
+    pub fn best(&self) -> Option<CheckpointName> {
+        let queue = self.task_queue.as_ref()?;
+        let current = validation_id(&queue.plan().data, queue.validation().phase);
+        if self.labels.get(BEST_LABEL) == Some(&current) {
+            return Some(self.checkpoint.clone());
+        }
+        let best = queue.validation().best.as_ref()?;
+        CheckpointName::new(best.checkpoint.as_str()).ok()
+    }
+
     /// Serializes the manifest to its stored form.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::manifest::Manifest;
-use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::manifest::BEST_LABEL;
 use downpour_core::hash::salt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,9 +29,10 @@ pub const DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 pub const DATASETS: Label<Datasets> = Label::json("datasets");
 /// The job's warm start, and how far it has come.
 pub const WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
-/// The validation whose model has the best score. The validator sets it before it takes the
-/// checkpoint, because the task queue records that checkpoint only afterward.
-pub const BEST_VALIDATION: Label<ValidationId> = Label::json("best-validation");
+/// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
+/// best score. The validator sets it before it takes the checkpoint, because the task queue records
+/// that checkpoint only afterward.
+pub const BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub const LAST_IMPORT: Label<u64> = Label::plain("last-import");
 /// The session of the chief that reset the job. Other workers that request a reset wait for this
@@ -180,28 +180,6 @@ pub struct WarmStartProgress {
     pub session: Option<u64>,
     /// Whether all variables have been copied.
     pub done: bool,
-}
-
-/// Identifies one validation of a job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ValidationId {
-    /// The ID of the training data.
-    pub data: String,
-    /// The validation phase of the task queue.
-    pub phase: u64,
-}
-
-/// Returns the checkpoint that had the best validation score when this one started, which may be
-/// this one.
-#[must_use]
-pub fn best_checkpoint(manifest: &Manifest) -> Option<CheckpointName> {
-    let queue = manifest.task_queue.as_ref()?;
-    let current = ValidationId { data: queue.plan().data.clone(), phase: queue.validation().phase };
-    if BEST_VALIDATION.get(&manifest.labels).is_ok_and(|best| best == Some(current)) {
-        return Some(manifest.checkpoint.clone());
-    }
-    let best = queue.validation().best.as_ref()?;
-    CheckpointName::new(best.checkpoint.as_str()).ok()
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ fn run(data: &[u8]) {
 fn read_manifest(json: &[u8]) -> Option<Manifest> {
     let start = format!(r#"{{"crc32":"{:08x}","manifest":"#, crc32fast::hash(json));
     let manifest = Manifest::from_json(&[start.as_bytes(), json, b"}"].concat()).ok()?;
-    _ = (manifest.bytes(), manifest.rows(), downpour_model::labels::best_checkpoint(&manifest));
+    _ = (manifest.bytes(), manifest.rows(), manifest.best());
     _ = manifest.task_queue.as_ref().map(|queue| v1::TaskQueueView::from(&queue.without_leases(1)));
     Manifest::from_json(&manifest.to_json()).expect("an accepted manifest stays valid");
     Some(manifest)
@@ -115,7 +115,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![[manifest.to_string().into(), parts(&shard)].concat(), stored];
     // A short manifest with the fields that the fixture lacks.
     manifest["variables"] = serde_json::json!([job::variables(1)[0]]);
-    manifest["labels"] = serde_json::json!({ "best-validation": r#"{"data":"d","phase":1}"# });
+    manifest["labels"] = serde_json::json!({ "best-validation": "d-1" });
     manifest["chain"] = serde_json::json!(["20261226T044239-281-f7afce68"]);
     manifest["task_queue"]["holders"] =
         serde_json::json!([{ "session": 1, "sequence": 1, "started": [{ "first": 19, "last": 19 }] }]);

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use downpour_checkpoint::manifest::validation_id;
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind};
 use downpour_core::setting::Setting;
-use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT, ValidationId};
+use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT};
 use downpour_proto::v1;
 use tokio::time::sleep;
 
@@ -93,7 +94,7 @@ impl BestModel {
     /// Saves the current model as the best, which the validation of this phase has found it to be.
     pub(crate) fn replace(&self, phase: u64) -> Result<v1::BestCheckpoint> {
         // The label marks every checkpoint that starts during this phase.
-        let validation = ValidationId { data: self.tasks.plan().data.clone(), phase };
+        let validation = validation_id(&self.tasks.plan().data, phase);
         self.job.labels().despite_stop().set(BEST_VALIDATION, Some(&validation))?;
         self.save()
     }

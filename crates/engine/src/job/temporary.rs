@@ -7,7 +7,6 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::Error as ClientError;
 use downpour_core::model::spec::NAME_BYTES_MAX;
 use downpour_core::setting::Setting;
-use downpour_model::labels::best_checkpoint;
 use downpour_proto::v1;
 
 use super::{Cluster, Job, JobBuilder, resume};
@@ -131,7 +130,7 @@ pub(super) async fn find(
         };
         let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
         let none = || Error::usage(format!("job {:?} has no best checkpoint in {uri}", one.job));
-        one.checkpoint = best_checkpoint(&latest.manifest).ok_or_else(none)?.to_string();
+        one.checkpoint = latest.manifest.best().ok_or_else(none)?.to_string();
     }
     Ok((uri, found))
 }

@@ -7,7 +7,6 @@ use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
-use downpour_model::labels::best_checkpoint;
 use serde::Serialize;
 
 use crate::cli::Exit;
@@ -85,13 +84,11 @@ pub(super) async fn find(
     let catalog = open(location).await?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
-        Some("best") => {
-            match catalog.latest(job).await.map(|latest| best_checkpoint(&latest.manifest)) {
-                Ok(Some(best)) => catalog.manifest(job, &best).await.map(named),
-                Ok(None) => bail!("job {job:?} has no best checkpoint; train it with --keep-best"),
-                Err(error) => Err(error),
-            }
-        }
+        Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
+            Ok(Some(best)) => catalog.manifest(job, &best).await.map(named),
+            Ok(None) => bail!("job {job:?} has no best checkpoint; train it with --keep-best"),
+            Err(error) => Err(error),
+        },
         Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),
         None => catalog.latest(job).await,
     };
