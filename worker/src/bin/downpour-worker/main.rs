@@ -107,6 +107,7 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
 }
 
 fn main() -> ExitCode {
+    downpour_core::setting::set_wording(wording::flag);
     let cli = Cli::parse();
     let mut stopped = ExitCode::SUCCESS;
     let outcome = if cli.check_options {
