@@ -19,6 +19,8 @@ const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];
 /// Top-level settings that are compared as part of the inputs.
 const INPUTS: [&str; 6] = ["dim", "key", "bucket", "cross", "number", "label"];
+/// The settings of a feature that determine its keys.
+const KEY_SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
 
 impl ModelSpec {
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
@@ -59,59 +61,197 @@ fn option(name: &str, old: &Value, new: &Value) -> Option<String> {
 
 /// Lists the differences between two schemas.
 fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
-    inputs(&resolved(old), &resolved(new))
-}
-
-/// Returns the inputs of an old and a new model in the form that [`inputs_of`] compares, or nulls if
-/// those of either are unknown.
-pub fn comparable(old: &ModelSpec, new: &ModelSpec) -> [Value; 2] {
-    match (&old.schema, &new.schema) {
-        (Some(old), Some(new)) => [resolved(old), resolved(new)],
-        _ => [Value::Null, Value::Null],
-    }
-}
-
-/// The kinds of a schema's inputs.
-pub const KINDS: [&str; 3] = ["feature", "number", "label"];
-
-/// Lists the differences between the inputs of these [`KINDS`].
-pub fn inputs_of(kinds: &[&str], old: &Value, new: &Value) -> Vec<String> {
-    kinds.iter().flat_map(|kind| section(kind, &named(old, kind), &named(new, kind))).collect()
-}
-
-/// Lists the differences between two objects with `features`, `numbers`, `labels`, `missing` and
-/// optional further `settings`.
-fn inputs(old: &Value, new: &Value) -> Vec<String> {
-    let mut found = inputs_of(&KINDS, old, new);
-    let [old_missing, new_missing] = [old, new].map(|all| json!({"missing": set(&all["missing"])}));
-    found.extend(changes(&old_missing, &new_missing));
-    found.extend(changes(&old["settings"], &new["settings"]));
+    let old = Resolved::new(old);
+    let new = Resolved::new(new);
+    let mut found = old.differences(&InputKind::ALL, &new);
+    found.extend(changes(&old.missing, &new.missing));
+    found.extend(changes(&old.settings, &new.settings));
     found
 }
 
-/// An input's name in backticks, and its settings.
-pub type Input<'a> = (String, &'a Value);
-
-/// Returns the inputs of one of the [`KINDS`], in order.
-pub fn named<'a>(all: &'a Value, kind: &str) -> Vec<Input<'a>> {
-    let mut seen = BTreeMap::new();
-    let inputs = all[format!("{kind}s")].as_array().into_iter().flatten();
-    let named = inputs.map(|input| {
-        let name = input.get("name").or_else(|| input.get("column")).unwrap_or(input);
-        let name = name.as_str().unwrap_or_default();
-        // One column can be several numbers, for example with and without a transform.
-        match *seen.entry(name).and_modify(|count| *count += 1).or_insert(1) {
-            1 => (format!("`{name}`"), input),
-            count => (format!("`{name}` (use {count})"), input),
-        }
-    });
-    named.collect()
+/// The kinds of a schema's inputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InputKind {
+    /// A feature that looks up embeddings.
+    Feature,
+    /// A number, or a list of numbers.
+    Number,
+    /// A label.
+    Label,
 }
 
-fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
+impl InputKind {
+    /// All kinds, in the order in which differences are listed.
+    pub const ALL: [Self; 3] = [Self::Feature, Self::Number, Self::Label];
+
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Feature => "feature",
+            Self::Number => "number",
+            Self::Label => "label",
+        }
+    }
+}
+
+/// A feature, number or label, with all of its settings.
+#[derive(Debug)]
+pub struct Input {
+    kind: InputKind,
+    /// The name in backticks, which is unique within the kind.
+    name: String,
+    settings: Value,
+}
+
+impl Input {
+    /// Returns the table of a feature.
+    #[must_use]
+    pub fn table(&self) -> Option<&str> {
+        self.settings["table"].as_str()
+    }
+
+    /// Returns the length of a list of numbers, and 1 for any other input.
+    #[must_use]
+    pub fn length(&self) -> usize {
+        self.settings["length"].as_u64().unwrap_or(1) as usize
+    }
+
+    /// Returns true if the inputs have the same name and settings, apart from their size.
+    #[must_use]
+    pub fn has_same_meaning(&self, other: &Self) -> bool {
+        let settings = |input: &Self| without(&input.settings, &["dim", "length"]);
+        (self.kind, &self.name) == (other.kind, &other.name)
+            && changes(&settings(self), &settings(other)).is_empty()
+    }
+}
+
+/// A schema with its defaults applied, so that different ways to write it are equal. The default
+/// value has no inputs.
+#[derive(Debug, Default)]
+pub struct Resolved {
+    inputs: Vec<Input>,
+    missing: Value,
+    /// The other top-level settings that must not change.
+    settings: Value,
+}
+
+impl Resolved {
+    /// Resolves the schemas of two models. Unless both are known, neither result has inputs.
+    #[must_use]
+    pub fn pair(old: &ModelSpec, new: &ModelSpec) -> [Self; 2] {
+        match (&old.schema, &new.schema) {
+            (Some(old), Some(new)) => [Self::new(old), Self::new(new)],
+            _ => Default::default(),
+        }
+    }
+
+    /// Returns true if there are no inputs.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.inputs.is_empty()
+    }
+
+    /// Returns the inputs of one kind, in order.
+    pub fn inputs(&self, kind: InputKind) -> impl Iterator<Item = &Input> + Clone {
+        self.inputs.iter().filter(move |input| input.kind == kind)
+    }
+
+    /// Lists how the inputs of these kinds differ in `new`.
+    #[must_use]
+    pub fn differences(&self, kinds: &[InputKind], new: &Self) -> Vec<String> {
+        let differences = |&kind: &InputKind| {
+            let [old, new] = [self, new].map(|schema| Vec::from_iter(schema.inputs(kind)));
+            section(kind.noun(), &old, &new)
+        };
+        kinds.iter().flat_map(differences).collect()
+    }
+
+    /// Describes how `new` derives other keys for a table, if it does.
+    #[must_use]
+    pub fn changed_keys(&self, table: &str, new: &Self) -> Option<String> {
+        let change = |(old, new): (&Input, &Input)| {
+            let [was, is] = [old, new].map(|feature| {
+                json!(BTreeMap::from(KEY_SETTINGS.map(|key| (key, &feature.settings[key]))))
+            });
+            let found = changes(&was, &is);
+            (!found.is_empty()).then(|| format!("in feature {}, {}", new.name, found.join(", ")))
+        };
+        let [old, new] = [self, new].map(|schema| {
+            let features = schema.inputs(InputKind::Feature);
+            Vec::from_iter(features.filter(|feature| feature.table() == Some(table)))
+        });
+        // Features are matched by name. If all were renamed, one must still derive the same keys.
+        let pairs = || old.iter().flat_map(|old| new.iter().map(move |new| (*old, *new)));
+        let named = pairs().filter(|(old, new)| old.name == new.name).find_map(change);
+        named.or_else(|| pairs().map(change).collect::<Option<Vec<_>>>()?.pop())
+    }
+
+    fn new(schema: &Schema) -> Self {
+        let spec = schema.spec();
+        // `Schema::new` has validated the column ranges.
+        let columns = |columns: &Columns| columns.expand().unwrap_or_default();
+        let keys = spec.keys.iter().flat_map(|key| vec![json!(key); columns(&key.columns).len()]);
+        let buckets =
+            spec.buckets.iter().filter(|bucket| !bucket.hidden).map(|bucket| json!(bucket));
+        let blocks = keys.chain(buckets).chain(spec.crosses.iter().map(|cross| json!(cross)));
+        let features = blocks.zip(schema.features()).map(|(block, feature)| {
+            let mut settings = without(block, &["columns"]);
+            let described = without(describe::Feature::new(feature), &["bucket"]);
+            for (key, value) in described.as_object().into_iter().flatten() {
+                settings[if key == "cross" { "columns" } else { key.as_str() }] = value.clone();
+            }
+            settings["dim"] = feature.dim.into();
+            settings
+        });
+        let numbers = spec.numbers.iter().flat_map(|number| {
+            columns(&number.columns).into_iter().map(move |column| {
+                let mut settings = without(number, &["columns"]);
+                settings["column"] = column.into();
+                settings["mean"] = number.mean.unwrap_or(0.0).into();
+                settings["std"] = number.std.unwrap_or(1.0).into();
+                // Widening an `f32` would show 0.1 as 0.10000000149.
+                settings["default"] = number.default.to_string().parse::<f64>().ok().into();
+                settings
+            })
+        });
+        let labels = spec.labels.iter().zip(schema.labels()).map(|(block, label)| {
+            let mut settings = without(block, &MAY_CHANGE_IN_LABEL);
+            settings["name"] = label.name.as_str().into();
+            settings["objective"] = label.objective.unwrap_or_default().name().into();
+            for key in ["positive", "negative"] {
+                settings[key] = set(&settings[key]);
+            }
+            settings
+        });
+        let inputs = named(InputKind::Feature, features)
+            .chain(named(InputKind::Number, numbers))
+            .chain(named(InputKind::Label, labels));
+        Self {
+            inputs: inputs.collect(),
+            missing: json!({"missing": set(&json!(spec.missing))}),
+            settings: without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing"]].concat()),
+        }
+    }
+}
+
+/// Gives each of the `settings` the name that messages use.
+fn named(kind: InputKind, settings: impl Iterator<Item = Value>) -> impl Iterator<Item = Input> {
+    let mut seen = BTreeMap::<String, usize>::new();
+    settings.map(move |settings| {
+        let name = settings.get("name").or_else(|| settings.get("column"));
+        let name = name.and_then(Value::as_str).unwrap_or_default();
+        // One column can be several numbers, for example with and without a transform.
+        let name = match *seen.entry(name.into()).and_modify(|count| *count += 1).or_insert(1) {
+            1 => format!("`{name}`"),
+            count => format!("`{name}` (use {count})"),
+        };
+        Input { kind, name, settings }
+    })
+}
+
+fn section(kind: &str, old: &[&Input], new: &[&Input]) -> Vec<String> {
     let [(kept_old, gone), (kept_new, added)] = [(old, new), (new, old)].map(|(these, others)| {
-        let others: BTreeSet<_> = others.iter().map(|(name, _)| name.as_str()).collect();
-        let names = these.iter().map(|(name, _)| name.as_str());
+        let others: BTreeSet<_> = others.iter().map(|input| input.name.as_str()).collect();
+        let names = these.iter().map(|input| input.name.as_str());
         names.partition::<Vec<_>, _>(|name| others.contains(name))
     });
     let subject = |names: &[&str]| {
@@ -129,9 +269,9 @@ fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
     }
     // Inputs with the same change are reported together, because one line of the file can set all.
     let mut grouped: Vec<(String, Vec<&str>)> = Vec::new();
-    for (name, old) in old {
-        let Some((_, new)) = new.iter().find(|(other, _)| other == name) else { continue };
-        for change in changes(old, new) {
+    for Input { name, settings: old, .. } in old {
+        let Some(new) = new.iter().find(|other| other.name == *name) else { continue };
+        for change in changes(old, &new.settings) {
             match grouped.iter_mut().find(|(known, _)| *known == change) {
                 Some((_, names)) => names.push(name),
                 None => grouped.push((change, vec![name.as_str()])),
@@ -143,7 +283,7 @@ fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
 }
 
 /// Describes each setting that differs between two objects.
-pub fn changes(old: &Value, new: &Value) -> Vec<String> {
+fn changes(old: &Value, new: &Value) -> Vec<String> {
     let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
     let keys: BTreeSet<&String> = keys.collect();
     let text = |value: &Value| if value.is_null() { "unset".into() } else { value.to_string() };
@@ -153,55 +293,8 @@ pub fn changes(old: &Value, new: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns every input with its own settings and with defaults applied, so that different ways to
-/// write the same schema are equal.
-fn resolved(schema: &Schema) -> Value {
-    let spec = schema.spec();
-    // `Schema::new` has validated the column ranges.
-    let columns = |columns: &Columns| columns.expand().unwrap_or_default();
-    let keys = spec.keys.iter().flat_map(|key| vec![json!(key); columns(&key.columns).len()]);
-    let buckets = spec.buckets.iter().filter(|bucket| !bucket.hidden).map(|bucket| json!(bucket));
-    let blocks = keys.chain(buckets).chain(spec.crosses.iter().map(|cross| json!(cross)));
-    let features = blocks.zip(schema.features()).map(|(block, feature)| {
-        let mut settings = without(block, &["columns"]);
-        let described = without(describe::Feature::new(feature), &["bucket"]);
-        for (key, value) in described.as_object().into_iter().flatten() {
-            settings[if key == "cross" { "columns" } else { key.as_str() }] = value.clone();
-        }
-        settings["dim"] = feature.dim.into();
-        settings
-    });
-    let numbers = spec.numbers.iter().flat_map(|number| {
-        columns(&number.columns).into_iter().map(move |column| {
-            let mut settings = without(number, &["columns"]);
-            settings["column"] = column.into();
-            settings["mean"] = number.mean.unwrap_or(0.0).into();
-            settings["std"] = number.std.unwrap_or(1.0).into();
-            // Widening an `f32` would show 0.1 as 0.10000000149.
-            settings["default"] = number.default.to_string().parse::<f64>().ok().into();
-            settings
-        })
-    });
-    let labels = spec.labels.iter().zip(schema.labels()).map(|(block, label)| {
-        let mut settings = without(block, &MAY_CHANGE_IN_LABEL);
-        settings["name"] = label.name.as_str().into();
-        settings["objective"] = label.objective.unwrap_or_default().name().into();
-        for key in ["positive", "negative"] {
-            settings[key] = set(&settings[key]);
-        }
-        settings
-    });
-    json!({
-        "features": features.collect::<Vec<_>>(),
-        "numbers": numbers.collect::<Vec<_>>(),
-        "labels": labels.collect::<Vec<_>>(),
-        "missing": spec.missing,
-        "settings": without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing"]].concat()),
-    })
-}
-
 /// Serializes `object` and removes `keys` from it.
-pub fn without(object: impl Serialize, keys: &[&str]) -> Value {
+fn without(object: impl Serialize, keys: &[&str]) -> Value {
     let mut value = json!(object);
     if let Some(object) = value.as_object_mut() {
         object.retain(|key, _| !keys.contains(&key.as_str()));

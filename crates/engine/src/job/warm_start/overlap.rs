@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use downpour_model::{Kind, compare};
-use serde_json::Value;
+use downpour_model::Kind;
+use downpour_model::compare::InputKind::{Feature, Label, Number};
+use downpour_model::compare::{Input, InputKind, Resolved};
 
 use crate::job::ModelSpec;
 use crate::job::saved::VariableShape;
@@ -11,67 +12,58 @@ use crate::job::saved::VariableShape;
 /// The source or the target of a warm start.
 pub(super) struct Model<'a> {
     pub(super) spec: &'a ModelSpec,
-    /// The inputs and labels, from [`compare::comparable`].
-    pub(super) inputs: Value,
+    /// The inputs and labels, from [`Resolved::pair`].
+    pub(super) inputs: Resolved,
     pub(super) variables: &'a BTreeMap<String, VariableShape>,
 }
 
 /// A feature, number or label, and its number of indices on an axis.
 struct Span<'a> {
-    kind: &'static str,
-    name: String,
-    settings: &'a Value,
+    input: &'a Input,
     len: usize,
-}
-
-impl Span<'_> {
-    fn has_same_meaning(&self, other: &Self) -> bool {
-        let settings = |it: &Self| compare::without(it.settings, &["dim", "length"]);
-        (self.kind, &self.name) == (other.kind, &other.name)
-            && compare::changes(&settings(self), &settings(other)).is_empty()
-    }
 }
 
 impl Model<'_> {
     /// Returns true if it is known which weights belong to which inputs and labels.
     pub(super) fn has_known_layout(&self) -> bool {
-        !self.inputs.is_null()
+        !self.inputs.is_empty()
             && matches!(self.spec.kind(), Some(Kind::Logistic | Kind::DeepFm | Kind::WideDeep))
     }
 
     /// Returns true if both models have a label with the same name and settings.
     pub(super) fn shares_a_label_with(&self, other: &Self) -> bool {
-        let (these, others) = (self.spans(&["label"]), other.spans(&["label"]));
-        these.iter().any(|this| others.iter().any(|other| this.has_same_meaning(other)))
+        let others = other.inputs.inputs(Label);
+        self.inputs
+            .inputs(Label)
+            .any(|label| others.clone().any(|other| label.has_same_meaning(other)))
     }
 
     /// Returns the kinds of inputs that an axis of a built-in model runs over, in order.
-    fn kinds(&self, variable: &str, axis: usize) -> &'static [&'static str] {
+    fn kinds(&self, variable: &str, axis: usize) -> &'static [InputKind] {
         let layers = (0..=self.variables.len()).map(|index| format!("net/deep.{index}."));
-        let output = layers.take_while(|it| self.variables.contains_key(&format!("{it}weight")));
+        let output =
+            layers.take_while(|layer| self.variables.contains_key(&format!("{layer}weight")));
         let is_output = output.last().is_some_and(|layer| variable.starts_with(&layer));
         match (variable, axis) {
-            ("net/deep.0.weight", 1) => &["feature", "number"],
-            ("net/numbers", 0) => &["number"],
-            ("net/numbers", 1) => &["label"],
-            (_, 0) if is_output => &["label"],
+            ("net/deep.0.weight", 1) => &[Feature, Number],
+            ("net/numbers", 0) => &[Number],
+            ("net/numbers", 1) => &[Label],
+            (_, 0) if is_output => &[Label],
             _ => &[],
         }
     }
 
-    fn spans(&self, kinds: &[&'static str]) -> Vec<Span<'_>> {
-        let mut spans = Vec::new();
-        for &kind in kinds {
-            for (name, settings) in compare::named(&self.inputs, kind) {
-                let len = match settings["table"].as_str().and_then(|it| self.variables.get(it)) {
-                    // A row starts with a linear weight, which is not an input of the layer.
-                    Some(VariableShape::Table(width)) => width.saturating_sub(1) as usize,
-                    _ => settings["length"].as_u64().unwrap_or(1) as usize,
-                };
-                spans.push(Span { kind, name, settings, len });
-            }
-        }
-        spans
+    fn spans(&self, kinds: &[InputKind]) -> Vec<Span<'_>> {
+        let inputs = kinds.iter().flat_map(|&kind| self.inputs.inputs(kind));
+        let spans = inputs.map(|input| {
+            let len = match input.table().and_then(|table| self.variables.get(table)) {
+                // A row starts with a linear weight, which is not an input of the layer.
+                Some(VariableShape::Table(width)) => width.saturating_sub(1) as usize,
+                _ => input.length(),
+            };
+            Span { input, len }
+        });
+        spans.collect()
     }
 }
 
@@ -83,7 +75,7 @@ fn match_spans(old: (&[Span<'_>], usize), new: (&[Span<'_>], usize)) -> Option<V
     }
     let mut indices = Vec::new();
     for span in new.0 {
-        let found = old.0.iter().position(|old| old.has_same_meaning(span));
+        let found = old.0.iter().position(|old| old.input.has_same_meaning(span.input));
         let (start, len) = found.map_or((0, 0), |at| (total(&old.0[..at]), old.0[at].len));
         indices.extend((0..span.len).map(|index| (index < len).then_some(start + index)));
     }
@@ -106,12 +98,14 @@ impl Mapping {
         let is_known = old.0.has_known_layout() && new.0.has_known_layout();
         let mut mapping = Self::default();
         for (axis, (&old_len, &new_len)) in old.1.iter().zip(new.1).enumerate() {
-            let (old_len, new_len) = (old_len as usize, new_len as usize);
-            let (was, is) = (old.0.kinds(name, axis), new.0.kinds(name, axis));
+            let old_len = old_len as usize;
+            let new_len = new_len as usize;
+            let was = old.0.kinds(name, axis);
+            let is = new.0.kinds(name, axis);
             let indices = if !is_known || (was.is_empty() && is.is_empty()) {
                 Some((0..new_len).map(|index| (index < old_len).then_some(index)).collect())
             } else if was == is {
-                mapping.changes.extend(compare::inputs_of(is, &old.0.inputs, &new.0.inputs));
+                mapping.changes.extend(old.0.inputs.differences(is, &new.0.inputs));
                 match_spans((&old.0.spans(was), old_len), (&new.0.spans(is), new_len))
             } else {
                 mapping.changes.push("it is in the output layer of only one of the models".into());
@@ -136,10 +130,12 @@ impl Mapping {
     /// Overwrites the elements of `new` that have a counterpart in `old`. Both are row-major.
     pub(super) fn copy(&self, old: &[f32], new: &mut [f32]) {
         let old_position = |mut rest: usize| {
-            let (mut position, mut stride) = (0, 1);
+            let mut position = 0;
+            let mut stride = 1;
             for (indices, old_len) in self.axes.iter().rev() {
                 position += indices[rest % indices.len()]? * stride;
-                (rest, stride) = (rest / indices.len(), stride * old_len);
+                rest /= indices.len();
+                stride *= old_len;
             }
             old.get(position)
         };

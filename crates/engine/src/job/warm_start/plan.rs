@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::pattern;
 use downpour_core::setting::Setting;
-use downpour_model::{Kind, compare};
-use serde_json::{Value, json};
+use downpour_model::Kind;
+use downpour_model::compare::{InputKind, Resolved};
 
 use super::WarmStart;
 use super::overlap::{Mapping, Model};
@@ -31,8 +31,9 @@ impl Plan {
         model: &ModelSpec,
         variables: &BTreeMap<String, VariableShape>,
     ) -> Result<Self> {
-        let [was, is] = compare::comparable(source.model(), model);
-        let saved = source.variables().iter().map(|(name, it)| (name.clone(), it.shape.clone()));
+        let [was, is] = Resolved::pair(source.model(), model);
+        let saved =
+            source.variables().iter().map(|(name, saved)| (name.clone(), saved.shape.clone()));
         let saved = saved.collect();
         let old = Model { spec: source.model(), inputs: was, variables: &saved };
         let new = Model { spec: model, inputs: is, variables };
@@ -47,7 +48,8 @@ impl Plan {
         new: &Model<'_>,
     ) -> std::result::Result<Self, String> {
         let variables = new.variables;
-        let (mut included, mut excluded) = (Vec::new(), Vec::new());
+        let mut included = Vec::new();
+        let mut excluded = Vec::new();
         for text in &warm_start.variables {
             let bare = text.strip_prefix('!').unwrap_or(text);
             if !variables.keys().any(|name| pattern::matches(bare, name)) {
@@ -59,17 +61,18 @@ impl Plan {
             }
             if bare == text { included.push(bare) } else { excluded.push(bare) }
         }
-        let differences = |kinds: &[&str]| {
-            let found = compare::inputs_of(kinds, &old.inputs, &new.inputs);
+        let differences = |kinds: &[InputKind]| {
+            let found = old.inputs.differences(kinds, &new.inputs);
             (!found.is_empty()).then(|| found.join("; "))
         };
-        let other_labels = differences(&["label"]).filter(|_| !new.shares_a_label_with(old));
-        let is_linear = [old, new].iter().any(|it| it.spec.kind() == Some(Kind::Logistic));
+        let other_labels =
+            differences(&[InputKind::Label]).filter(|_| !new.shares_a_label_with(old));
+        let is_linear = [old, new].iter().any(|model| model.spec.kind() == Some(Kind::Logistic));
         let is_known = old.has_known_layout() && new.has_known_layout();
-        let other_inputs = differences(&compare::KINDS).filter(|_| !is_known);
+        let other_inputs = differences(&InputKind::ALL).filter(|_| !is_known);
         let mut plan = Self { other_labels, ..Self::default() };
         for (name, shape) in variables {
-            let any = |patterns: &[&str]| patterns.iter().any(|it| pattern::matches(it, name));
+            let any = |patterns: &[&str]| patterns.iter().any(|text| pattern::matches(text, name));
             if any(&excluded) || !(included.is_empty() || any(&included)) {
                 plan.fresh.insert(name.clone(), "it was not selected".into());
                 continue;
@@ -98,7 +101,7 @@ impl Plan {
                 continue;
             }
             plan.taken.insert(name.clone(), mapping);
-            if let Some(change) = changed_keys(name, &old.inputs, &new.inputs) {
+            if let Some(change) = old.inputs.changed_keys(name, &new.inputs) {
                 return Err(format!(
                     "the keys of table `{name}` mean something else: {change}. Use the source's \
                      settings, or start the table fresh with {}",
@@ -157,28 +160,6 @@ fn mapping(
         }
         _ => Err(sizes),
     }
-}
-
-/// Describes how the inputs of two models derive different keys for a table, if they do.
-fn changed_keys(table: &str, old: &Value, new: &Value) -> Option<String> {
-    /// The settings that determine keys.
-    const SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
-    let [old, new] = [old, new].map(|inputs| {
-        let features = inputs["features"].as_array().into_iter().flatten();
-        features.filter(|feature| feature["table"] == table).collect::<Vec<_>>()
-    });
-    let change = |old: &Value, new: &Value| {
-        let [was, is] =
-            [old, new].map(|it| json!(BTreeMap::from(SETTINGS.map(|key| (key, it[key].clone())))));
-        let (name, found) = (new["name"].as_str().unwrap_or_default(), compare::changes(&was, &is));
-        (!found.is_empty()).then(|| format!("in feature `{name}`, {}", found.join(", ")))
-    };
-    // Features are matched by name. If all were renamed, one must still derive the same keys.
-    let pairs = || old.iter().flat_map(|old| new.iter().map(move |new| (*old, *new)));
-    let named = pairs()
-        .filter(|(old, new)| old["name"] == new["name"])
-        .find_map(|(old, new)| change(old, new));
-    named.or_else(|| pairs().map(|(old, new)| change(old, new)).collect::<Option<Vec<_>>>()?.pop())
 }
 
 #[cfg(test)]

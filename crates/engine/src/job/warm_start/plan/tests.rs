@@ -33,7 +33,7 @@ fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
 }
 
 fn plan(warm_start: &WarmStart, old: &Fixture, new: &Fixture) -> std::result::Result<Plan, String> {
-    let [was, is] = compare::comparable(&old.0, &new.0);
+    let [was, is] = Resolved::pair(&old.0, &new.0);
     let old = Model { spec: &old.0, inputs: was, variables: &old.1 };
     Plan::between(warm_start, &old, &Model { spec: &new.0, inputs: is, variables: &new.1 })
 }
@@ -119,8 +119,8 @@ fn only_settings_that_change_keys_are_refused() {
         ("t", "'t'", "'t'\nname = 'b'\npool = 'mean'", None),
         ("t", "'t'", "'t'\n[[key]]\ncolumn = 'c'\ntable = 't'\nsalt = 'c'", None),
     ] {
-        let [was, is] = compare::comparable(&spec(SCHEMA), &spec(&SCHEMA.replace(old, new)));
-        let found = changed_keys(table, &was, &is);
+        let [was, is] = Resolved::pair(&spec(SCHEMA), &spec(&SCHEMA.replace(old, new)));
+        let found = was.changed_keys(table, &is);
         assert_eq!(found.is_some(), expected.is_some(), "{new}");
         assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{new}");
     }
