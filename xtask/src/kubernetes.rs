@@ -73,7 +73,7 @@ fn script(root: &Path, name: &str) -> Result<Command> {
     }
     let mut python = process::command(root, "python3");
     python.arg(root.join("deploy/k8s/tests").join(name)).env("PATH", path);
-    python.env("PYTHONPATH", python::ensure(root)?).env("PYTHONDONTWRITEBYTECODE", "1");
+    python.env("PYTHONPATH", python::ensure(root)?);
     Ok(python)
 }
 

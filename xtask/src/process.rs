@@ -47,6 +47,9 @@ pub(crate) fn command(root: &Path, program: impl AsRef<OsStr>) -> Command {
         }
     }
     command.env_remove("PYO3_BUILD_EXTENSION_MODULE").env_remove("PYO3_NO_PYTHON");
+    // uv installs no bytecode. Unless Python may cache it, each process compiles PyTorch from
+    // source, which more than doubles the time of its import.
+    command.env_remove("PYTHONDONTWRITEBYTECODE");
     if libtorch::user_override(root).is_none() {
         command.env_remove("LIBTORCH");
     }
