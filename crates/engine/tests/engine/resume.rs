@@ -10,7 +10,7 @@ use downpour_engine::{
     CancellationToken, Checkpoints, Cluster, Error, Every, Features, Init, Job, Paths, Sgd, Steps,
     Table, TableHandle,
 };
-use downpour_local::LocalCluster;
+use downpour_local::{LocalCluster, Process};
 
 use crate::support::{TestResult, start_cluster};
 
@@ -128,8 +128,8 @@ fn rollback_retrains_what_the_checkpoint_lacks() -> TestResult {
     counter.job.wait_for_pushes()?;
 
     // Both replicas of every shard lose their rows.
-    processes.servers.iter_mut().try_for_each(|server| server.kill())?;
-    processes.servers.iter_mut().try_for_each(|server| server.start())?;
+    processes.servers.iter_mut().try_for_each(Process::kill)?;
+    processes.servers.iter_mut().try_for_each(Process::start)?;
     let interrupted = train(&mut steps, usize::MAX);
     assert!(matches!(interrupted, Err(Error::JobRolledBack)), "{interrupted:?}");
     assert!(!counter.job.rolled_back().is_empty(), "the lost pushes are reported");
