@@ -3,6 +3,8 @@
 //! To the coordinators, a label is a text that workers set, or change by compare-and-set. Every
 //! checkpoint has a copy of all labels. This module declares each label and its type. The engine
 //! sends the changes.
+//!
+//! The labels are statics, because a constant would compile its parser into every user.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
@@ -18,35 +20,35 @@ use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
 /// models only one can start.
-pub const DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
+pub static DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
 /// The dense network of a Python model.
-pub const GRAPH: Label<Graph> = Label::json("graph");
+pub static GRAPH: Label<Graph> = Label::json("graph");
 /// The paths of the latest training data, which exports profile.
-pub const TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
+pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 /// The Delta tables and versions of the current run, for people to read.
-pub const DELTA_TABLES: Label<String> = Label::plain("delta-tables");
+pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 /// The datasets that the job has trained on.
-pub const DATASETS: Label<Datasets> = Label::json("datasets");
+pub static DATASETS: Label<Datasets> = Label::json("datasets");
 /// The job's warm start, and how far it has come.
-pub const WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
+pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
-pub const BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
+pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
-pub const LAST_IMPORT: Label<u64> = Label::plain("last-import");
+pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
 /// The session of the chief that reset the job. Other workers that request a reset wait for this
 /// label and then join.
-pub const STARTED_OVER: Label<u64> = Label::plain("started-over");
+pub static STARTED_OVER: Label<u64> = Label::plain("started-over");
 /// The ID of the job's MLflow run.
-pub const MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
+pub static MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
 /// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the
 /// server is down, so every checkpoint leads to the run.
-pub const MLFLOW_KEY: Label<String> = Label::plain("mlflow-key");
+pub static MLFLOW_KEY: Label<String> = Label::plain("mlflow-key");
 /// The name of the worker that creates the MLflow run and sends the job's parameters.
-pub const MLFLOW_OWNER: Label<String> = Label::plain("mlflow-owner");
+pub static MLFLOW_OWNER: Label<String> = Label::plain("mlflow-owner");
 /// The name of the worker that sends the training curves to MLflow.
-pub const MLFLOW_WRITER: Label<String> = Label::plain("mlflow-writer");
+pub static MLFLOW_WRITER: Label<String> = Label::plain("mlflow-writer");
 
 /// A label whose text stands for a `T`.
 pub struct Label<T> {
