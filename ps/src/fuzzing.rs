@@ -1,4 +1,4 @@
-//! Gives the `requests` fuzz target (chaos-tests/fuzz/src/bin/requests.rs) access to the request handlers.
+//! Gives the `requests` fuzz target in `chaos-tests/fuzz` access to the request handlers.
 
 use std::sync::Arc;
 use std::time::Duration;

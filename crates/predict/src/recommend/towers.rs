@@ -113,7 +113,8 @@ impl<'a> Towers<'a> {
         let only = own.first().copied().filter(|_| own.len() == 1);
         keys.clone().find(is_named).or(only).ok_or_else(|| {
             let known = Vec::from_iter(keys).join(", ");
-            self.error(format!("it has the keys {known}; name the column of IDs with --{name}-id"))
+            let fix = format!("name the column of {name} IDs with {}", Setting::EntityIds);
+            self.error(format!("it has the keys {known}; {fix}"))
         })
     }
 
