@@ -66,7 +66,8 @@ impl ClickDataset {
     }
 
     fn samples(&self, dir: &Path, name: &str, seed: u64, batches: usize) -> anyhow::Result<()> {
-        let (zipf, rows) = (Zipf::new(self.rows), u64::from(self.rows));
+        let zipf = Zipf::new(self.rows);
+        let rows = u64::from(self.rows);
         let samples = batches * BATCH;
         let id = |index: usize| {
             let rank = u64::from(zipf.rank(uniform(seed, index as u64)));

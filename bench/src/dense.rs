@@ -32,7 +32,8 @@ impl Run {
         let role = Role::Dense { peer: system.peer(), workload };
         let (worker, _) = Child::spawn_role("worker 0", &role, system)?;
         let label = format!("{system_name} D");
-        let (measured, server_cpu_s) = (DenseSteps::default(), Some(0.0));
+        let measured = DenseSteps::default();
+        let server_cpu_s = Some(0.0);
         let mut run = Self { workload, label, worker, measured, server_cpu_s };
         progress(&run.label, format_args!("{} floats", workload.floats));
         run.request(Command::Fill, system)?;
@@ -56,7 +57,8 @@ impl Run {
         all.pull_s.extend(steps.pull_s);
         all.push_s.extend(steps.push_s);
         all.cpu_s += steps.cpu_s;
-        let (pull, push) = (self.rate(&self.measured.pull_s), self.rate(&self.measured.push_s));
+        let pull = self.rate(&self.measured.pull_s);
+        let push = self.rate(&self.measured.push_s);
         let steps = self.measured.pull_s.len();
         progress(
             &self.label,
@@ -80,7 +82,8 @@ impl Run {
             other => return Err(self.worker.unexpected(&other)),
         };
         self.request(Command::CleanUp, system)?;
-        let (pull, push) = (self.rate(&self.measured.pull_s), self.rate(&self.measured.push_s));
+        let pull = self.rate(&self.measured.pull_s);
+        let push = self.rate(&self.measured.push_s);
         let gigabytes = 2.0 * self.gigabytes() * steps as f64;
         self.worker.finish()?;
         Ok(Report {

@@ -24,7 +24,8 @@ pub fn uniform(seed: u64, index: u64) -> f64 {
 /// uniform values `0..2 * count` of the seed.
 pub fn normals(seed: u64, count: u64) -> impl Iterator<Item = f64> {
     (0..count).map(move |index| {
-        let (radius, angle) = (uniform(seed, index), uniform(seed, count + index));
+        let radius = uniform(seed, index);
+        let angle = uniform(seed, count + index);
         (-2.0 * (1.0 - radius).ln()).sqrt() * (TAU * angle).cos()
     })
 }
@@ -65,7 +66,8 @@ impl Zipf {
     #[must_use]
     pub fn rank(&self, uniform: f64) -> u32 {
         let part = (uniform * GUIDES as f64) as usize;
-        let (low, high) = (self.guides[part] as usize, self.guides[part + 1] as usize);
+        let low = self.guides[part] as usize;
+        let high = self.guides[part + 1] as usize;
         let candidates = &self.cumulative[low..high];
         let rank = low + candidates.partition_point(|&value| value <= uniform);
         rank.min(self.cumulative.len() - 1) as u32

@@ -72,7 +72,8 @@ impl Run {
         let label = format!("{system_name} {}", workload.name());
         let mut workers = Vec::new();
         for worker in 0..workload.workers {
-            let (peer, workload) = (system.peer(), workload.clone());
+            let peer = system.peer();
+            let workload = workload.clone();
             let role = Role::Sparse { peer, workload, worker };
             workers.push(Child::spawn_role(&format!("worker {worker}"), &role, system)?.0);
         }
@@ -93,7 +94,8 @@ impl Run {
         let workers = self.steps(self.workload.steps, system)?;
         let used = before.zip(system.cpu_s()).map(|(before, after)| after - before);
         let repeat = Repeat { workers, server_cpu_s: used };
-        let (mrows_s, push_ms) = (repeat.rows_s() / 1e6, repeat.push_p99_ms());
+        let mrows_s = repeat.rows_s() / 1e6;
+        let push_ms = repeat.push_p99_ms();
         self.repeats.push(repeat);
         let number = self.repeats.len();
         let message =
@@ -199,7 +201,8 @@ impl Report {
     fn new(workload: &Sparse, repeats: &[Repeat], check_err: f64) -> Self {
         let spread =
             |of: &dyn Fn(&Repeat) -> f64| Spread::of(repeats.iter().map(of)).unwrap_or_default();
-        let (steps, rows) = (spread(&Repeat::steps_s), spread(&Repeat::rows_s));
+        let steps = spread(&Repeat::steps_s);
+        let rows = spread(&Repeat::rows_s);
         let all = || repeats.iter().flat_map(|repeat| &repeat.workers);
         let mut step_s: Vec<f64> = all().flat_map(|worker| &worker.step_s).copied().collect();
         let mut quantile_ms = |share| quantile(&mut step_s, share).unwrap_or(0.0) * 1e3;
@@ -207,7 +210,9 @@ impl Report {
         let server_cpu_s: Option<f64> = repeats.iter().map(|repeat| repeat.server_cpu_s).sum();
         let worker_cpu_s: f64 = all().map(|worker| worker.cpu_s).sum();
         let seconds: f64 = repeats.iter().map(Repeat::seconds).sum();
-        let (p50_ms, p99_ms, p999_ms) = (quantile_ms(0.5), quantile_ms(0.99), quantile_ms(0.999));
+        let p50_ms = quantile_ms(0.5);
+        let p99_ms = quantile_ms(0.99);
+        let p999_ms = quantile_ms(0.999);
         Self {
             workload: workload.name(),
             steps_s: steps.median,

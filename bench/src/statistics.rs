@@ -18,7 +18,8 @@ impl Spread {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_unstable_by(f64::total_cmp);
         let (&min, &max) = (values.first()?, values.last()?);
-        let (lower, upper) = (values[(values.len() - 1) / 2], values[values.len() / 2]);
+        let lower = values[(values.len() - 1) / 2];
+        let upper = values[values.len() / 2];
         Some(Self { median: f64::midpoint(lower, upper), min, max })
     }
 }

@@ -192,7 +192,8 @@ impl Sparse {
     pub(crate) fn ids(&self, worker: usize) -> anyhow::Result<Vec<u32>> {
         let count = self.steps * self.ids_per_step;
         let Some(path) = self.ids.get(worker) else {
-            let (zipf, rows) = (Zipf::new(self.rows), u64::from(self.rows));
+            let zipf = Zipf::new(self.rows);
+            let rows = u64::from(self.rows);
             let seed = self.seed + worker as u64;
             let id = |index| {
                 let rank = u64::from(zipf.rank(uniform(seed, index)));
@@ -332,7 +333,8 @@ pub(crate) mod tests {
         for optimizer in [Optimizer::Sgd, Optimizer::Adagrad] {
             let spec = optimizer.spec();
             let first = optimizer.initial_value(7);
-            let (mut weight, mut sum) = ([first], [0.0f32]);
+            let mut weight = [first];
+            let mut sum = [0.0f32];
             let slots = spec.slots().len();
             for steps in 0..1000 {
                 assert_eq!(f64::from(weight[0]), optimizer.value_after(first, steps));

@@ -50,11 +50,14 @@ struct Clients {
 impl Clients {
     async fn start(coordinators: &Coordinators) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (mut acknowledged, mut pushing, mut id) = (Vec::new(), Vec::new(), JobId(0));
+        let mut acknowledged = Vec::new();
+        let mut pushing = Vec::new();
+        let mut id = JobId(0);
         for client in 0..CLIENTS {
             let session = open(coordinators, NAME, &format!("client-{client}")).await?;
             id = session.job();
-            let (stop, count) = (stop.clone(), Arc::new(AtomicU64::new(0)));
+            let stop = stop.clone();
+            let count = Arc::new(AtomicU64::new(0));
             acknowledged.push(count.clone());
             pushing.push(tokio::spawn(push(session, client, stop, count)));
         }
@@ -98,7 +101,8 @@ async fn push(
     acknowledged: Arc<AtomicU64>,
 ) -> Result<()> {
     let variable = session.define(&[counting_table(NAME)]).await?[0].variable.id;
-    let (keys, gradients) = (keys(client), [-1.0; SHARDS as usize]);
+    let keys = keys(client);
+    let gradients = [-1.0; SHARDS as usize];
     let mut tickets = VecDeque::new();
     while !stop.load(Ordering::Relaxed) {
         if tickets.len() == IN_FLIGHT_MAX
@@ -117,7 +121,9 @@ async fn push(
 /// Restores `checkpoint` as a new job and returns the step counts, indexed by client and then by
 /// key (one key per shard).
 async fn steps(coordinators: &Coordinators, uri: &str, checkpoint: &str) -> Result<Vec<Vec<f32>>> {
-    let (name, uri, job) = (format!("of-{checkpoint}"), uri.to_owned(), NAME.to_owned());
+    let name = format!("of-{checkpoint}");
+    let uri = uri.to_owned();
+    let job = NAME.to_owned();
     let checkpoint = checkpoint.to_owned();
     let request =
         v1::RestoreJobRequest { uri, job, checkpoint, name: name.clone(), ..Default::default() };
@@ -127,7 +133,8 @@ async fn steps(coordinators: &Coordinators, uri: &str, checkpoint: &str) -> Resu
     let variable = session.define(&[counting_table(NAME)]).await?[0].variable.id;
     let mut steps = Vec::new();
     for client in 0..CLIENTS {
-        let (keys, mut values) = (keys(client), vec![0.0; SHARDS as usize]);
+        let keys = keys(client);
+        let mut values = vec![0.0; SHARDS as usize];
         session.pull(&mut [TableRows { variable, keys: &keys, values: &mut values }], None).await?;
         steps.push(values);
     }
@@ -154,7 +161,8 @@ fn only_barrier_checkpoints_contain_no_partial_push() -> Result<()> {
         let without_barrier = [Duration::ZERO; WITHOUT_BARRIER];
         for barrier in without_barrier.into_iter().chain([DEADLINE, DEADLINE]) {
             clients.wait_for_progress().await?;
-            let (job, incremental) = (clients.job, taken.len() > WITHOUT_BARRIER);
+            let job = clients.job;
+            let incremental = taken.len() > WITHOUT_BARRIER;
             let started =
                 coordinators.create_checkpoint_with_barrier(job, &uri, incremental, barrier);
             let ended = ended(&coordinators, job, &started.await?).await?;

@@ -240,8 +240,10 @@ fn save(uri: &str) -> Result<(String, u64, String, [Vec<f32>; 2])> {
     let coordinators = cluster.coordinators.clone();
     let saved = cluster.runtime.block_on(async {
         let mut probe = Probe::join(&coordinators, &job(NAME, SHARDS, 2), 0).await?;
-        let (acked, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (counted, stopping) = (Arc::clone(&acked), Arc::clone(&stop));
+        let acked = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let counted = Arc::clone(&acked);
+        let stopping = Arc::clone(&stop);
         let pushing = tokio::spawn(async move {
             let until = |tally: &downpour_probe::Tally| {
                 counted.store(tally.acknowledged, Ordering::Relaxed);

@@ -27,7 +27,8 @@ fn cpu_starved_servers_are_not_marked_dead() -> Result<()> {
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged > 0))?;
     let before = liveness(&cluster)?;
 
-    let (began, mut pushed) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut pushed = 0;
     let enough = |tally: &Tally| {
         pushed = tally.acknowledged;
         let busy = began.elapsed();

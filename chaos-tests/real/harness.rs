@@ -14,7 +14,8 @@ const JOB: &str = "harness";
 #[test]
 fn failures_are_reported_and_logs_are_kept() -> Result<()> {
     let mut cluster = TestCluster::start(1)?;
-    let (coordinators, job) = (cluster.coordinators.clone(), downpour_probe::job(JOB, 4, 1));
+    let coordinators = cluster.coordinators.clone();
+    let job = downpour_probe::job(JOB, 4, 1);
 
     let pushed = cluster.runtime.block_on(async {
         let mut probe = Probe::join(&coordinators, &job, 0).await?;
@@ -37,7 +38,8 @@ fn failures_are_reported_and_logs_are_kept() -> Result<()> {
     let message = changed.err().context("the change should fail")?.to_string();
     ensure!(message == "the reason", "{message}");
 
-    let (dir, logs) = (cluster.processes.dir().to_owned(), cluster.processes.log_dir());
+    let dir = cluster.processes.dir().to_owned();
+    let logs = cluster.processes.log_dir();
     drop(cluster);
     ensure!(fs::read_dir(logs)?.count() > 0, "the logs were deleted");
     Ok(fs::remove_dir_all(dir)?)

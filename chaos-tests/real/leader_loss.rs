@@ -42,7 +42,8 @@ fn pushes_and_pulls_continue_without_a_quorum() -> Result<()> {
     dead.iter().try_for_each(|&index| cluster.processes.coordinators[index].kill())?;
     // A shard with two in-sync replicas needs no lease, so servers keep acknowledging after all
     // leases have expired.
-    let (began, mut goal) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut goal = None;
     let enough = |tally: &Tally| {
         let now = tally.acknowledged;
         let acknowledged = began.elapsed() > 2 * LEASE && now >= *goal.get_or_insert(now + PUSHES);

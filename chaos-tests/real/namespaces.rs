@@ -139,7 +139,8 @@ fn no_push_is_lost_to_link_failures_or_one_way_partitions() -> Result<()> {
 
 fn run_with_faults(hosts: Hosts, dir: &std::path::Path) -> Result<()> {
     let mut cluster = Cluster::start(hosts, dir)?;
-    let (job, coordinators) = (downpour_probe::job(JOB, SHARDS, 2), cluster.coordinators.clone());
+    let job = downpour_probe::job(JOB, SHARDS, 2);
+    let coordinators = cluster.coordinators.clone();
     let join = || async { Probe::join(&coordinators, &job, 0).await.ok() };
     let mut probe = cluster.runtime.block_on(wait_for_async("a job", DEADLINE, join))?;
     let stop = Arc::new(AtomicBool::new(false));

@@ -150,9 +150,11 @@ fn train_and_score(
     disturb: impl FnOnce(&mut TestCluster, &Progress) -> Result<()>,
 ) -> Result<(f64, f64)> {
     let progress = Arc::new(Progress { steps: AtomicU64::new(0), gate: AtomicU64::new(gate) });
-    let (coordinators, mut workers) = (cluster.coordinators.clone(), Vec::new());
+    let coordinators = cluster.coordinators.clone();
+    let mut workers = Vec::new();
     for worker in 0..WORKERS {
-        let (coordinators, progress) = (coordinators.clone(), Arc::clone(&progress));
+        let coordinators = coordinators.clone();
+        let progress = Arc::clone(&progress);
         let name = name.to_owned();
         workers.push(
             cluster

@@ -53,7 +53,8 @@ fn rollback_reports_exactly_the_pushes_since_the_checkpoint() -> Result<()> {
         let table = session.define(&[counting_table("probe/serials")]).await?[0].variable.id;
         let mut shards = count(&session, table, 0..200).await?;
         let started = coordinators.create_checkpoint(session.job(), &uri, false).await?;
-        let (job, name) = (session.job(), started.checkpoint);
+        let job = session.job();
+        let name = started.checkpoint;
         let ended = coordinators.wait_for_checkpoint(job, &name, DEADLINE, |_| {}).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
         shards.extend(count(&session, table, 200..400).await?);

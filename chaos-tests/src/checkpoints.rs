@@ -78,7 +78,8 @@ impl ScheduledCheckpoints {
 /// Verifies every byte of a listed checkpoint. Returns false if retention has deleted it since it
 /// was listed.
 async fn verify_listed(catalog: &Catalog, manifest: Manifest) -> Result<bool> {
-    let (job, name) = (manifest.job.name.clone(), manifest.checkpoint.clone());
+    let job = manifest.job.name.clone();
+    let name = manifest.checkpoint.clone();
     let Err(problem) = catalog.verify(manifest, |_, _| ()).await else {
         return Ok(true);
     };

@@ -170,7 +170,8 @@ impl TestCluster {
         probe: &mut Probe,
         change: impl FnOnce(&mut TestCluster) -> Result<()>,
     ) -> Result<()> {
-        let (done, failed) = (AtomicBool::new(false), Notify::new());
+        let done = AtomicBool::new(false);
+        let failed = Notify::new();
         let handle = self.runtime.handle().clone();
         std::thread::scope(|scope| {
             let pushing = scope.spawn(|| {

@@ -23,7 +23,8 @@ impl SmallDisk {
     /// # Errors
     /// Fails if this process lacks permission to mount.
     pub fn mount(at: &Path) -> Result<Self> {
-        let (size, source) = (format!("size={SIZE}"), format!("{SOURCE}{}", std::process::id()));
+        let size = format!("size={SIZE}");
+        let source = format!("{SOURCE}{}", std::process::id());
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &size, &source]).arg(at);
         let output = mount.output().context("run mount")?;

@@ -42,14 +42,17 @@ impl Hosts {
     pub fn new(count: usize) -> Result<Self> {
         leftovers::remove();
         let pid = std::process::id();
-        let (prefix, subnet) = (format!("{NAME_PREFIX}{pid}"), format!("{NETWORK}.{}", pid % 256));
+        let prefix = format!("{NAME_PREFIX}{pid}");
+        let subnet = format!("{NETWORK}.{}", pid % 256);
         let hosts = Hosts { prefix, subnet, count };
-        let (bridge, own) = (hosts.bridge(), hosts.with_prefix(&hosts.address_of(GATEWAY)));
+        let bridge = hosts.bridge();
+        let own = hosts.with_prefix(&hosts.address_of(GATEWAY));
         ip(&["link", "add", &bridge, "type", "bridge"])?;
         ip(&["addr", "add", &own, "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])?;
         for host in 0..count {
-            let (name, link) = (hosts.name(host), hosts.link(host));
+            let name = hosts.name(host);
+            let link = hosts.link(host);
             let address = hosts.with_prefix(&hosts.address(host));
             ip(&["netns", "add", &name])?;
             ip(&["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &name])?;

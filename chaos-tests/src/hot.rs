@@ -62,7 +62,8 @@ pub(crate) fn run(options: &Options) -> Result<Report> {
 }
 
 fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
-    let (runtime, coordinators) = (&cluster.runtime, &cluster.coordinators);
+    let runtime = &cluster.runtime;
+    let coordinators = &cluster.coordinators;
     let main = job(JOB, SHARDS, 1);
     let acks = Arc::new(Acks::default());
     let mut probes = Vec::new();
@@ -136,7 +137,8 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
 /// finished.
 fn wait_until_settled(monitor: &Monitor, options: &Options, began: Instant) -> Result<Instant> {
     let quiet = options.quiet.max(REPORT_SETTLE_TIME);
-    let (mut moves, mut last) = (0, began);
+    let mut moves = 0;
+    let mut last = began;
     loop {
         ensure!(!options.interrupt.is_set(), "interrupted");
         let observed = monitor.observed();

@@ -208,7 +208,8 @@ impl<'a> Injector<'a> {
         self.wait(|injector| !injector.active.iter().any(hit), "all server faults to end")?;
         let ready = |injector: &mut Self| all_ready(&mut injector.cluster.processes.servers);
         self.wait(ready, "all servers to be ready")?;
-        let (since, servers) = (Instant::now(), self.cluster.processes.servers.len());
+        let since = Instant::now();
+        let servers = self.cluster.processes.servers.len();
         let full = |injector: &mut Self| {
             let observed = injector.monitor.observed();
             observed.requested_at.is_some_and(|requested_at| requested_at > since)
@@ -217,8 +218,9 @@ impl<'a> Injector<'a> {
         };
         self.wait(full, "full in-sync sets").with_context(|| {
             let observed = self.monitor.observed();
-            let (under_replicated, lost, alive) =
-                (observed.under_replicated, observed.lost, observed.alive);
+            let under_replicated = observed.under_replicated;
+            let lost = observed.lost;
+            let alive = observed.alive;
             format!(
                 "{under_replicated} shards are under-replicated and {lost} are lost; {alive} of \
                  {servers} servers are alive"
@@ -332,7 +334,8 @@ impl<'a> Injector<'a> {
 
     /// Tries to revert a fault. Returns false if the caller must try again later.
     fn revert(&mut self, active: &mut ActiveFault) -> Result<bool> {
-        let (victim, name) = (active.victim, self.name(active.victim));
+        let victim = active.victim;
+        let name = self.name(active.victim);
         match active.fault.kind {
             Kind::KillServer | Kind::KillCoordinator | Kind::KillLeader => {
                 self.process(victim)?.start()?;

@@ -41,7 +41,8 @@ impl TestCluster {
     /// Starts a new coordinator, appends it to every per-coordinator list and adds it to the group
     /// as a learner. Returns its member id.
     pub(crate) fn add_coordinator(&mut self) -> Result<u64> {
-        let (number, at) = (self.processes.next_coordinator(), self.processes.coordinators.len());
+        let number = self.processes.next_coordinator();
+        let at = self.processes.coordinators.len();
         let name = format!("coordinator-{number}");
         let proxy = match &self.network {
             Some(network) => Some(Proxy::in_network(network, name.clone())?),

@@ -104,7 +104,8 @@ impl Monitor {
     pub fn start(coordinators: &Coordinators, job: &str) -> Self {
         let observed: Arc<Mutex<Observations>> = Arc::default();
         let coordinators = coordinators.clone().with_deadline(Duration::from_secs(2));
-        let (job, shared) = (job.to_owned(), observed.clone());
+        let job = job.to_owned();
+        let shared = observed.clone();
         let poller = tokio::spawn(async move {
             loop {
                 // The request fails while there is no leader.
@@ -180,7 +181,8 @@ mod tests {
     fn counts_completed_moves_but_not_aborted_ones() {
         let [from, to] =
             [1, 2].map(|node| ServerRef { node: NodeId(node), incarnation: Incarnation(1) });
-        let (mut started, mut ended) = (view([1, 1]), view([1, 1]));
+        let mut started = view([1, 1]);
+        let mut ended = view([1, 1]);
         for route in &mut started.shards {
             (route.in_sync, route.moving) = (vec![from], Some(Move { from, to }));
         }

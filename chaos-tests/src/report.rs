@@ -142,7 +142,8 @@ impl ScaleReport {
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         let Latency { before, during } = self.push_p99_ms;
-        let (planned, moved) = (self.bytes_planned as f64, self.bytes_moved as f64);
+        let planned = self.bytes_planned as f64;
+        let moved = self.bytes_moved as f64;
         let limits = [
             ("slower scaling direction (s)", self.grown_s.max(self.shrunk_s), 180.0),
             ("maximum push latency (ms)", self.longest_stall_ms, 250.0),
@@ -260,7 +261,8 @@ impl Report {
     }
 
     pub(crate) fn with_observations(self, observed: &Observations) -> Self {
-        let (promotions, leader_changes) = (observed.promotions, observed.leader_changes());
+        let promotions = observed.promotions;
+        let leader_changes = observed.leader_changes();
         Report { promotions, leader_changes, epochs_regressed: observed.epochs_regressed, ..self }
     }
 

@@ -415,7 +415,8 @@ fn measure(scale: &mut ScaleReport, pushes: [&[(Instant, Instant)]; 3], processo
         all
     };
     let p99 = |all: &[f64]| all.get(all.len() * 99 / 100).copied().unwrap_or(0.0);
-    let (baseline, moving) = (latencies(before), latencies(during));
+    let baseline = latencies(before);
+    let moving = latencies(during);
     scale.push_p99_ms = Latency { before: p99(&baseline), during: p99(&moving) };
     scale.longest_stall_ms = moving.last().copied().unwrap_or(0.0);
     let ends = |pushes: &[(Instant, Instant)]| pushes.iter().map(|push| push.1).collect::<Vec<_>>();
@@ -464,7 +465,8 @@ impl Window {
         let windows = shares_of_windows(ends, rate).into_iter().zip(0..).map(|(pushes, at)| {
             let from = first + Duration::from_secs(1) * at / WINDOWS_PER_SECOND as u32;
             let to = from + Duration::from_secs(1);
-            let (stolen, speed) = (processors.stolen(from, to), processors.speed(from, to));
+            let stolen = processors.stolen(from, to);
+            let speed = processors.speed(from, to);
             Window { pushes, stolen, speed }
         });
         let windows: Vec<Window> = windows.collect();

@@ -146,7 +146,8 @@ fn run_with_faults(
     let mut injector = Injector::new(cluster, &monitor, &acks, options.interrupt.clone());
     let end = Instant::now() + options.duration;
     injector.run(schedule, |moment| moment >= end)?;
-    let (faults, during) = (std::mem::take(&mut injector.faults), injector.during);
+    let faults = std::mem::take(&mut injector.faults);
+    let during = injector.during;
     let mut tally = injector.newcomers()?;
 
     stop.store(true, Ordering::Relaxed);

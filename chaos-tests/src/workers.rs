@@ -253,7 +253,8 @@ impl Runner<'_> {
         let name = format!("{mode}-{}", self.started);
         self.started += 1;
         let coordinators = self.cluster.processes.coordinator_addresses();
-        let (data, batch) = (self.data.display().to_string(), self.sizes.batch.to_string());
+        let data = self.data.display().to_string();
+        let batch = self.sizes.batch.to_string();
         let args = ["count-clicks", mode, "--name", &name, "--coordinators", &coordinators];
         let more = ["--job", job, "--data", &data, "--batch-size", &batch];
         let args = args.into_iter().chain(more).map(String::from).collect();

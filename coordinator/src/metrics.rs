@@ -152,7 +152,8 @@ impl ClusterMetrics {
         }
         self.jobs.set(count(cluster.jobs.len()));
         self.sessions.set(count(cluster.jobs.values().map(|job| job.sessions.len()).sum()));
-        let (mut shards, mut under_replicated) = (0, 0);
+        let mut shards = 0;
+        let mut under_replicated = 0;
         for job in cluster.jobs.values() {
             let name = job.view.spec.name.as_str();
             let wanted = job.view.spec.replicas as usize;

@@ -196,7 +196,8 @@ async fn open_log<D: Disk>(
         let opening = threads::blocking(move || Log::open(open()?, &identity, fresh));
         return Ok((opening.await.context("cannot open the log")??, group));
     }
-    let (name, random_id) = (cluster.clone(), random());
+    let name = cluster.clone();
+    let random_id = random();
     let inspecting = threads::blocking(move || entry::inspect(open()?, &name, random_id));
     let (disk, directory_id) = match inspecting.await.context("cannot open the log")?? {
         Directory::Owned(log, Identity { member: me, voters: founders, .. }) => {

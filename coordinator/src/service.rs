@@ -311,7 +311,8 @@ impl Coordinator for Service {
         request: Request<v1::ChangeInSyncRequest>,
     ) -> RpcResult<v1::ChangeInSyncResponse> {
         let request = request.into_inner();
-        let (job, shard) = (request.job, ShardId(request.shard));
+        let job = request.job;
+        let shard = ShardId(request.shard);
         let primary = convert::server("primary", request.primary)?;
         let isolated = request.unreachable && self.all_reachable(&request.remove).await;
         let replace = request.diverged || isolated;
@@ -400,7 +401,8 @@ impl Coordinator for Service {
         let caller = Caller::of(&request);
         let request = self.for_job(request, |request| request.job).await?;
         access::check_session_kind(&caller, request.kind())?;
-        let (job, name) = (JobId(request.job), request.name.clone());
+        let job = JobId(request.job);
+        let name = request.name.clone();
         let reply = self.propose(Body::OpenSession(request)).await?;
         let Reply::Opened(session) = reply else { return Err(mismatch()) };
         self.liveness.lock().renew(job, session, None, Instant::now());
@@ -422,7 +424,8 @@ impl Coordinator for Service {
         let caller = Caller::of(&request);
         let mut request = self.for_job(request, |request| request.job).await?;
         self.check_session(&caller, request.job, request.session).await?;
-        let (job, session) = (command::job(request.job)?, command::session(request.session)?);
+        let job = command::job(request.job)?;
+        let session = command::session(request.session)?;
         let lost = request.progress.as_ref().map_or(0, |progress| progress.rolled_back.len());
         let few = check_range("progress.rolled_back", lost as u64, 0, ROLLED_BACK_MAX);
         few.map_err(Invalid::from)?;
@@ -459,7 +462,8 @@ impl Coordinator for Service {
         let request = self.for_job(request, |request| request.job).await?;
         let v1::CreateCheckpointRequest { job, uri, incremental, request_id, barrier_timeout_ms } =
             request;
-        let (job, request_id) = (command::job(job)?, command::request_id(request_id)?);
+        let job = command::job(job)?;
+        let request_id = command::request_id(request_id)?;
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
         let start_request =
@@ -477,7 +481,8 @@ impl Coordinator for Service {
         request: Request<v1::ReportSavedRequest>,
     ) -> RpcResult<v1::ReportSavedResponse> {
         let request = request.into_inner();
-        let (job, checkpoint) = (JobId(request.job), request.checkpoint.clone());
+        let job = JobId(request.job);
+        let checkpoint = request.checkpoint.clone();
         self.propose(Body::ShardsSaved(request)).await?;
         let cluster = self.handle.cluster();
         let open = cluster.job(job).and_then(|job| job.checkpoints.open.as_ref());
@@ -497,7 +502,8 @@ impl Coordinator for Service {
     ) -> RpcResult<v1::ScheduleCheckpointsResponse> {
         if request.get_ref().check_only {
             self.read().await?;
-            let (handle, liveness) = (self.handle.clone(), Arc::clone(&self.liveness));
+            let handle = self.handle.clone();
+            let liveness = Arc::clone(&self.liveness);
             let uri = request.into_inner().schedule.unwrap_or_default().uri;
             // Use a task, so that the test object is deleted even if the caller goes away.
             let checked = tokio::spawn(store_checks::check_location(handle, liveness, uri)).await;

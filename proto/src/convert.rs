@@ -309,7 +309,8 @@ impl TryFrom<v1::ShardMove> for Move {
     type Error = Invalid;
 
     fn try_from(moving: v1::ShardMove) -> Result<Self, Invalid> {
-        let (from, to) = (server("moving.from", moving.from)?, server("moving.to", moving.to)?);
+        let from = server("moving.from", moving.from)?;
+        let to = server("moving.to", moving.to)?;
         if from.node == to.node {
             return Err(Invalid::new("moving.to", "must be a different node from moving.from"));
         }
@@ -709,8 +710,13 @@ mod tests {
 
     #[test]
     fn every_optimizer_and_schedule_round_trips() {
-        let (learning_rate, epsilon, initial_accumulator, momentum) = (0.1, 1e-8, 0.2, 0.7);
-        let (beta1, beta2, weight_decay) = (0.9, 0.999, 0.3);
+        let learning_rate = 0.1;
+        let epsilon = 1e-8;
+        let initial_accumulator = 0.2;
+        let momentum = 0.7;
+        let beta1 = 0.9;
+        let beta2 = 0.999;
+        let weight_decay = 0.3;
         let optimizers: [OptimizerSpec; 8] = [
             Sgd { learning_rate }.into(),
             Momentum { learning_rate, momentum, nesterov: true }.into(),

@@ -155,7 +155,8 @@ pub fn put_header(out: &mut BytesMut, kind: Kind, request: u64, body_bytes: usiz
 /// moved, and would evict the frame from the CPU cache.
 pub fn reserve_for_read(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> {
     let needed = missing + HEADER_BYTES;
-    let (wanted, next) = (needed.max(READ_BYTES), needed.max(READ_BYTES_MIN));
+    let wanted = needed.max(READ_BYTES);
+    let next = needed.max(READ_BYTES_MIN);
     let left = buffer.capacity() - buffer.len();
     // Do not copy a partially received large frame just to allow a longer read.
     let stays = buffer.len() > READ_BYTES_MIN && left >= needed;
@@ -174,7 +175,8 @@ pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
         return Ok(Err(HEADER_BYTES - buffer.len()));
     };
     let body_bytes = header.get_u32_le() as usize;
-    let (code, zeros) = (header.get_u8(), header.get_uint_le(3));
+    let code = header.get_u8();
+    let zeros = header.get_uint_le(3);
     let request = header.get_u64_le();
     let Some(kind) = Kind::from_code(code).filter(|_| zeros == 0) else {
         return Err(Invalid::new("frame.kind", format!("has unknown value {code}")));
@@ -208,7 +210,8 @@ mod tests {
                 put_header(&mut wire, Kind::ALL[*kind], *request, body.len());
                 wire.extend_from_slice(body);
             }
-            let (mut buffer, mut splits) = (BytesMut::new(), splits.into_iter().cycle());
+            let mut buffer = BytesMut::new();
+            let mut splits = splits.into_iter().cycle();
             let mut arrived = Vec::new();
             while !wire.is_empty() {
                 let piece = wire.split_to(splits.next().unwrap().min(wire.len()));

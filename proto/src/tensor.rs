@@ -362,7 +362,8 @@ mod tests {
             let truncated = get_rows("rows", &out[1..], RowFormat::F32, dim, &at, &mut back);
             assert_eq!(truncated.unwrap_err().field, "rows");
             // Small integers are exact in bfloat16.
-            let (mut half, mut same) = (BytesMut::new(), vec![-1.0; 5 * dim]);
+            let mut half = BytesMut::new();
+            let mut same = vec![-1.0; 5 * dim];
             put_rows(&mut half, RowFormat::Bf16, &matrix, dim, &at);
             assert_eq!(half.len() * 2, out.len());
             assert!(floats(&widened(&half)).eq(floats(&out)));
@@ -376,7 +377,8 @@ mod tests {
 
     #[test]
     fn range_and_position_selections_encode_identically() {
-        let (keys, matrix) = ([7, 8, 9, 10u64], (0..12).map(|at| at as f32).collect::<Vec<_>>());
+        let keys = [7, 8, 9, 10u64];
+        let matrix = (0..12).map(|at| at as f32).collect::<Vec<_>>();
         let range = RowSelection::Range(0..4).part(1..3);
         assert_eq!(
             (range.clone(), RowSelection::At(&[0, 1, 2, 3]).part(1..3)),
@@ -384,7 +386,8 @@ mod tests {
         );
         for format in [RowFormat::F32, RowFormat::Bf16] {
             let sent = |selection: &RowSelection<'_>| {
-                let (mut names, mut rows) = (BytesMut::new(), BytesMut::new());
+                let mut names = BytesMut::new();
+                let mut rows = BytesMut::new();
                 put_keys_at(&mut names, &keys, selection);
                 put_rows(&mut rows, format, &matrix, 3, selection);
                 let mut back = vec![-1.0; 12];

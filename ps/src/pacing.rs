@@ -42,7 +42,8 @@ impl Pacer {
             requests.count += latency.get_sample_count();
             requests.seconds += latency.get_sample_sum();
         }
-        let (mut controller, now) = (self.controller.lock(), Instant::now());
+        let mut controller = self.controller.lock();
+        let now = Instant::now();
         controller.sample(now, requests);
         metrics.background_budget.set(controller.budget(now));
         metrics.training_slowdown.set(controller.slowdown());
@@ -112,7 +113,8 @@ mod tests {
     #[tokio::test]
     async fn waiter_proceeds_once_it_becomes_urgent() {
         let pacer = Pacer::new(1, ServerMetrics::new(&Registry::new()));
-        let (priority, took) = (Priority::Drain, Duration::ZERO);
+        let priority = Priority::Drain;
+        let took = Duration::ZERO;
         let work = Work { priority, took, sent_bytes: 1 << 20, behind: false };
         pacer.pace(work, || false).await;
         let checks = Cell::new(0);

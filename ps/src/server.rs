@@ -82,7 +82,8 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
     let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_TIMEOUT)?;
     let process = Process { config, coordinators, metrics, memory, pacer, threads, shutdown };
     let process = Arc::new(process);
-    let (watched, token) = (Arc::clone(&process), node.shutdown.token());
+    let watched = Arc::clone(&process);
+    let token = node.shutdown.token();
     node.shutdown.spawn("memory", async move {
         token.run_until_cancelled(watched.memory.watch()).await;
     });

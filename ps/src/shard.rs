@@ -490,7 +490,8 @@ impl Shard {
         match verdict {
             DedupVerdict::Apply => {}
             DedupVerdict::Duplicate { lsn, rejection } => {
-                let (duplicate, staleness) = (true, None);
+                let duplicate = true;
+                let staleness = None;
                 return PushOutcome::Logged(Ticket { epoch, lsn, duplicate, rejection, staleness });
             }
             DedupVerdict::Gap { expected } => return PushOutcome::Gap { expected, rollback_epoch },

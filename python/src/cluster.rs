@@ -48,7 +48,8 @@ impl LocalCluster {
         let cluster = started.inspect_err(|_| interrupt.set())?.map_err(|error| {
             exception(py, "ClusterError", format!("cannot start a local cluster: {error}"))
         })?;
-        let (address, dashboard) = (cluster.coordinator_addresses(), cluster.dashboard.clone());
+        let address = cluster.coordinator_addresses();
+        let dashboard = cluster.dashboard.clone();
         Ok(Self { cluster: Local::new(Mutex::new(Some(cluster))), address, dashboard })
     }
 

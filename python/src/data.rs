@@ -60,7 +60,8 @@ impl Schema {
 
     /// Returns this schema with the lengths of the number columns that are lists in `paths`.
     fn with_list_lengths(&self, py: Python<'_>, paths: &Paths) -> PyResult<Self> {
-        let (schema, paths) = (self.0.clone(), paths.get(py)?);
+        let schema = self.0.clone();
+        let paths = paths.get(py)?;
         wait(py, move || Ok(Self(paths.with_list_lengths(schema)?)))
     }
 
@@ -128,7 +129,9 @@ impl Columns {
     pub(crate) fn new(batch: &Encoded, epoch: u64) -> Self {
         let weighted = Vec::from_iter(batch.features.iter().map(|it| !it.weights.is_empty()));
         let has_weights = weighted.contains(&true);
-        let (mut values, mut lengths, mut value_weights) = (Vec::new(), Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut lengths = Vec::new();
+        let mut value_weights = Vec::new();
         values.reserve(batch.features.iter().map(|feature| feature.keys.len()).sum());
         lengths.reserve(batch.features.len() * batch.rows());
         for feature in &batch.features {

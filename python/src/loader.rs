@@ -276,7 +276,8 @@ impl Loop {
         self.with(py, |running, _| {
             let report = match running {
                 Running::Training(steps) => {
-                    let (start, summary) = (steps.start_position(), steps.validation_summary());
+                    let start = steps.start_position();
+                    let summary = steps.validation_summary();
                     json!({
                         "already_done": start.done, "epochs": start.epochs,
                         "finished_the_job": steps.finished_the_job(),

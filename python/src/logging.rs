@@ -30,7 +30,8 @@ struct Queue(SyncSender<Record>, Mutex<BTreeSet<String>>);
 
 impl<S: Subscriber> Layer<S> for Queue {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => _ = write!(message, "{value:?}"),
             name => _ = write!(fields, " {name}={value:?}"),

@@ -21,7 +21,8 @@ fn require(is_valid: bool) -> PyResult<()> {
 
 /// Converts indices that must be below `end`.
 fn indices(array: &KeysIn<'_>, end: usize) -> PyResult<Vec<u32>> {
-    let (values, end) = (array.as_slice()?, u64::from(u32::try_from(end)?));
+    let values = array.as_slice()?;
+    let end = u64::from(u32::try_from(end)?);
     require(values.iter().all(|index| index.cast_unsigned() < end))?;
     Ok(values.iter().map(|&index| index as u32).collect())
 }
@@ -50,7 +51,8 @@ impl Pooling {
     }
 
     fn forward<'py>(&self, py: Python<'py>, rows: FloatsIn<'py>) -> PyResult<Array<'py, f32>> {
-        let (rows, dim) = (rows.as_slice()?, self.dim);
+        let rows = rows.as_slice()?;
+        let dim = self.dim;
         require(rows.len() == self.rows * dim)?;
         let mut sums = vec![0.0; self.gather.bags.len() * dim];
         self.gather.gather_into(rows, dim, &(0..dim), &mut sums, Spacing::PerBag(dim));
@@ -58,7 +60,8 @@ impl Pooling {
     }
 
     fn backward<'py>(&self, py: Python<'py>, sums: FloatsIn<'py>) -> PyResult<Array<'py, f32>> {
-        let (sums, dim) = (sums.as_slice()?, self.dim);
+        let sums = sums.as_slice()?;
+        let dim = self.dim;
         require(sums.len() == self.gather.bags.len() * dim)?;
         let mut rows = vec![0.0; self.rows * dim];
         self.gather.scatter(dim, &(0..dim), sums, Spacing::PerBag(dim), &mut rows);

@@ -71,7 +71,8 @@ impl Model {
         let unreadable = |error: ArrowError| {
             exception(py, "DataError", format!("input: cannot read its Arrow data: {error}"))
         };
-        let (mut values, mut first_row) = (vec![Vec::new(); outputs.len()], 1);
+        let mut values = vec![Vec::new(); outputs.len()];
+        let mut first_row = 1;
         for batch in RecordBatchStreamReader::try_new(take(stream)?).map_err(unreadable)? {
             let batch = batch.map_err(unreadable)?;
             let chunks = self.predictor.encode_chunks(&batch, first_row);

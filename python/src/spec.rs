@@ -29,9 +29,13 @@ impl Optimizer {
     pub(crate) fn spec(&self) -> Result<OptimizerSpec> {
         let double = |name: &str| self.1.get(name).copied().unwrap_or(0.0);
         let get = |name: &str| double(name) as f32;
-        let (lr, eps, decay) = (get("lr"), get("eps"), get("weight_decay"));
-        let (beta1, beta2) = (double("beta1"), double("beta2"));
-        let (momentum, initial) = (get("momentum"), get("initial_accumulator_value"));
+        let lr = get("lr");
+        let eps = get("eps");
+        let decay = get("weight_decay");
+        let beta1 = double("beta1");
+        let beta2 = double("beta2");
+        let momentum = get("momentum");
+        let initial = get("initial_accumulator_value");
         let mut spec: OptimizerSpec = match self.0.as_str() {
             "SGD" if momentum == 0.0 => Sgd::lr(lr).decay(decay).into(),
             "SGD" => {
@@ -64,7 +68,9 @@ impl TableDefinition {
     pub(crate) fn table(&self) -> Result<Table> {
         let storage = self.3.clone().map(|settings| Storage::default().with(settings));
         let table = Table::dim(self.1).storage(storage.transpose().map_err(usage)?);
-        let (kind, first, second) = (self.2.0.as_str(), self.2.1, self.2.2);
+        let kind = self.2.0.as_str();
+        let first = self.2.1;
+        let second = self.2.2;
         Ok(table.init(match kind {
             "normal" => Init::Normal { mean: first, std: second },
             "uniform" => Init::Uniform { low: first, high: second },

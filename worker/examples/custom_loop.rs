@@ -19,7 +19,8 @@ use tch::{Device, Kind, Tensor};
 fn main() -> Result<()> {
     let coordinators = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7070".into());
     let dir = std::env::temp_dir().join(format!("downpour-custom-loop-{}", std::process::id()));
-    let (train, test) = (dir.join("train.csv"), dir.join("test.csv"));
+    let train = dir.join("train.csv");
+    let test = dir.join("test.csv");
     let written = std::fs::create_dir_all(&dir)
         .and_then(|()| std::fs::write(&train, clicks(0..10_000)))
         .and_then(|()| std::fs::write(&test, clicks(10_000..12_000)));
@@ -86,7 +87,8 @@ fn predict(net: &nn::Sequential, step: &Step) -> Tensor {
 }
 
 fn cross_entropy(logits: &Tensor, step: &Step) -> Tensor {
-    let (labels, weights) = (step.labels(), Some(step.weights()));
+    let labels = step.labels();
+    let weights = Some(step.weights());
     logits.binary_cross_entropy_with_logits(&labels, weights, None, tch::Reduction::Mean)
 }
 
@@ -95,10 +97,15 @@ fn clicks(rows: std::ops::Range<u64>) -> String {
     for i in rows {
         // The SplitMix64 multiplier mixes the row numbers well enough for toy data.
         let random = |n: u64| (i * 8 + n).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 33;
-        let (user, item, price, hour) = (random(0) % 300, random(1) % 500, random(2) % 100, i % 24);
+        let user = random(0) % 300;
+        let item = random(1) % 500;
+        let price = random(2) % 100;
+        let hour = i % 24;
         let last: Vec<String> = (3..3 + i % 4).map(|n| (random(n) % 500).to_string()).collect();
         let click = u64::from(user % 2 == item % 2) ^ u64::from(random(7) % 10 == 0);
-        let (last, price, hour) = (last.join("|"), price as f64 / 100.0, hour as f64 / 24.0);
+        let last = last.join("|");
+        let price = price as f64 / 100.0;
+        let hour = hour as f64 / 24.0;
         writeln!(text, "{user},{item},{last},{price:.2},{hour:.2},{click},1")
             .expect("writing to a string");
     }

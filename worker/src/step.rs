@@ -321,7 +321,8 @@ impl Step {
                 leaves.iter().chain(lookups.iter().map(|(_, leaf, _)| leaf)).peekable();
             if leaves.peek().is_some() && leaves.all(|leaf| leaf.keys.is_empty()) {
                 // All keys in this batch are missing, so there is nothing to train.
-                let (tables, dense) = (Vec::new(), Vec::new());
+                let tables = Vec::new();
+                let dense = Vec::new();
                 return Ok(Grads::new(tables, dense, observed, value, inner));
             }
             return Err(Error::usage(

@@ -72,7 +72,8 @@ impl Graph {
 
 /// Returns the first segment of the path, or of each path in the group, that starts `code`.
 fn first_segments(code: &str) -> Vec<&str> {
-    let (mut starts, mut depth) = (vec![code], 0);
+    let mut starts = vec![code];
+    let mut depth = 0;
     for (at, character) in code.char_indices() {
         depth += i32::from(character == '{') - i32::from(character == '}');
         match (depth, character) {

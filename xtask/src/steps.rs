@@ -141,7 +141,8 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
         (step.run)(root, tier).map_err(|error| {
-            let (name, full) = (step.name, if tier == Tier::Full { " --full" } else { "" });
+            let name = step.name;
+            let full = if tier == Tier::Full { " --full" } else { "" };
             format!(
                 "step `{name}` failed: {error}\n\nTo rerun it: cargo xtask test{full} --only {name}"
             )

@@ -119,7 +119,8 @@ impl Server {
             "--dim must be a multiple of 4 for the baseline server"
         );
         let mut starting = StartingServer(Box::new(check));
-        let (mut children, mut backup) = (Vec::new(), None);
+        let mut children = Vec::new();
+        let mut backup = None;
         for _ in 0..=backups {
             let role = Role::Baseline(BaselineConfig { backup: backup.take(), ..config.clone() });
             let (child, address) = Child::spawn_role("baseline", &role, &mut starting)?;

@@ -234,7 +234,8 @@ impl Run<'_> {
 
         let job = observer.job();
         let extra = coordinators.open_session(job, "extra", SessionKind::Worker).await?.session;
-        let (extra, start) = (downpour_core::id::SessionId(extra), self.mark());
+        let extra = downpour_core::id::SessionId(extra);
+        let start = self.mark();
         coordinators.close_session(job, extra).await?;
         self.until("closing a session", || observer.state().view.sessions.contains(extra)).await?;
         report.one_leaves = Some(self.until_workers_know(&observer, &start).await?);
@@ -265,7 +266,8 @@ impl Run<'_> {
     }
 
     async fn steady(&mut self) -> anyhow::Result<Steady> {
-        let (start, duration) = (self.mark(), *self.args.steady);
+        let start = self.mark();
+        let duration = *self.args.steady;
         while start.at.elapsed() < duration {
             self.pause().await?;
         }
@@ -288,14 +290,16 @@ impl Run<'_> {
         observer: &Session,
         start: &Mark,
     ) -> anyhow::Result<Phase> {
-        let (version, shared) = (observer.state().view.version, self.shared.clone());
+        let version = observer.state().view.version;
+        let shared = self.shared.clone();
         let known = || shared.view_versions.iter().all(|seen| seen.load(Relaxed) >= version);
         self.until("updating the workers", known).await?;
         Ok(self.phase(start))
     }
 
     async fn until(&mut self, what: &str, is_done: impl Fn() -> bool) -> anyhow::Result<()> {
-        let (started, timeout) = (Instant::now(), self.args.timeout);
+        let started = Instant::now();
+        let timeout = self.args.timeout;
         while !is_done() {
             ensure!(started.elapsed() < *timeout, "{what} took more than {timeout}");
             self.pause().await.with_context(|| format!("during {what}"))?;

@@ -94,7 +94,9 @@ impl Args {
         match self.optimizer {
             Optimizer::Sgd => Sgd { learning_rate: 0.1 }.into(),
             Optimizer::Adagrad => {
-                let (learning_rate, epsilon, initial_accumulator) = (0.1, 1e-10, 0.0);
+                let learning_rate = 0.1;
+                let epsilon = 1e-10;
+                let initial_accumulator = 0.0;
                 Adagrad { learning_rate, epsilon, initial_accumulator }.into()
             }
         }

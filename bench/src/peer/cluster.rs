@@ -65,7 +65,8 @@ impl Cluster {
         let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
             bail!("this benchmark needs a cluster, not the baseline server");
         };
-        let (shards, replicas) = (*shards, *replicas);
+        let shards = *shards;
+        let replicas = *replicas;
         let spec = JobSpec { name: job.clone(), shards, replicas, min_in_sync: 1, seed };
         let coordinators = Coordinators::parse(coordinators)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -78,7 +79,8 @@ impl Cluster {
             let defined = session.define(std::slice::from_ref(variable)).await?;
             Ok::<_, Error>((session, defined[0].variable.id))
         })?;
-        let (recent, cache) = (RecentFilter::new(), None);
+        let recent = RecentFilter::new();
+        let cache = None;
         let arrangement = session.arrangement(variable).ok();
         Ok(Self { runtime, coordinators, session, variable, clock: 0, recent, arrangement, cache })
     }
@@ -118,7 +120,8 @@ impl SparsePeer for Cluster {
     }
 
     fn pull(&mut self, keys: &[u64], rows: &mut [f32]) -> anyhow::Result<()> {
-        let (session, variable) = (&self.session, self.variable);
+        let session = &self.session;
+        let variable = self.variable;
         let rows = TableRows { variable, keys, values: rows };
         self.runtime.block_on(session.pull(&mut [rows], None))?;
         Ok(())

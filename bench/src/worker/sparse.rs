@@ -215,7 +215,8 @@ mod tests {
         };
         // Push 0 fills the table and push 1 is the warm-up.
         for (lossy_push, is_correct) in [(None, true), (Some(1), false), (Some(9), false)] {
-            let (mut table, inbox) = (Table { lossy_push, ..Table::default() }, Inbox::idle());
+            let mut table = Table { lossy_push, ..Table::default() };
+            let inbox = Inbox::idle();
             let floats = workload.ids_per_step * DIM;
             let mut steps = Steps {
                 workload: &workload,

@@ -69,7 +69,8 @@ pub fn route(epoch: u64, in_sync: &[u32]) -> v1::ShardRoute {
 pub fn view(job: u64, route: v1::ShardRoute, from: &v1::JobView) -> Option<JobView> {
     let spec = v1::JobSpec { name: "job".into(), shards: 1, replicas: 2, min_in_sync: 1, seed: 7 };
     let v1::JobView { variables, sessions, consistency, .. } = from.clone();
-    let (spec, shards) = (Some(spec), vec![route]);
+    let spec = Some(spec);
+    let shards = vec![route];
     let version = 1;
     v1::JobView {
         job,
@@ -124,7 +125,8 @@ pub fn training(model: usize) -> Vec<v1::PushRequest> {
     let update = |variable, body| v1::Update { variable, body: Some(body), ..Default::default() };
     let values = v1::DenseBlocks { blocks: vec![0, 1], values: raw_values(24).into() };
     let assignment = |key, bytes| {
-        let (keys, values) = (raw_keys([key]), raw_values(bytes));
+        let keys = raw_keys([key]);
+        let values = raw_values(bytes);
         Body::Assignment(v1::Assignment { keys, values, ..Default::default() })
     };
     let updates = [
@@ -201,7 +203,9 @@ impl Replicas {
         while let Some(batch) = self.primary.batch(server(1), BatchCapacity::EmptyMessage(4096)) {
             let wire = Vec::from_iter(batch.records.iter().map(|it| v1::Record::from(&**it)));
             let record = |wire: &v1::Record| Record::try_from(wire.clone()).expect("it is valid");
-            let (epoch, commit, check) = (batch.epoch, batch.commit, batch.check);
+            let epoch = batch.epoch;
+            let commit = batch.commit;
+            let check = batch.check;
             let records = wire.iter().map(record).collect();
             let incoming = IncomingBatch { epoch, source: server(2), commit, records, check };
             let (ack, applied) = self.backup.replicate(incoming, Contact::Leased);
@@ -216,7 +220,8 @@ impl Replicas {
     pub fn check(&mut self) {
         self.replicate();
         let chunks = snapshot(&mut self.primary);
-        let (state, digest) = (self.primary.state(), self.primary.state().digest());
+        let state = self.primary.state();
+        let digest = self.primary.state().digest();
         assert_eq!(self.backup.state().digest(), digest, "the backup differs");
         assert_eq!(load(state, chunks).digest(), digest, "the snapshot differs");
     }

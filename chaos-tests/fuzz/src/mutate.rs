@@ -64,7 +64,8 @@ fn change_number(text: &[u8], random: &mut Random) -> Option<Vec<u8>> {
 
 /// Returns the byte range of each field of a message, or `None` if it is not a message.
 fn fields(message: &[u8]) -> Option<Vec<Range<usize>>> {
-    let (mut rest, mut fields) = (message, Vec::new());
+    let mut rest = message;
+    let mut fields = Vec::new();
     while !rest.is_empty() {
         let start = message.len() - rest.len();
         let bytes = match decode_key(&mut rest).ok()?.1 {
@@ -88,7 +89,8 @@ fn change_field(message: &[u8], random: &mut Random) -> Option<Vec<u8>> {
         0 => fields.iter().find(|field| field.contains(&byte))?,
         _ => fields.get(random.below(fields.len().max(1)))?,
     };
-    let (mut old, mut new) = (&message[at.clone()], Vec::new());
+    let mut old = &message[at.clone()];
+    let mut new = Vec::new();
     match random.below(32) {
         0 => {}
         1 => new = [&message[fields[random.below(fields.len())].clone()], old].concat(),
@@ -122,7 +124,8 @@ fn change_field(message: &[u8], random: &mut Random) -> Option<Vec<u8>> {
 }
 
 fn change_bytes(old: &[u8], growth_max: usize) -> Vec<u8> {
-    let (mut new, size_max) = (old.to_vec(), old.len() + growth_max);
+    let mut new = old.to_vec();
+    let size_max = old.len() + growth_max;
     new.resize(size_max, 0);
     let size = fuzzer_mutate(&mut new, old.len(), size_max);
     new.truncate(size);

@@ -56,7 +56,8 @@ pub(crate) async fn probe(shared: Rc<Shared>, index: u64) -> turmoil::Result {
     let mut rng = Rng::new(shared.seed, 100 + index);
     let acknowledged = Cell::new(0);
     while shared.phase.get() == Phase::Faults {
-        let (before, burst) = (acknowledged.get(), 1 + rng.below(BURST_MAX));
+        let before = acknowledged.get();
+        let burst = 1 + rng.below(BURST_MAX);
         let pushed = probe.push_until(|tally| {
             acknowledged.set(tally.acknowledged);
             tally.acknowledged >= before + burst
@@ -142,7 +143,8 @@ async fn read_back(
     let mut cache = session.dense_cache(&[variable])?;
     session.pull(&mut [], Some(&mut cache)).await?;
     let values = cache.values(variable).unwrap_or_default();
-    let (salt, shards) = (spec.routing_salt(), cluster::SHARDS);
+    let salt = spec.routing_salt();
+    let shards = cluster::SHARDS;
     let blocks = values.chunks(dense.block_floats as usize).zip(0u64..);
     let blocks = blocks.map(|(values, block)| (shard_of(block, salt, shards), values.to_vec()));
     let mut rolled_back = BTreeMap::new();
@@ -166,10 +168,14 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
             }
         }
     };
-    let (table, tensor) = (defined[0].variable.id, defined[1].variable.id);
-    let (fitted, evicted) = (defined[2].variable.id, defined[3].variable.id);
+    let table = defined[0].variable.id;
+    let tensor = defined[1].variable.id;
+    let fitted = defined[2].variable.id;
+    let evicted = defined[3].variable.id;
     let mut cache = session.dense_cache(&[tensor])?;
-    let (mut acknowledged, mut unknown, mut fitted_steps) = (0, 0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
+    let mut fitted_steps = 0;
     increment(&shared.joined);
     shared.wait_for(Phase::Faults).await;
     let mut rng = Rng::new(shared.seed, 200);
@@ -184,14 +190,16 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
             vec![RowGradients { variable: table, keys: &keys, gradients: (&gradients).into() }];
         // A window of keys moves on, so that new keys arrive and old ones are left behind.
         let moving = BTreeSet::from_iter((0..12).map(|_| clock / 2 + rng.below(120)));
-        let (moving, noise) = (Vec::from_iter(moving), rng.below(100) as f32 / 77.0);
+        let moving = Vec::from_iter(moving);
+        let noise = rng.below(100) as f32 / 77.0;
         let noise = vec![noise; moving.len() * EVICTED_DIM];
         rows.push(RowGradients { variable: evicted, keys: &moving, gradients: (&noise).into() });
         let distances = convergence::distances(&session, fitted, Some(&mut cache)).await;
         if let Ok(distances) = &distances {
             let counted = cache.values(tensor).unwrap_or_default();
             reads::check(&shared, counted, (acknowledged, unknown));
-            let (keys, gradients) = (&convergence::KEYS, (&distances[..]).into());
+            let keys = &convergence::KEYS;
+            let gradients = (&distances[..]).into();
             rows.push(RowGradients { variable: fitted, keys, gradients });
         }
         let dense = vec![DenseTensor { variable: tensor, floats: (&[-1.0; 7]).into() }];

@@ -284,7 +284,8 @@ impl Injector {
             Kind::PartitionDuringCheckpoint => {
                 let Some((primary, _)) = replica_hosts else { return false };
                 increment(&shared.pending_checkpoints);
-                let (from, lasts) = (now + rng.millis(50, 500), rng.millis(4000, 8000));
+                let from = now + rng.millis(50, 500);
+                let lasts = rng.millis(4000, 8000);
                 self.partition(from, from + lasts, primary, &all_hosts, false);
             }
             Kind::KillLeader | Kind::KillCoordinator => {
@@ -440,7 +441,8 @@ impl Injector {
     }
 
     fn party(&self, party: Party) -> Option<Host> {
-        let (observed, planned) = (self.shared.observed.borrow(), self.shared.planned.borrow());
+        let observed = self.shared.observed.borrow();
+        let planned = self.shared.planned.borrow();
         let PlannedMove { moving, backup, .. } = planned.as_ref()?;
         match party {
             Party::Old => observed.host_of(moving.from),

@@ -12,7 +12,8 @@ use crate::report::{Outcome, Report, print};
 
 pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
     let started = clock_gettime(ClockId::Monotonic);
-    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let outcomes = Mutex::new(Vec::new());
     let found = AtomicBool::new(false);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

@@ -158,7 +158,8 @@ fn placement(
     let replica = rng.choose(&route.in_sync);
     let placing = match alive.find(|server| !route.in_sync.contains(server)) {
         Some(free) => {
-            let (from, to) = (Some(replica.into()), Some(free.into()));
+            let from = Some(replica.into());
+            let to = Some(free.into());
             Placing::Move(v1::ShardMove { from, to })
         }
         None => Placing::Promote(replica.into()),

@@ -53,7 +53,8 @@ impl Options {
             Some(seed) => vec![seed],
             None => self.seeds.clone().unwrap_or(default_seeds).collect(),
         };
-        let (crashes, bug) = (self.crash.as_deref().unwrap_or(&[None]), self.plant);
+        let crashes = self.crash.as_deref().unwrap_or(&[None]);
+        let bug = self.plant;
         let runs = |seed| crashes.iter().map(move |&crash| Run { seed, bug, crash });
         seeds.into_iter().flat_map(runs).collect()
     }

@@ -143,13 +143,16 @@ fn fingerprint(sim: &Sim<'_>, observed: &monitor::Observations) -> String {
 
 /// Steps the simulation until all clients have finished or an invariant is violated.
 fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil::Result {
-    let (mut phase_start, mut quiet_since, mut serving) = (Duration::ZERO, None, BTreeMap::new());
+    let mut phase_start = Duration::ZERO;
+    let mut quiet_since = None;
+    let mut serving = BTreeMap::new();
     for tick in 0u64.. {
         let now = sim.elapsed();
         system::set_elapsed(now);
         let phase = shared.phase.get();
         if now - phase_start > PHASE_TIMEOUT {
-            let (observed, done) = (shared.observed.borrow(), &injector.done);
+            let observed = shared.observed.borrow();
+            let done = &injector.done;
             let shards = observed.job.as_ref().map(|job| &job.shards);
             shared.report_violation(
                 "the cluster recovers",

@@ -61,7 +61,8 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
 
 impl Tuner {
     async fn join(shared: &Shared) -> Result<Self, Error> {
-        let (job, options) = (Job::Create(cluster::job(shared)), SessionOptions::worker("tuner"));
+        let job = Job::Create(cluster::job(shared));
+        let options = SessionOptions::worker("tuner");
         let session = Session::open(&cluster::coordinators(), &job, options).await?;
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
         let shape = Shape::Table(TableSpec::new(1, Init::Zeros, TABLE_NAME));
@@ -73,7 +74,8 @@ impl Tuner {
 
     async fn change_optimizer(&mut self, rng: &mut Rng) -> Result<(), Error> {
         let was_adagrad = matches!(self.optimizer.rule, Rule::Adagrad(_));
-        let (learning_rate, switch) = (rng.choose(&[0.25, 0.5, 1.0]), rng.below(3) == 0);
+        let learning_rate = rng.choose(&[0.25, 0.5, 1.0]);
+        let switch = rng.below(3) == 0;
         let mut optimizer: OptimizerSpec = if was_adagrad == switch {
             Sgd { learning_rate }.into()
         } else {
@@ -108,7 +110,8 @@ impl Tuner {
     async fn import(&mut self, rng: &mut Rng) -> Result<(), Error> {
         let mut keys = KEYS;
         rng.shuffle(&mut keys);
-        let (keys, values) = (&keys[..3], [(); 3].map(|()| rng.below(100) as f32));
+        let keys = &keys[..3];
+        let values = [(); 3].map(|()| rng.below(100) as f32);
         let content = Content::Weights;
         let assignment = Assignment { variable: self.variable, keys, values: &values, content };
         self.session.assign(assignment).await?;
@@ -118,7 +121,8 @@ impl Tuner {
 
     /// Pushes a gradient of 1 for every row, with the learning rate multiplied by `scale`.
     async fn push(&mut self, scale: f32) -> Result<(), Error> {
-        let (variable, gradients) = (self.variable, (&[1.0; KEYS.len()]).into());
+        let variable = self.variable;
+        let gradients = (&[1.0; KEYS.len()]).into();
         let rows = vec![RowGradients { variable, keys: &KEYS, gradients }];
         let batch =
             PushBatch { rows, lr_scales: [(variable, scale)].into(), ..PushBatch::default() };

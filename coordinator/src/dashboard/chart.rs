@@ -57,7 +57,8 @@ impl Chart<'_, 1> {
     pub(super) fn by_step(&self, curve: &Curve) -> Html {
         let points = curve.points.iter().map(|(step, value)| (*step as f64, [*value]));
         let points: Vec<_> = points.collect();
-        let (first, last) = (points.first().map_or(0.0, |it| it.0), points.last().map(|it| it.0));
+        let first = points.first().map_or(0.0, |it| it.0);
+        let last = points.last().map(|it| it.0);
         let last = last.unwrap_or(0.0);
         // A coordinator that started late in a run has only the end of the curve.
         let first = if last - first > 0.1 * last && first > 0.5 * last { first } else { 0.0 };
@@ -128,7 +129,8 @@ impl<const N: usize> Chart<'_, N> {
             let mut mesh = chart.configure_mesh();
             mesh.disable_x_mesh().max_light_lines(0).set_all_tick_mark_size(3);
             mesh.x_labels(6).y_labels(5).label_style(("sans-serif", 13));
-            let (x_label, y_label) = (|x: &f64| axis.label(*x), |y: &f64| (self.format)(*y));
+            let x_label = |x: &f64| axis.label(*x);
+            let y_label = |y: &f64| (self.format)(*y);
             mesh.x_label_formatter(&x_label).y_label_formatter(&y_label).draw()?;
             for (line, (_, (_, color))) in self.lines.iter().enumerate() {
                 for run in points.split(|(_, values)| !values[line].is_finite()) {

@@ -107,11 +107,14 @@ fn every_name_and_parameter_is_escaped() {
     cluster.members = vec![v1::MemberView { address: EVIL.into(), ..Default::default() }];
     view(&mut cluster).spec.as_mut().unwrap().name = EVIL.into();
     cluster.jobs[0].sessions[0].name = EVIL.into();
-    let (uri, checkpoint, error) = (EVIL.into(), EVIL.into(), EVIL.into());
+    let uri = EVIL.into();
+    let checkpoint = EVIL.into();
+    let error = EVIL.into();
     let failed = Some(v1::EndedCheckpoint { uri, checkpoint, error, ..Default::default() });
     cluster.jobs[0].checkpoints = Some(v1::JobCheckpoints { failed, ..Default::default() });
     validate(&mut cluster, EVIL, 1, 0.5);
-    let (kind, text) = (EVIL.into(), EVIL.into());
+    let kind = EVIL.into();
+    let text = EVIL.into();
     let event = v1::ClusterEvent { at_ms: u64::MAX, kind, text, ..Default::default() };
     let mut model = Model { cluster: EVIL.into(), ..Model::default() };
     model.record(0, Ok((cluster, vec![event])));

@@ -40,7 +40,8 @@ impl ClusterHeadroom {
     #[must_use]
     pub fn new(cluster: &Cluster, liveness: &Liveness) -> Self {
         let mut headroom = ClusterHeadroom::default();
-        let (mut assigned, mut incoming) = (BTreeMap::new(), BTreeMap::new());
+        let mut assigned = BTreeMap::new();
+        let mut incoming = BTreeMap::new();
         for (job, shard, _, route) in cluster.routes() {
             let report = liveness.last_report(job, shard);
             let restore = cluster.job(job).and_then(|job| job.view.requests.restore_of(shard));
@@ -156,7 +157,8 @@ mod tests {
 
     impl Fixture {
         fn new(replicas: u32) -> Self {
-            let (state, liveness) = (State::default(), Mutex::new(Liveness::new(Instant::now())));
+            let state = State::default();
+            let liveness = Mutex::new(Liveness::new(Instant::now()));
             let mut fixture = Fixture { state, index: 0, liveness, servers: Vec::new() };
             fixture.register();
             fixture.register();
@@ -215,7 +217,8 @@ mod tests {
         let mut fixture = Fixture::new(1);
         fixture.load(2, capacity(2 * BYTES));
         let to = fixture.evacuated_to();
-        let (second, third) = (fixture.servers[1], fixture.servers[2]);
+        let second = fixture.servers[1];
+        let third = fixture.servers[2];
         assert_eq!(to.len(), 4, "the second server has no limit");
         assert_eq!(to.iter().filter(|to| **to == third).count(), 2);
         // The second server already has four shards.
@@ -258,7 +261,8 @@ mod tests {
     fn planned_and_moving_replicas_reserve_capacity() {
         let mut fixture = Fixture::new(1);
         fixture.load(2, capacity(BYTES));
-        let (third, mut headroom) = (fixture.servers[2], fixture.headroom());
+        let third = fixture.servers[2];
+        let mut headroom = fixture.headroom();
         assert_eq!(headroom.fits(third, JOB, ShardId(0)), Ok(()));
         headroom.reserve(third, JOB, ShardId(0));
         assert!(!headroom.blocked());

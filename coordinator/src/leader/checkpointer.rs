@@ -79,9 +79,11 @@ type Completed = Mutex<BTreeMap<(JobId, String), CheckpointName>>;
 
 /// Starts and completes checkpoints whenever this member is the leader, until `stop` is canceled.
 pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: CancellationToken) {
-    let (mut jobs, mut seen) = (KeyedTasks::new(), Observations::default());
+    let mut jobs = KeyedTasks::new();
+    let mut seen = Observations::default();
     // Retention has its own tasks, because a slow store can keep it busy for minutes.
-    let (mut retention, completed) = (KeyedTasks::new(), Arc::new(Completed::default()));
+    let mut retention = KeyedTasks::new();
+    let completed = Arc::new(Completed::default());
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -120,7 +122,8 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
             let task_queue = cluster.task_queues.get(&id).map(AsRef::as_ref);
             let due = due(job, task_queue, (unix_ms(), known), (clock, shard_bytes));
             let Some(due) = due.or_else(|| refused.map(|_| Action::Abort)) else { continue };
-            let (handle, liveness) = (handle.clone(), Arc::clone(&liveness));
+            let handle = handle.clone();
+            let liveness = Arc::clone(&liveness);
             let completed = Arc::clone(&completed);
             jobs.spawn(id, async move {
                 let done = execute(&handle, (&liveness, &completed), id, (due, known), clock);
@@ -275,7 +278,8 @@ async fn execute(
         }
         Action::Abort => {
             let Some(open) = &job.checkpoints.open else { return Ok(()) };
-            let (awaited, shards) = (job.awaited(), missing(open, job.view.spec.shards));
+            let awaited = job.awaited();
+            let shards = missing(open, job.view.spec.shards);
             let refused = refusal(&liveness.lock(), job);
             let error = if let Some(problem) = refused {
                 problem
@@ -507,7 +511,8 @@ async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(),
     {
         return Ok(());
     }
-    let (bytes, rows) = (manifest.bytes(), manifest.rows());
+    let bytes = manifest.bytes();
+    let rows = manifest.rows();
     info!(job = %id, checkpoint = %manifest.checkpoint, bytes, rows, "checkpoint complete");
     completed.lock().insert((id, uri.clone()), manifest.checkpoint);
     Ok(())
@@ -702,8 +707,8 @@ pub async fn restore(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
-    let (mut variables, mut consistency) =
-        (manifest.variables.clone(), manifest.consistency.clone());
+    let mut variables = manifest.variables.clone();
+    let mut consistency = manifest.consistency.clone();
     let task_queue = if keep_task_queue {
         let cluster = handle.read().await?;
         let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);

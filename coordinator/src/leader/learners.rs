@@ -86,7 +86,8 @@ pub fn plan(
                 taken.replicas += 1;
                 headroom.reserve(server, id, shard);
             }
-            let (epoch, set_version) = (route.epoch, route.set_version);
+            let epoch = route.epoch;
+            let set_version = route.set_version;
             learners.push(LearnerAssignment { job: id, shard, epoch, set_version, server });
             busy.count(&ShardRoute { learner: Some(server), ..route.clone() });
             if learners.len() == LIST_MAX {

@@ -114,7 +114,8 @@ impl Liveness {
         let servers = cluster.nodes.values().map(|node| node.view.server);
         let servers =
             servers.map(|server| (server, last_heartbeat(server).unwrap_or(unknown))).collect();
-        let (last_heartbeat, checked) = (std::mem::take(&mut self.last_heartbeat), self.checked);
+        let last_heartbeat = std::mem::take(&mut self.last_heartbeat);
+        let checked = self.checked;
         *self = Liveness { term, since, checked, servers, last_heartbeat, ..Liveness::new(now) };
     }
 
@@ -294,7 +295,8 @@ impl Liveness {
         };
         self.sessions.retain(|session, renewal| is_open(renewal.job, *session));
         self.reports.retain(|(job, _), _| cluster.jobs.contains_key(job));
-        let (since, sessions_since) = (self.since, self.sessions_since);
+        let since = self.since;
+        let sessions_since = self.sessions_since;
         let unresponsive =
             |last_heartbeat: Instant, since, timeout| now - last_heartbeat.max(since) > timeout;
         let alive = cluster.nodes.values().filter(|node| node.view.alive);

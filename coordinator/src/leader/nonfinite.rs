@@ -71,7 +71,8 @@ pub(super) async fn evict(
     limit: u32,
     metrics: &ClusterMetrics,
 ) {
-    let (cluster, mut evictions) = (handle.cluster(), Vec::new());
+    let cluster = handle.cluster();
+    let mut evictions = Vec::new();
     liveness.lock().nonfinite.0.retain(|&(id, session), steps| {
         let job = cluster.job(id).filter(|job| job.sessions.contains_key(&session));
         let Some(job) = job else { return false };

@@ -127,7 +127,8 @@ mod tests {
 
     #[tokio::test]
     async fn clones_share_the_promotion_rate_limit() {
-        let (limiter, now) = (PromotionLimiter::default(), Instant::now());
+        let limiter = PromotionLimiter::default();
+        let now = Instant::now();
         let other = limiter.clone();
         assert_eq!([limiter.next(now), other.next(now)], [now, now + BATCH_INTERVAL]);
         assert_eq!(limiter.next(now + BATCH_INTERVAL / 2), now + 2 * BATCH_INTERVAL);

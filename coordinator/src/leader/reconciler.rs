@@ -101,14 +101,16 @@ pub async fn run(
     let shorter = timeouts.failure.min(timeouts.session);
     let mut checks = tokio::time::interval((shorter / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut observed, mut planned) = (None, None);
+    let mut observed = None;
+    let mut planned = None;
     let mut tried = BTreeMap::new();
     let mut load_checks = LoadChecks { term: None, last: Instant::now(), uneven: 0 };
     let mut detector = FailureDetector::new(&handle, &liveness, timeouts, &metrics);
     // Placements share a rate limit with operator requests, so they run in the background to avoid
     // delaying failure detection.
     let mut placing = KeyedTasks::new();
-    let (mut commits, mut transferring) = (handle.watch_cluster(), false);
+    let mut commits = handle.watch_cluster();
+    let mut transferring = false;
     loop {
         // A commit may have ended a transfer, and the next one should not wait for a tick.
         let commit = async {
@@ -120,7 +122,8 @@ pub async fn run(
             Ok(()) = commit, if transferring => {}
             () = stop.cancelled() => return,
         }
-        let (status, cluster) = (handle.status(), handle.cluster());
+        let status = handle.status();
+        let cluster = handle.cluster();
         if observed.replace(cluster.version) != Some(cluster.version) {
             metrics.observe(&cluster);
         }
@@ -302,7 +305,8 @@ mod tests {
             let route =
                 fixture.state.cluster().job(one.job).and_then(|job| job.view.route(one.shard));
             let route = route.expect("shard exists");
-            let (epoch, set_version) = (route.epoch, route.set_version);
+            let epoch = route.epoch;
+            let set_version = route.set_version;
             fixture.apply(Command::Place(vec![Placement {
                 epoch,
                 set_version,

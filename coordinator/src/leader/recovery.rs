@@ -89,7 +89,8 @@ pub async fn run(handle: Handle, timeouts: RecoveryTimeouts, stop: CancellationT
         }
         last_errors.lock().retain(|job, _| ready.contains_key(job));
         for (job, lost) in ready {
-            let (handle, last_errors) = (handle.clone(), last_errors.clone());
+            let handle = handle.clone();
+            let last_errors = last_errors.clone();
             jobs.spawn(job, async move {
                 let Err(error) = roll_back(&handle, job, &lost).await else { return };
                 let error = error.to_string();

@@ -101,7 +101,8 @@ pub(super) async fn ask_servers(
         return Ok(());
     }
     let id = RandomState::new().hash_one(&check.uri);
-    let (_withdrawal, started) = (Withdrawal(liveness, id), Instant::now());
+    let _withdrawal = Withdrawal(liveness, id);
+    let started = Instant::now();
     while started.elapsed() < TIMEOUT {
         // Only the leader receives answers.
         let cluster = match handle.status().is_leader() {

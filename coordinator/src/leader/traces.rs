@@ -40,7 +40,8 @@ impl Traces {
 
     /// Follows the committed state until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut clusters, mut status) = (self.handle.watch_cluster(), self.handle.watch_status());
+        let mut clusters = self.handle.watch_cluster();
+        let mut status = self.handle.watch_status();
         loop {
             self.observe();
             tokio::select! {
@@ -64,7 +65,8 @@ impl Traces {
 
     fn observe(&self) {
         let mut open = self.open.lock();
-        let (status, cluster) = (self.handle.status(), self.handle.cluster());
+        let status = self.handle.status();
+        let cluster = self.handle.cluster();
         // A member that is not ready is replaying operations that have long ended.
         let seen = std::mem::replace(&mut open.seen, status.ready.then(|| Arc::clone(&cluster)));
         match seen.filter(|_| status.is_leader()) {
@@ -166,7 +168,8 @@ impl Open {
     }
 
     fn follow_checkpoint(&mut self, job: &Job) {
-        let (id, spec) = (job.view.job, job.view.requests.checkpoint.as_ref());
+        let id = job.view.job;
+        let spec = job.view.requests.checkpoint.as_ref();
         let mut open = self.checkpoints.remove(&id);
         let has_ended = |name: &String| spec.is_none_or(|spec| spec.checkpoint != *name);
         if let Some((name, Operation { span, .. })) = &open.take_if(|(name, _)| has_ended(name)) {

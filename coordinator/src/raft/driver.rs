@@ -374,7 +374,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             return Ok(());
         }
         let me = self.options.id;
-        let (term, founding) = (raft.term, raft.term == 0);
+        let term = raft.term;
+        let founding = raft.term == 0;
         // This member may already have voted in this term, so record the vote as cast.
         let vote = if founding { 0 } else { me };
         self.node.mut_store().admit(HardState { term, vote, commit, ..HardState::default() })?;
@@ -427,7 +428,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                     return Err(Fatal::LogLost { acknowledged: message.commit, last_index });
                 }
                 if !current || self.leader().is_some() {
-                    let (source, commit) = (message.from, message.commit);
+                    let source = message.from;
+                    let commit = message.commit;
                     warn!(
                         source,
                         commit,
@@ -532,7 +534,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let (target, kind) = (message.to, message.get_msg_type());
+            let target = message.to;
+            let kind = message.get_msg_type();
             if !self.outbox.send(message) {
                 self.node.report_unreachable(target);
                 if kind == MessageType::MsgSnapshot {
@@ -612,7 +615,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
 
     fn compact(&mut self) -> Result<(), Fatal> {
         let Options { compact_entries, compact_bytes, keep_entries, .. } = self.options;
-        let (index, log) = (self.applied, self.node.store());
+        let index = self.applied;
+        let log = self.node.store();
         let since = index - log.snapshot_index();
         let large = log.entries_bytes() > compact_bytes;
         let due = since >= compact_entries || large || self.snapshot_due;
@@ -635,7 +639,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
 
     fn publish(&mut self) {
         let raft = &self.node.raft;
-        let (leader, commit) = (self.leader(), raft.raft_log.committed);
+        let leader = self.leader();
+        let commit = raft.raft_log.committed;
         let current = self.group_health();
         let mut members: Vec<Member> = (raft.prs().iter())
             .map(|(&id, progress)| Member {

@@ -60,7 +60,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
     /// change. Only this member could have added `other`, so it must have done so with another
     /// directory.
     pub(super) fn lost_directory_error(&self, other: u64) -> Option<String> {
-        let (me, image) = (self.options.id, self.node.store().image());
+        let me = self.options.id;
+        let image = self.node.store().image();
         let alone = image.identity.as_ref().is_some_and(|identity| identity.voters == [me]);
         let changed = self.state.cluster().members.version > 0;
         if !alone || changed || other == me {
@@ -85,7 +86,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
     /// would never find out. While it receives no messages, it sends a no-op once per election
     /// timeout, which the others reject if it was removed.
     pub(super) fn probe_membership(&mut self) {
-        let (me, raft) = (self.options.id, &self.node.raft);
+        let me = self.options.id;
+        let raft = &self.node.raft;
         let due = self.ticks.is_multiple_of(self.options.election_ticks as u64);
         if !due
             || raft.promotable()
@@ -105,7 +107,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
     /// Returns the voters, learners and reachable members as seen by this member.
     pub(super) fn group_health(&self) -> GroupHealth {
         let members = self.node.raft.prs().conf().to_conf_state();
-        let (me, election_ticks) = (self.options.id, self.options.election_ticks as u64);
+        let me = self.options.id;
+        let election_ticks = self.options.election_ticks as u64;
         let late = |at: u64| self.ticks - at > election_ticks;
         let reachable = self.last_contact.iter().filter(|&(_, &at)| !late(at)).map(|(&id, _)| id);
         GroupHealth {
@@ -170,7 +173,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if !self.accepts_changes() {
             return Err(Error::Overloaded);
         }
-        let (members, me) = (self.members(), self.options.id);
+        let members = self.members();
+        let me = self.options.id;
         let due = match kind {
             MembershipRequestKind::Add(id, address) => members.may_add(id, &address)?,
             MembershipRequestKind::Remove(id) => match members.may_remove(id, &self.group_health())

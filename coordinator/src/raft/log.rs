@@ -175,11 +175,13 @@ impl<D: Disk> Log<D> {
         match &image.identity {
             Some(found) if found == identity => {}
             Some(found) => {
-                let (found, expected) = (found.clone(), identity.clone());
+                let found = found.clone();
+                let expected = identity.clone();
                 return Err(Error::IdentityMismatch { found, expected });
             }
             None => {
-                let (identity, admission) = (Some(identity), Some(fresh));
+                let identity = Some(identity);
+                let admission = Some(fresh);
                 disk.write(&Change { identity, admission, sync: true, ..Change::default() })?;
                 (image.identity, image.admission) = (identity.cloned(), fresh);
             }

@@ -139,7 +139,8 @@ impl PeerTransport {
         }
         let client = client(channel(address)?);
         let Group { cluster, me, address, .. } = self.group.clone();
-        let (directory_id, handle) = (self.directory_id, self.handle.clone());
+        let directory_id = self.directory_id;
+        let handle = self.handle.clone();
         let connection = PeerConnection {
             cluster,
             source: me,
@@ -158,7 +159,8 @@ impl PeerTransport {
 
     /// Updates the connections after each membership change, until the process stops.
     async fn watch_membership(self) {
-        let (mut clusters, stop) = (self.handle.watch_cluster(), self.shutdown.token());
+        let mut clusters = self.handle.watch_cluster();
+        let stop = self.shutdown.token();
         let mut known = 0;
         loop {
             let cluster = clusters.borrow_and_update().clone();
@@ -436,7 +438,8 @@ impl Raft for Receiver {
         };
         let members = group.current_members(&handle.cluster()).list.into_iter();
         let members = members.map(|(id, member)| v1::GroupMember { id, address: member.address });
-        let (founders, members) = (group.founders.clone(), members.collect());
+        let founders = group.founders.clone();
+        let members = members.collect();
         Ok(Response::new(v1::JoinResponse { member, initial_members: founders, members }))
     }
 }

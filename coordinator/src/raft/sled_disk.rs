@@ -261,7 +261,8 @@ impl Disk for SledDisk {
         let mut put = |key: &[u8], value: &[u8]| batch.insert(key, seal(key, value));
         put(b"w", &number);
         if let Some(Identity { cluster, member, voters }) = change.identity {
-            let (cluster, voters) = (cluster.clone(), voters.clone());
+            let cluster = cluster.clone();
+            let voters = voters.clone();
             put(b"i", &IdentityRecord { cluster, member: *member, voters }.encode_to_vec());
         }
         if let Some(Admission { directory_id, joining }) = change.admission {

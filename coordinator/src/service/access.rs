@@ -15,11 +15,13 @@ impl Service {
         request: Request<T>,
         job_of: fn(&T) -> u64,
     ) -> Result<T, Status> {
-        let (caller, message) = (Caller::of(&request), request.into_inner());
+        let caller = Caller::of(&request);
+        let message = request.into_inner();
         if !caller.is_limited() {
             return Ok(message);
         }
-        let (id, mut cluster) = (JobId(job_of(&message)), self.handle.cluster());
+        let id = JobId(job_of(&message));
+        let mut cluster = self.handle.cluster();
         if id.0 > cluster.last_job {
             cluster = self.read().await?;
         }

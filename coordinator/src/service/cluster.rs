@@ -64,8 +64,8 @@ impl Service {
             let routes = (0..).map(ShardId).zip(&job.view.shards);
             let view = convert::job_view(&job.view, routes.filter(is_down));
             let view = Some(v1::JobView { sessions: None, ..view });
-            let (task_queue, liveness) =
-                (cluster.task_queues.get(&job.view.job), self.liveness.lock());
+            let task_queue = cluster.task_queues.get(&job.view.job);
+            let liveness = self.liveness.lock();
             let mut status = v1::JobStatus { view, ..summary(job, task_queue, &liveness) };
             if job.view.requests.restore.is_some() {
                 let loaded = reports(job, &liveness).filter(|report| report.last_lsn > 0);

@@ -17,8 +17,8 @@ pub struct MembershipGuard(pub(super) Handle);
 
 impl Interceptor for MembershipGuard {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let (known, own) =
-            (group::membership_version(request.metadata())?, self.0.cluster().members.version);
+        let known = group::membership_version(request.metadata())?;
+        let own = self.0.cluster().members.version;
         if own < known {
             return Err(Status::unavailable(format!(
                 "the coordinator membership changed at log index {known}, but this coordinator \

@@ -29,7 +29,8 @@ impl Service {
         &self,
         request: v1::AdvanceTaskQueueRequest,
     ) -> Result<v1::AdvanceTaskQueueResponse, Status> {
-        let (job, session) = (command::job(request.job)?, command::session(request.session)?);
+        let job = command::job(request.job)?;
+        let session = command::session(request.session)?;
         let advance = Advance::try_from(request.clone())?;
         let task_request = TaskRequest { job, session, generation: request.generation, advance };
         let wait = Duration::from_millis(request.wait_ms);

@@ -173,7 +173,8 @@ impl State {
         } = job_restore;
         let same = self.cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
         if let Some(job) = same {
-            let (view, restored_from) = (&job.view, &job.view.requests.restore);
+            let view = &job.view;
+            let restored_from = &job.view.requests.restore;
             // Treat a retry after a lost response as success. If the job has since been used or has
             // lost a shard, a replace request restores it again.
             let untouched = job.sessions.is_empty()

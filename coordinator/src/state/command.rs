@@ -294,7 +294,8 @@ impl TryFrom<ShardRecoveryEntry> for ShardRecovery {
 
     fn try_from(entry: ShardRecoveryEntry) -> Result<Self, Invalid> {
         let server = convert::server("server", entry.server)?;
-        let (shard, epoch) = (ShardId(entry.shard), PrimaryEpoch(entry.epoch));
+        let shard = ShardId(entry.shard);
+        let epoch = PrimaryEpoch(entry.epoch);
         Ok(ShardRecovery { shard, epoch, server, marked_dead_at: entry.marked_dead_at })
     }
 }
@@ -479,7 +480,8 @@ impl Command {
     pub fn decode(bytes: &[u8]) -> Result<(Command, u64, String), Invalid> {
         let logged = LoggedCommand::decode(bytes);
         let logged = logged.map_err(|error| Invalid::new("command", error.to_string()))?;
-        let (at_ms, caller) = (logged.at_ms, logged.caller.clone());
+        let at_ms = logged.at_ms;
+        let caller = logged.caller.clone();
         Ok((logged.try_into()?, at_ms, caller))
     }
 }
@@ -527,7 +529,8 @@ impl TryFrom<Body> for Command {
                 Command::LabelJob(id, LabelChange { key, value, expected })
             }
             Body::OpenSession(request) => {
-                let (id, kind) = (job(request.job)?, request.kind());
+                let id = job(request.job)?;
+                let kind = request.kind();
                 if kind == v1::SessionKind::Unspecified {
                     return Err(Invalid::new("kind", "is missing or unknown"));
                 }
@@ -599,7 +602,8 @@ impl TryFrom<Body> for Command {
                 Command::DefineTaskQueue(job(id)?, session(one)?, plan)
             }
             Body::AdvanceTaskQueue(request) => {
-                let (id, one) = (job(request.job)?, session(request.session)?);
+                let id = job(request.job)?;
+                let one = session(request.session)?;
                 Command::AdvanceTaskQueue(id, one, request.generation, request.try_into()?)
             }
             Body::SetConsistency(request) => {
@@ -748,7 +752,8 @@ impl TryFrom<RollbackShards> for RollbackPlan {
         let shards = shards.into_iter().map(ShardRecovery::try_from).collect::<Result<_, _>>()?;
         let from = Rollback { uri, job: job_name, checkpoint, shards: BTreeMap::new() };
         let initialized = initialized.into_iter().map(VariableId).collect();
-        let (job, epoch_min) = (job(id)?, PrimaryEpoch(epoch_min));
+        let job = job(id)?;
+        let epoch_min = PrimaryEpoch(epoch_min);
         let task_queue = task_queue.map(TaskQueue::try_from).transpose()?;
         Ok(RollbackPlan { job, from, epoch_min, shards, labels, initialized, task_queue })
     }

@@ -30,7 +30,8 @@ impl State {
         if view.consistency == wanted {
             return Ok(Reply::ViewVersion(view.version));
         }
-        let (name, was) = (view.spec.name.clone(), view.consistency.to_string());
+        let name = view.spec.name.clone();
+        let was = view.consistency.to_string();
         self.record_event(
             "consistency",
             format!("job {name}: consistency changed from {was} to {wanted}"),

@@ -62,16 +62,20 @@ impl State {
         let name = |job: &JobId| self.cluster.job(*job).map(|job| &job.view.spec.name);
         Some(match command {
             Command::BeginCheckpoint(start) => {
-                let (job, spec) = (name(&start.job)?, &start.request);
-                let (checkpoint, uri) = (&spec.checkpoint, &spec.uri);
+                let job = name(&start.job)?;
+                let spec = &start.request;
+                let checkpoint = &spec.checkpoint;
+                let uri = &spec.uri;
                 ("checkpoint", format!("checkpoint {checkpoint} of job {job} started in {uri}"))
             }
             Command::ScheduleCheckpoints(job, _) => {
                 ("checkpoint", format!("checkpoint schedule of job {} changed", name(job)?))
             }
             Command::RestoreJob(restore) => {
-                let (job, spec) = (&restore.spec.name, &restore.request);
-                let (checkpoint, uri) = (&spec.checkpoint, &spec.uri);
+                let job = &restore.spec.name;
+                let spec = &restore.request;
+                let checkpoint = &spec.checkpoint;
+                let uri = &spec.uri;
                 ("job", format!("job {job} restored from checkpoint {checkpoint} in {uri}"))
             }
             Command::LabelJob(job, change) => {
@@ -95,7 +99,8 @@ impl State {
         let is_boundary = |end: &usize| text.is_char_boundary(*end);
         let end = (0..=text.len().min(TEXT_BYTES_MAX)).rev().find(is_boundary);
         text.truncate(end.unwrap_or(0));
-        let (version, at_ms) = (self.cluster.version, self.now_ms);
+        let version = self.cluster.version;
+        let at_ms = self.now_ms;
         let events = Arc::make_mut(&mut self.cluster.events);
         if events.len() == EVENTS_MAX {
             events.pop_front();

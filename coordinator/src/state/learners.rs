@@ -53,7 +53,8 @@ impl State {
             replacing.extend(Some(assignment.server).filter(|_| !moves));
         }
         if !replacing.is_empty() {
-            let (count, to) = (replacing.len(), self.cluster.tally(replacing));
+            let count = replacing.len();
+            let to = self.cluster.tally(replacing);
             let text = format!(
                 "re-replicating {count} under-replicated shard(s) to the servers with free \
                  capacity and the fewest replicas: {to}"

@@ -198,7 +198,8 @@ impl State {
             return Ok(Reply::Done);
         }
         let version = self.cluster.version;
-        let (count, name) = (routes.len(), job.view.spec.name.clone());
+        let count = routes.len();
+        let name = job.view.spec.name.clone();
         let text = format!(
             "rolled back {count} lost shard(s) of job {name} to checkpoint {}",
             from.checkpoint

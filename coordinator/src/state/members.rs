@@ -257,7 +257,8 @@ impl State {
         let text = match change {
             MemberChange::Add(id, address) => {
                 members.last = members.last.max(*id);
-                let (address, known) = (address.clone(), members.list.get(id));
+                let address = address.clone();
+                let known = members.list.get(id);
                 let member = Member { address, ..known.cloned().unwrap_or_default() };
                 let text = format!(
                     "member {id} added at {} as a learner; it becomes a voter once it has caught \

@@ -53,7 +53,8 @@ impl Placement {
         action: PlacementAction,
         reason: &str,
     ) -> Self {
-        let (epoch, set_version) = (route.epoch, route.set_version);
+        let epoch = route.epoch;
+        let set_version = route.set_version;
         Placement { job, shard, epoch, set_version, action, reason: reason.into() }
     }
 }
@@ -143,7 +144,8 @@ impl State {
         for placement in placements {
             let Placement { job, shard, action, .. } = placement;
             let Some(view) = self.cluster.job(job).map(|job| &job.view) else { continue };
-            let (route, replicas) = (view.route(shard), view.spec.replicas);
+            let route = view.route(shard);
+            let replicas = view.spec.replicas;
             let based_on = (placement.epoch, placement.set_version);
             let Some(route) = route.filter(|route| (route.epoch, route.set_version) == based_on)
             else {
@@ -196,7 +198,8 @@ impl State {
         let node = Arc::make_mut(entry);
         (node.view.admission, node.version) = (admission, version);
         node.view.drain_deadline_ms = None;
-        let (server, name) = (node.view.server, node.view.name.clone());
+        let server = node.view.server;
+        let name = node.view.name.clone();
         let now = match admission {
             Admission::Open => "uncordoned: it accepts replicas again",
             Admission::Cordoned => "cordoned: it accepts no new replicas",
@@ -246,7 +249,8 @@ impl State {
         let Some(node) = self.cluster.nodes.get(&id) else {
             return Err(Rejection::NotFound(format!("there is no node {id}")));
         };
-        let (alive, name) = (node.view.alive, node.view.name.clone());
+        let alive = node.view.alive;
+        let name = node.view.name.clone();
         let reject = |problem: String| Err(Rejection::FailedPrecondition(problem));
         let routes = self.cluster.routes();
         let replica_count = routes

@@ -13,7 +13,8 @@ impl State {
     pub(super) fn set_optimizers(&mut self, id: JobId, changed: Vec<Variable>) -> Outcome {
         let version = self.cluster.version;
         let view = &self.job(id)?.view;
-        let (name, mut variables) = (view.spec.name.clone(), view.variables.clone());
+        let name = view.spec.name.clone();
+        let mut variables = view.variables.clone();
         let mut changes = Vec::new();
         for new in changed {
             let known = variables.get_mut((new.id.0 as usize).wrapping_sub(1));

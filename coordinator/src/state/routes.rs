@@ -79,7 +79,8 @@ impl State {
     /// Reconciles all routes after a server's status has changed.
     pub(super) fn reconcile_routes(&mut self) {
         let cluster = self.cluster.clone();
-        let (mut promoted, mut lost) = (Vec::new(), 0);
+        let mut promoted = Vec::new();
+        let mut lost = 0;
         for (&id, job) in &cluster.jobs {
             let mut primaries = BTreeMap::new();
             for primary in job.view.shards.iter().filter_map(|route| route.primary) {
@@ -113,7 +114,8 @@ impl State {
             }
         }
         if !promoted.is_empty() {
-            let (count, to) = (promoted.len(), cluster.tally(promoted));
+            let count = promoted.len();
+            let to = cluster.tally(promoted);
             let text = format!(
                 "failed over {count} shard(s) to the in-sync replicas with the fewest \
                      primaries: {to}"
@@ -137,7 +139,8 @@ impl State {
         let ended = before.moving.filter(|_| route.moving.is_none()).map(|moving| {
             let done = route.in_sync.contains(&moving.to) && !route.in_sync.contains(&moving.from);
             let end = if done { "done" } else { "aborted" };
-            let (from, to) = (cluster.name(moving.from), cluster.name(moving.to));
+            let from = cluster.name(moving.from);
+            let to = cluster.name(moving.to);
             format!("shard {shard} of job {}: move from {from} to {to} {end}", known.spec.name)
         });
         if let Some(text) = ended {
@@ -198,7 +201,8 @@ impl State {
             let stays = || Ok(Reply::InSync { changed: false, route: route.clone() });
             return if change.diverged { stays() } else { self.change_in_sync(change) };
         };
-        let (from, to) = (self.cluster.name(change.primary), self.cluster.name(successor));
+        let from = self.cluster.name(change.primary);
+        let to = self.cluster.name(successor);
         let cause = if change.diverged { "has diverged" } else { "cannot reach its backups" };
         let text = format!(
             "failed over shard {} of job {} from {from} to {to}: {from} {cause}",

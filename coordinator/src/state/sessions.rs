@@ -73,7 +73,8 @@ impl State {
         let Some(Session { name, .. }) = job.sessions.get(&session).map(AsRef::as_ref) else {
             return Ok(Reply::Changed(false));
         };
-        let (name, job_name) = (name.clone(), job.view.spec.name.clone());
+        let name = name.clone();
+        let job_name = job.view.spec.name.clone();
         let why = reason.as_ref().map_or_else(String::new, |reason| format!(" because {reason}"));
         let JobRequests { evicted, eviction_reasons, .. } =
             &mut self.job_mut(id).view_mut().requests;

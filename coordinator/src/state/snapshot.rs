@@ -161,7 +161,8 @@ impl State {
     pub fn restore(bytes: &[u8]) -> Result<State, Invalid> {
         let snapshot =
             Snapshot::decode(bytes).map_err(|error| Invalid::new("snapshot", error.to_string()))?;
-        let (version, lease_ms) = (snapshot.version, snapshot.lease_ms);
+        let version = snapshot.version;
+        let lease_ms = snapshot.lease_ms;
         let deletions = Arc::new(snapshot.deletions.unwrap_or_default().into());
         let mut cluster = Cluster {
             version,

@@ -31,7 +31,8 @@ impl State {
                 return Ok(Reply::Done);
             }
             if !task_queue.is_finished() && !task_queue.is_untouched() {
-                let (epoch, epochs) = (task_queue.epoch() + 1, task_queue.plan().epochs);
+                let epoch = task_queue.epoch() + 1;
+                let epochs = task_queue.plan().epochs;
                 return Err(Rejection::AlreadyExists(format!(
                     "the job is in epoch {epoch} of {epochs} on a different data set: {}",
                     differences.join("; ")

@@ -151,7 +151,8 @@ impl Machine {
 
 /// Returns the registration of server `ps-{number}`.
 pub(crate) fn registration(number: impl Display, request: impl Display) -> Registration {
-    let (name, request_id) = (format!("ps-{number}"), request.to_string());
+    let name = format!("ps-{number}");
+    let request_id = request.to_string();
     Registration { name, address: "host:1".into(), request_id, ..Registration::default() }
 }
 
@@ -163,7 +164,9 @@ fn planned_learners(cluster: &Cluster) -> Vec<LearnerAssignment> {
 /// Returns an in-sync change that is based on `route` and changes nothing.
 fn change_of(shard: ShardId, route: &ShardRoute) -> InSyncChange {
     let ShardRoute { epoch, set_version, .. } = *route;
-    let (primary, add, remove) = (route.primary.unwrap(), Vec::new(), Vec::new());
+    let primary = route.primary.unwrap();
+    let add = Vec::new();
+    let remove = Vec::new();
     InSyncChange { job: JOB, shard, epoch, set_version, primary, add, remove, diverged: false }
 }
 
@@ -194,7 +197,8 @@ fn server(node: u32, incarnation: u64) -> ServerRef {
 #[test]
 fn primary_restart_atomically_promotes_a_backup() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
-    let (primary, backup) = (replica_set[0], replica_set[1]);
+    let primary = replica_set[0];
+    let backup = replica_set[1];
     machine.restart(primary);
     let route = machine.route();
     assert_eq!((route.primary, route.in_sync), (Some(backup), vec![backup]));
@@ -227,7 +231,8 @@ fn restart_of_last_replica_loses_the_shard() {
 #[test]
 fn restart_keeps_node_id_and_increases_incarnation() {
     let mut machine = Machine::default();
-    let (first, other) = (machine.register(0), machine.register(1));
+    let first = machine.register(0);
+    let other = machine.register(1);
     let second = machine.register(0);
     assert_eq!((first, other, second), (server(1, 1), server(2, 2), server(1, 3)));
 }
@@ -241,7 +246,8 @@ fn incarnations_are_not_reused_after_log_loss() {
         machine.state.advance_time(now_ms);
         [0, 1].map(|number| machine.register(number))
     };
-    let (before, after) = (founded_at(5_000), founded_at(6_000));
+    let before = founded_at(5_000);
+    let after = founded_at(6_000);
     assert!(before.iter().all(|old| after.iter().all(|new| old.incarnation < new.incarnation)));
     // Incarnations increase even if time stands still or a leader's clock is behind.
     assert!(before[0].incarnation < before[1].incarnation);
@@ -687,7 +693,8 @@ fn the_blocks_of_all_dense_variables_of_a_job_are_bounded() {
 #[test]
 fn next_session_takes_over_unfinished_initialization() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let (first, second) = (machine.open(JOB), machine.open(JOB));
+    let first = machine.open(JOB);
+    let second = machine.open(JOB);
     assert_eq!(machine.define(first, dense("net")), (first, false));
     assert_eq!(machine.define(second, dense("net")), (first, false));
     let mark = |machine: &mut Machine, session| {

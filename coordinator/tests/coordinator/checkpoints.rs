@@ -81,7 +81,8 @@ impl Fixture {
     async fn report_and_finish(&self, checkpoint: &str) -> v1::EndedCheckpoint {
         let saved =
             v1::ShardSaved { epoch: 1, lsn: SAVED_LSN.0, attempt: ATTEMPT, ..Default::default() };
-        let (job, saved) = (self.job, vec![saved]);
+        let job = self.job;
+        let saved = vec![saved];
         let report = v1::ReportSavedRequest { job, checkpoint: checkpoint.into(), saved };
         self.group.client(1).report_saved(report).await.unwrap();
         eventually("the checkpoint finishes", || async {
@@ -159,7 +160,9 @@ async fn leftovers_are_deleted_even_without_a_schedule() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_is_full_after_its_base_was_deleted() {
     let fixture = Fixture::new().await;
-    let (full, one, two) = (fixture.take().await, fixture.take().await, fixture.take().await);
+    let full = fixture.take().await;
+    let one = fixture.take().await;
+    let two = fixture.take().await;
     assert_eq!([full.chain, one.chain, two.chain], [0, 1, 2]);
     write(&fixture.dir(&full.checkpoint), "deleted", "");
     let next = [fixture.take().await.chain, fixture.take().await.chain];
@@ -184,7 +187,8 @@ async fn restore_fails_if_base_checkpoint_or_store_is_missing() {
         Err(Code::NotFound),
         "an empty store lets the caller start from scratch"
     );
-    let (full, _) = (fixture.take().await, fixture.take().await);
+    let full = fixture.take().await;
+    let _ = fixture.take().await;
     let manifest = fixture.dir(&full.checkpoint).join("manifest.json");
     let text = std::fs::read(&manifest).unwrap();
     std::fs::remove_file(&manifest).unwrap();

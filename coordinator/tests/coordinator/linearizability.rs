@@ -189,7 +189,8 @@ impl Load {
     async fn start(group: &Group) -> Load {
         group.register("ps-0", "").await;
         let job = group.create_job("ctr", 1, 1).await.job;
-        let (answers, stop) = (Arc::<AtomicU64>::default(), CancellationToken::new());
+        let answers = Arc::<AtomicU64>::default();
+        let stop = CancellationToken::new();
         let started = Instant::now();
         let worker = |number| Worker {
             number,

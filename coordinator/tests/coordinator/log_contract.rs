@@ -36,7 +36,8 @@ fn snapshot(index: u64, term: u64, data: &[u8]) -> Snapshot {
 }
 
 fn all<D: Disk>(log: &Log<D>) -> Vec<Entry> {
-    let (first, last) = (log.first_index().unwrap(), log.last_index().unwrap());
+    let first = log.first_index().unwrap();
+    let last = log.last_index().unwrap();
     if first > last {
         return Vec::new();
     }
@@ -324,7 +325,8 @@ fn compacted_log_has_bounded_size() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = directory.open();
     for batch in 0..2 * MAX_BYTES / (BATCH * ENTRY_BYTES) {
-        let (first, last) = (batch * BATCH + 1, (batch + 1) * BATCH);
+        let first = batch * BATCH + 1;
+        let last = (batch + 1) * BATCH;
         let entries: Vec<_> =
             (first..=last).map(|index| entry(index, 1, ENTRY_BYTES as usize)).collect();
         log.persist(&entries, None, true).unwrap();
@@ -358,7 +360,9 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn check_against_model(backend: &impl Backend, steps: &[Step]) {
     let mut model: BTreeMap<u64, Entry> = BTreeMap::new();
-    let (mut first, mut last, mut snapshot) = (1u64, 0u64, 0u64);
+    let mut first = 1u64;
+    let mut last = 0u64;
+    let mut snapshot = 0u64;
     let mut log = Some(backend.open());
     for (term, step) in (1..).zip(steps) {
         match *step {

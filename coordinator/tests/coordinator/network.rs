@@ -126,8 +126,10 @@ impl Network {
     pub fn with_election_ticks(syncs: bool, election_ticks: usize) -> Network {
         let (sender, receiver) = mpsc::unbounded_channel();
         let storage = (1..=3).map(|id| (id, StableStorage::default())).collect();
-        let (members, findings) = (BTreeMap::new(), Arc::default());
-        let (isolated, mute) = (BTreeSet::new(), BTreeSet::new());
+        let members = BTreeMap::new();
+        let findings = Arc::default();
+        let isolated = BTreeSet::new();
+        let mute = BTreeSet::new();
         let mut network = Network {
             isolated,
             mute,
@@ -150,7 +152,8 @@ impl Network {
         let disk = TestDisk { disk: MemDisk::new(&storage), syncs: self.syncs };
         let identity = Identity { cluster: "test".into(), member: id, voters: vec![1, 2, 3] };
         let directory_id = self.directory_ids.get(&id).copied().unwrap_or(0);
-        let (network, findings) = (self.sender.clone(), self.findings.clone());
+        let network = self.sender.clone();
+        let findings = self.findings.clone();
         let outbox = TestOutbox { storage, directory_id, network, findings };
         let options = Options {
             id,

@@ -44,7 +44,8 @@ impl Process {
             assert!(started.elapsed() < DEADLINE, "the process did not exit");
             std::thread::sleep(Duration::from_millis(5));
         };
-        let (mut out, mut err) = (String::new(), String::new());
+        let mut out = String::new();
+        let mut err = String::new();
         self.0.stdout.take().unwrap().read_to_string(&mut out).unwrap();
         self.0.stderr.take().unwrap().read_to_string(&mut err).unwrap();
         (status, out, err)
@@ -84,7 +85,8 @@ fn ready(http: &str) -> String {
 
 #[test]
 fn becomes_ready_serves_metrics_and_exits_on_sigterm() {
-    let (data, http) = (tempfile::tempdir().unwrap(), free_address());
+    let data = tempfile::tempdir().unwrap();
+    let http = free_address();
     let process = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--http", &http]));
     ready(&http);
     let metrics = get(&http, "/metrics").unwrap();
@@ -99,7 +101,9 @@ fn becomes_ready_serves_metrics_and_exits_on_sigterm() {
 
 #[test]
 fn member_waiting_for_peers_exits_cleanly() {
-    let (data, listen, http) = (tempfile::tempdir().unwrap(), free_address(), free_address());
+    let data = tempfile::tempdir().unwrap();
+    let listen = free_address();
+    let http = free_address();
     let peers = format!("1={listen},2={},3={}", free_address(), free_address());
     let mut command = coordinator(data.path(), &listen);
     let process = Process::spawn(command.args(["--id", "1", "--peers", &peers, "--http", &http]));
@@ -114,7 +118,9 @@ fn member_waiting_for_peers_exits_cleanly() {
 
 #[tokio::test]
 async fn stalled_client_does_not_block_shutdown() {
-    let (data, listen, http) = (tempfile::tempdir().unwrap(), free_address(), free_address());
+    let data = tempfile::tempdir().unwrap();
+    let listen = free_address();
+    let http = free_address();
     let process = Process::spawn(coordinator(data.path(), &listen).args(["--http", &http]));
     ready(&http);
     // The client responds to pings, but its flow-control window is zero, so it never receives the
@@ -130,7 +136,8 @@ async fn stalled_client_does_not_block_shutdown() {
 #[tokio::test]
 async fn acknowledged_writes_survive_sigkill() {
     let data = tempfile::tempdir().unwrap();
-    let (listen, http) = (free_address(), free_address());
+    let listen = free_address();
+    let http = free_address();
     let mut last = 0;
     for round in 0..3 {
         let _process = Process::spawn(coordinator(data.path(), &listen).args(["--http", &http]));
@@ -142,7 +149,8 @@ async fn acknowledged_writes_survive_sigkill() {
         assert_eq!((cluster.nodes.len(), newest.unwrap_or(0)), (20 * round, last));
         for number in 0..20 {
             let name = format!("ps-{round}-{number}");
-            let (address, zone) = ("127.0.0.1:9".to_owned(), String::new());
+            let address = "127.0.0.1:9".to_owned();
+            let zone = String::new();
             let request_id = name.clone();
             let request =
                 v1::RegisterServerRequest { name, address, zone, request_id, ..Default::default() };
@@ -164,7 +172,8 @@ fn port_in_use_is_reported() {
 
 #[test]
 fn locked_or_foreign_data_directory_is_reported() {
-    let (data, http) = (tempfile::tempdir().unwrap(), free_address());
+    let data = tempfile::tempdir().unwrap();
+    let http = free_address();
     let first = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--http", &http]));
     ready(&http);
     let second = Process::spawn(&mut coordinator(data.path(), "127.0.0.1:0"));

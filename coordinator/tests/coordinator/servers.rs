@@ -69,8 +69,8 @@ async fn open_session(group: &Group, job: u64) -> v1::OpenSessionResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_server_is_failed_over_and_fenced() {
     let group = Group::start_with(3, short_timeouts).await;
-    let (unresponsive, healthy) =
-        (group.register("ps-0", "").await, group.register("ps-1", "").await);
+    let unresponsive = group.register("ps-0", "").await;
+    let healthy = group.register("ps-1", "").await;
     let _alive = keep_alive(&group, healthy);
     let job = group.create_job("ctr", 4, 2).await;
     let mut events = watch(&group, 1, job.job).await;
@@ -116,7 +116,8 @@ async fn unresponsive_server_is_failed_over_and_fenced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_is_replaced_only_if_unreachable_backup_is_alive() {
     let group = Group::start_with(3, |config| config.heartbeat_ms = 100).await;
-    let (one, two) = (group.register("ps-0", "").await, group.register("ps-1", "").await);
+    let one = group.register("ps-0", "").await;
+    let two = group.register("ps-1", "").await;
     let job = group.create_job("ctr", 2, 2).await;
     let report = async |route: &v1::ShardRoute| {
         let primary = route.primary.expect("the shard has a primary");
@@ -154,7 +155,8 @@ async fn watch_sends_only_what_the_watcher_lacks() {
     let servers = [group.register("ps-0", "").await, group.register("ps-1", "").await];
     let _alive = servers.map(|server| keep_alive(&group, server));
     let created = group.create_job("ctr", 64, 2).await;
-    let (job, first) = (created.job, JobView::try_from(created.clone()).unwrap());
+    let job = created.job;
+    let first = JobView::try_from(created.clone()).unwrap();
     let resume = async |view_version| {
         let request = v1::WatchRequest { job, deltas: true, view_version };
         let events = group.call(async |mut client| client.watch(request).await).await.unwrap();
@@ -168,7 +170,8 @@ async fn watch_sends_only_what_the_watcher_lacks() {
         views.expand(&mut event).unwrap();
         (event.jobs.remove(0), listed)
     };
-    let (mut old_client, mut client) = (watch(&group, 1, job).await, resume(first.version).await);
+    let mut old_client = watch(&group, 1, job).await;
+    let mut client = resume(first.version).await;
     assert_eq!(receive(&mut client).await, (next(&mut old_client).await.jobs.remove(0), vec![]));
 
     for route in &created.shards[5..7] {
@@ -209,7 +212,8 @@ async fn watch_sends_only_what_the_watcher_lacks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn brief_status_lists_only_shards_without_a_live_primary() {
     let group = Group::start_with(1, short_timeouts).await;
-    let (_, healthy) = (group.register("ps-0", "").await, group.register("ps-1", "").await);
+    let _ = group.register("ps-0", "").await;
+    let healthy = group.register("ps-1", "").await;
     let _alive = keep_alive(&group, healthy);
     group.create_job("other", 1, 1).await;
     let mut job = group.create_job("ctr", 4, 1).await;
@@ -293,8 +297,8 @@ async fn session_expires_unless_renewed() {
     let group = Group::start_with(3, short_timeouts).await;
     group.register("ps-0", "").await;
     let job = group.create_job("ctr", 2, 1).await.job;
-    let (unresponsive, renewed) =
-        (open_session(&group, job).await, open_session(&group, job).await);
+    let unresponsive = open_session(&group, job).await;
+    let renewed = open_session(&group, job).await;
     assert_eq!((unresponsive.timeout_ms, unresponsive.nodes.len()), (600, 1));
     let renew = async |session| {
         let request = v1::RenewSessionRequest {

@@ -9,7 +9,8 @@ async fn stray_messages_do_not_crash_a_member() {
     let mut network = Network::new(true);
     network.commit(10).await;
     let leader = network.leader().unwrap();
-    let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let victim = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let term = network.members[&leader].0.status().term;
     network
         .deliver_until(|network| network.members[&victim].0.status().leader == Some(leader))

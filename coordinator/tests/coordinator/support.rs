@@ -41,7 +41,8 @@ impl Link {
         let (up, seen) = watch::channel(true);
         tokio::spawn(async move {
             while let Ok((mut incoming, _)) = listener.accept().await {
-                let (mut seen, target) = (seen.clone(), target.clone());
+                let mut seen = seen.clone();
+                let target = target.clone();
                 tokio::spawn(async move {
                     if !*seen.borrow_and_update() {
                         return;
@@ -130,7 +131,8 @@ impl Group {
 
     fn run(&mut self, id: u64, listener: TcpListener) {
         let member = self.members.get_mut(&id).unwrap();
-        let (node, config) = (Node::default(), member.config.clone());
+        let node = Node::default();
+        let config = member.config.clone();
         let running = node.clone();
         let task = tokio::spawn(async move {
             let result = downpour_coordinator::run(config, listener, running).await;

@@ -439,7 +439,8 @@ impl Catalog {
     ) -> Result<(), Error> {
         let files = chain_files(chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?;
         for (manifest, file) in files {
-            let (reader, meter) = (self.open_file(manifest, shard).await?, tracker.meter());
+            let reader = self.open_file(manifest, shard).await?;
+            let meter = tracker.meter();
             blocking(file.entry.object(shard), move || meter.check(reader)).await?;
         }
         Ok(())
@@ -667,7 +668,8 @@ pub fn chain_files(
             .last()
             .map_or(Lsn::ZERO, |(_, chain_file): &(_, ChainFile)| chain_file.entry.lsn);
         if chain_file.entry.newer_than != before {
-            let (from, name) = (chain_file.entry.newer_than, &chain_file.checkpoint);
+            let from = chain_file.entry.newer_than;
+            let name = &chain_file.checkpoint;
             let problem = format!(
                 "shard {shard} of {name} starts at LSN {from}, but its base ends at {before}"
             );

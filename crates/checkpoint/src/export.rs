@@ -200,7 +200,8 @@ struct Model {
 
 impl Model {
     fn new(manifest: &Manifest, dir: &Path, memory_bytes_max: usize) -> Result<Self, Error> {
-        let (mut sizes, mut dense) = (Vec::new(), BTreeMap::new());
+        let mut sizes = Vec::new();
+        let mut dense = BTreeMap::new();
         for Variable { id, spec, .. } in &manifest.variables {
             match &spec.shape {
                 Shape::Table(table) => sizes.push((id.0, table.dim as usize * FLOAT_BYTES)),
@@ -234,7 +235,8 @@ impl Model {
         let mut tables = Vec::new();
         for Variable { id, spec, .. } in &self.variables {
             let Some(runs) = self.tables.remove(&id.0) else { continue };
-            let (file, rows) = (format!("table-{id}.safetensors"), runs.rows());
+            let file = format!("table-{id}.safetensors");
+            let rows = runs.rows();
             let path = self.dir.join(&file);
             let stored = write_table(&path, runs, self.memory_bytes_max, meter);
             let stored = stored.map_err(io_error(&path))?;
@@ -279,7 +281,8 @@ fn write_table(
     memory_bytes_max: usize,
     meter: &Meter,
 ) -> io::Result<Stored> {
-    let (rows, row_bytes) = (runs.rows(), runs.row_bytes());
+    let rows = runs.rows();
+    let row_bytes = runs.row_bytes();
     let sizes = [KEY_BYTES, row_bytes].map(|bytes| rows * bytes as u64);
     let head = header([
         ("keys", "U64", vec![rows], sizes[0]),
@@ -287,7 +290,8 @@ fn write_table(
     ]);
     let mut offsets = [0, sizes[0]].map(|offset| head.len() as u64 + offset);
     let bytes = offsets[1] + sizes[1];
-    let (file, mut checksum) = (File::create_new(path)?, Checksum::default());
+    let file = File::create_new(path)?;
+    let mut checksum = Checksum::default();
     file.write_all_at(&head, 0)?;
     checksum.update(0, &head);
     std::thread::scope(|scope| {

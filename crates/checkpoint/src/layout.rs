@@ -84,7 +84,8 @@ pub fn columns(variable: &Variable) -> Vec<Column> {
 /// Returns the tensors for the removed keys and the admission counters of the variable with index
 /// `at`, and their lengths. A file omits those of length 0.
 pub(crate) fn key_columns(head: &ShardHeader, at: usize) -> [(Column, u64); 2] {
-    let (name, state) = (&head.variables()[at].spec.name, &head.metadata.variables[at].table);
+    let name = &head.variables()[at].spec.name;
+    let state = &head.metadata.variables[at].table;
     let generations = state.iter().flat_map(|state| &state.counters);
     let written = generations.filter(|generation| generation.lsn > head.newer_than().0);
     [

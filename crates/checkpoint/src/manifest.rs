@@ -260,7 +260,8 @@ impl Manifest {
     pub fn check_header(&self, shard: ShardId, head: &ShardHeader) -> Result<(), Malformed> {
         let entry = self.files.get(shard.0 as usize);
         let entry = entry.ok_or_else(|| Malformed::new("shard", "is not in the manifest"))?;
-        let (owner, variables) = (&head.owner, head.variables());
+        let owner = &head.owner;
+        let variables = head.variables();
         let same_variables = variables.len() <= self.variables.len()
             && self.variables.iter().zip(variables).all(|(now, saved)| {
                 now.is_same_variable(saved)

@@ -128,7 +128,8 @@ pub fn shard_object(shard: ShardId, lsn: Lsn, attempt: u32) -> String {
     if planted(Bug::StaleCheckpoint) {
         return format!("shard-{:05}.safetensors", shard.0);
     }
-    let (epoch, count) = (lsn.epoch(), lsn.count());
+    let epoch = lsn.epoch();
+    let count = lsn.count();
     format!("shard-{:05}.e{epoch}.n{count}.a{attempt}.safetensors", shard.0)
 }
 

@@ -123,7 +123,8 @@ impl ShardReader {
             let of = |left: &&Tensors| matches!(shape(&head, left), Shape::Table(_)) == table;
             left.iter().filter(of).map(|tensors| tensors.entry_count).sum()
         };
-        let (rows, blocks) = (lines(true), lines(false));
+        let rows = lines(true);
+        let blocks = lines(false);
         Ok(ShardReader {
             input,
             header: head,
@@ -243,7 +244,8 @@ impl ShardReader {
         let columns = columns(variable);
         let widths = float_widths(variable, table.dim as usize);
         let stride = widths.iter().sum::<usize>() * FLOAT_BYTES;
-        let (done, expected_rows) = (self.keys.len() as u64, tensors.entry_count);
+        let done = self.keys.len() as u64;
+        let expected_rows = tensors.entry_count;
         let count = (PIECE_BYTES / stride).max(1).min((expected_rows - done) as usize);
         if count == 0 {
             check_unique(&columns[0].name, "key", &mut self.keys)?;
@@ -252,7 +254,8 @@ impl ShardReader {
         let mut column = |index: usize, width: usize| {
             self.input.read(tensors.starts[index] + done * width as u64, count * width)
         };
-        let (keys, lsns) = (column(0, 8)?, column(1, 8)?);
+        let keys = column(0, 8)?;
+        let lsns = column(1, 8)?;
         let is_foreign = is_foreign(&self.header, variable);
         if let Some(key) = tensor_bytes::keys(&keys).find(|&key| is_foreign(key)) {
             let problem = format!("key {key} belongs to another shard");
@@ -279,7 +282,9 @@ impl ShardReader {
             floats
         };
         let variable = variable.id.0;
-        let (keys, lsns, floats) = (keys.into(), lsns.into(), floats.into());
+        let keys = keys.into();
+        let lsns = lsns.into();
+        let floats = floats.into();
         Ok(Some(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats, expected_rows })))
     }
 
@@ -314,7 +319,9 @@ impl ShardReader {
         }
         let variable = variable.id.0;
         self.floats_done += (bytes / FLOAT_BYTES) as u64;
-        let (blocks, lsns, floats) = (vec![block], vec![lsn], floats.into());
+        let blocks = vec![block];
+        let lsns = vec![lsn];
+        let floats = floats.into();
         Ok(Some(Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, lsns, floats })))
     }
 }
@@ -436,7 +443,9 @@ fn check_offsets(mut offsets: Vec<[u64; 2]>, bytes: u64) -> Result<(), Malformed
 
 /// Returns a test for the keys or block ids of `variable` that belong to another shard.
 fn is_foreign(head: &ShardHeader, variable: &Variable) -> impl Fn(u64) -> bool + use<> {
-    let (salt, shards, shard) = (variable.spec.routing_salt(), head.owner.shards, head.owner.shard);
+    let salt = variable.spec.routing_salt();
+    let shards = head.owner.shards;
+    let shard = head.owner.shard;
     move |key| shard_of(key, salt, shards) != shard
 }
 
@@ -468,7 +477,8 @@ fn check_blocks(
 }
 
 fn check_lsns(name: &str, lsns: &[u8], head: &ShardHeader) -> Result<(), Malformed> {
-    let (after, last) = (head.newer_than(), head.lsn());
+    let after = head.newer_than();
+    let last = head.lsn();
     match tensor_bytes::keys(lsns).map(Lsn).find(|&lsn| lsn <= after || lsn > last) {
         Some(lsn) => {
             Err(Malformed::new(name, format!("LSN {lsn} is outside the range ({after}, {last}]")))

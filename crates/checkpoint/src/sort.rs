@@ -42,7 +42,8 @@ pub(crate) struct Unsorted {
 impl Unsorted {
     /// Adds some rows of `piece`, each given by its index and its key.
     pub(crate) fn push(&mut self, piece: Bytes, rows: impl Iterator<Item = (u32, u64)>) {
-        let (number, before) = (self.pieces.len() as u32, self.rows.len());
+        let number = self.pieces.len() as u32;
+        let before = self.rows.len();
         self.rows.extend(rows.map(|(index, key)| (key, number, index)));
         self.bytes += piece.len() + size_of_val(&self.rows[before..]);
         self.pieces.push(piece);
@@ -108,7 +109,8 @@ impl Runs {
         memory_bytes_max: usize,
         mut each: impl FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (file, runs) = (&self.file.file, self.runs.into_inner());
+        let file = &self.file.file;
+        let runs = self.runs.into_inner();
         let record = KEY_BYTES + self.row_bytes;
         let window_bytes = window_bytes(memory_bytes_max, runs.len(), record);
         let run = |(at, rows): (u64, u64)| {
@@ -116,7 +118,8 @@ impl Runs {
             Run { at, end, record, window_bytes, window: Vec::new(), position: 0 }
         };
         let mut runs: Vec<Run> = runs.into_iter().map(run).collect();
-        let (mut next, mut previous) = (BinaryHeap::new(), None);
+        let mut next = BinaryHeap::new();
+        let mut previous = None;
         for (number, run) in runs.iter_mut().enumerate() {
             next.extend(run.key(file)?.map(|key| Reverse((key, number))));
         }

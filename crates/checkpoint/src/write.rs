@@ -96,7 +96,9 @@ fn out_of_order() -> Malformed {
 impl Body {
     /// Lays out the tensors and writes the header.
     fn new(head: &ShardHeader, sizes: &[VariableSize], out: &mut Vec<Extent>) -> Self {
-        let (mut rows, mut blocks, mut all) = (0, 0, Vec::new());
+        let mut rows = 0;
+        let mut blocks = 0;
+        let mut all = Vec::new();
         let mut tensors = Vec::new();
         for (at, variable) in head.variables().iter().enumerate() {
             let VariableSize { entries, values } = sizes.get(at).copied().unwrap_or_default();
@@ -120,7 +122,8 @@ impl Body {
         }
         // The 8-byte tensors come first, so that every tensor is aligned to its element size.
         all.sort_by_key(|(column, ..)| column.dtype != Dtype::U64);
-        let (mut named, mut end) = (BTreeMap::new(), 0);
+        let mut named = BTreeMap::new();
+        let mut end = 0;
         for (column, shape, at, index) in all {
             let start = end;
             end += shape.iter().product::<u64>() * column.dtype.bytes();
@@ -134,7 +137,9 @@ impl Body {
             *range = start + range.start..start + range.end;
         }
         out.push((0, header.into()));
-        let (lsn, newer_than, bytes) = (head.lsn(), head.newer_than(), start + end);
+        let lsn = head.lsn();
+        let newer_than = head.newer_than();
+        let bytes = start + end;
         let entry = ShardEntry { lsn, newer_than, attempt: 0, bytes, crc32: 0, rows, blocks };
         Body { entry, tensors }
     }
@@ -303,7 +308,8 @@ impl ShardFile {
             size
         };
         let mut writer = ShardWriter::new(owner, head.variables().iter().map(size).collect());
-        let (mut extents, mut is_complete) = (Vec::new(), false);
+        let mut extents = Vec::new();
+        let mut is_complete = false;
         for piece in pieces {
             is_complete = writer.write_piece(piece.clone(), &mut extents)?;
         }

@@ -84,12 +84,13 @@ impl Puller {
         let mut queue: VecDeque<Message> = VecDeque::new();
         let mut in_flight = FuturesUnordered::new();
         let mut retry_at = Instant::now();
-        let (mut attempts, mut last) =
-            (0, String::from("no shard has a primary (see `psctl status`)"));
+        let mut attempts = 0;
+        let mut last = String::from("no shard has a primary (see `psctl status`)");
         loop {
             if !work.is_empty() && retry_at <= Instant::now() {
                 let state = changes.borrow_and_update().clone();
-                let (bytes, lanes) = (self.servers.message_bytes(), self.servers.lanes());
+                let bytes = self.servers.message_bytes();
+                let lanes = self.servers.lanes();
                 queue.extend(Plan::messages(&mut work, bytes, lanes, |shard| state.route(shard)));
                 retry_at = Instant::now() + BACKOFF.delay(u64::from(attempts), attempts);
             }

@@ -184,7 +184,8 @@ impl PushTicket {
         timeout: Duration,
         last_error: Arc<Mutex<String>>,
     ) -> Self {
-        let (outcome, deadline) = (PushOutcome::default(), Box::pin(sleep(timeout)));
+        let outcome = PushOutcome::default();
+        let deadline = Box::pin(sleep(timeout));
         PushTicket { pending, outcome, timeout, deadline, last_error }
     }
 

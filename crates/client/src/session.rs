@@ -187,7 +187,8 @@ impl Session {
         let opened = coordinators.open_session(job, &options.name, options.kind).await?;
         let protocol_error =
             |problem: String| Error::Protocol { from: "the coordinator".into(), problem };
-        let (id, renewal) = (SessionId(opened.session), Duration::from_millis(opened.timeout_ms));
+        let id = SessionId(opened.session);
+        let renewal = Duration::from_millis(opened.timeout_ms);
         if id.0 == 0 || renewal.is_zero() {
             return Err(protocol_error("session has no id or no timeout".into()));
         }
@@ -233,7 +234,8 @@ impl Session {
             &mut tasks,
         );
         let permits = in_flight_max(&options);
-        let (in_flight, work) = (Arc::new(Semaphore::new(permits as usize)), WorkTracker::new());
+        let in_flight = Arc::new(Semaphore::new(permits as usize));
+        let work = WorkTracker::new();
         if options.kind == SessionKind::Worker {
             let barrier_task = BarrierTask {
                 coordinators: coordinators.clone(),
@@ -372,7 +374,8 @@ impl Session {
     }
 
     async fn until(&self, condition: impl Fn(&JobRequests) -> bool) {
-        let (mut ended, mut state) = (self.0.ended.subscribe(), self.watch());
+        let mut ended = self.0.ended.subscribe();
+        let mut state = self.watch();
         tokio::select! {
             _ = ended.wait_for(Option::is_some) => {}
             _ = state.wait_for(|state| condition(&state.view.requests)) => {}
@@ -572,7 +575,8 @@ impl Session {
         let permit = Arc::new(self.acquire_permit(bytes).await?);
         let state = self.state();
         let encoder = Encoder::new(batch, &state.view, &inner.layouts)?;
-        let (mut left, mut outcomes) = (encoder.shards(), Vec::new());
+        let mut left = encoder.shards();
+        let mut outcomes = Vec::new();
         let lanes = inner.puller.servers.lanes();
         let group_bytes = inner.group_bytes * lanes as usize;
         // Each shard's part is entirely in one group, so the outbox can treat each group as a
@@ -583,8 +587,10 @@ impl Session {
                 parts.iter_mut().for_each(|part| round.mark(&mut part.updates));
             }
             let (outcome, pending) = oneshot::channel();
-            let (clock, view_version) = (batch.clock, state.view.version);
-            let (permit, read) = (Arc::clone(&permit), batch.read.clone());
+            let clock = batch.clock;
+            let view_version = state.view.version;
+            let permit = Arc::clone(&permit);
+            let read = batch.read.clone();
             let traceparent = batch.traceparent.clone();
             let accepted =
                 Accepted { clock, view_version, read, traceparent, parts, lanes, outcome, permit };
@@ -716,7 +722,9 @@ impl Drop for Inner {
         let end_reason = self.ended.borrow().is_some();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if !end_reason {
-            let (coordinators, job, id) = (self.coordinators.clone(), self.puller.job, self.id);
+            let coordinators = self.coordinators.clone();
+            let job = self.puller.job;
+            let id = self.id;
             runtime.spawn(async move {
                 if let Err(error) = coordinators.close_session(job, id).await {
                     tracing::debug!(session = %id, %error, "cannot close a dropped session");

@@ -35,7 +35,8 @@ pub const fn mix64(mut z: u64) -> u64 {
 #[inline]
 #[must_use]
 pub const fn fnv1a(basis: u64, bytes: &[u8]) -> u64 {
-    let (mut hash, mut index) = (basis, 0);
+    let mut hash = basis;
+    let mut index = 0;
     while index < bytes.len() {
         // `u64::from` is not callable in a const fn.
         #[allow(clippy::cast_lossless)]

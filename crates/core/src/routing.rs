@@ -26,7 +26,8 @@ pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
             for (number, key) in out.iter_mut().zip(keys) {
                 // Compute the same product from 32-bit halves, because SIMD has no 128-bit
                 // multiplication.
-                let (hash, shards) = (mix64(key ^ salt), u64::from(shards));
+                let hash = mix64(key ^ salt);
+                let shards = u64::from(shards);
                 let carry = ((hash & 0xFFFF_FFFF) * shards) >> 32;
                 *number = (((hash >> 32) * shards + carry) >> 32) as u32;
             }
@@ -42,7 +43,8 @@ pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
         return keys.is_empty();
     }
     let begin = |shard: u32| (u128::from(shard) << 64).div_ceil(shards.into());
-    let (first, last) = (begin(shard.0) as u64, (begin(shard.0 + 1) - 1) as u64);
+    let first = begin(shard.0) as u64;
+    let last = (begin(shard.0 + 1) - 1) as u64;
     let span = last - first;
     InstructionSet::best().run(
         #[inline(always)]

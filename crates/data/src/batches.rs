@@ -130,7 +130,8 @@ impl Batches {
             reading.rows += chunk.batch.num_rows() as u64;
         } else {
             if self.options.shuffle_rows == 0 {
-                let (task, rows) = (reading.task.clone(), reading.rows);
+                let task = reading.task.clone();
+                let rows = reading.rows;
                 self.building.finished.push(Finished { task, rows });
             } else {
                 self.building.finished.extend(self.shuffle.end_task(&reading.task));

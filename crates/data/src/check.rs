@@ -126,7 +126,8 @@ impl DataCheck {
         let schema = schema.clone();
         let check = Self { dataset, schema, options, files, name, weights_warning, tally };
 
-        let (tasks, encoder) = (spread(tasks), check.encoder()?);
+        let tasks = spread(tasks);
+        let encoder = check.encoder()?;
         let mut sampled = std::collections::HashSet::new();
         for task in tasks.iter().take(SAMPLE_TASKS) {
             if (sampled.insert(&task.file) || check.is_open())
@@ -254,7 +255,8 @@ impl DataCheck {
         is_enough: impl Fn(u64) -> bool,
         mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
-        let (encoder, mut total) = (self.encoder()?, 0);
+        let encoder = self.encoder()?;
+        let mut total = 0;
         let is_over = |total| !self.is_open() || is_enough(total);
         for task in tasks.iter().filter(|task| !self.tally().has_seen(task)) {
             if is_over(total) {
@@ -302,7 +304,8 @@ impl DataCheck {
             let column = field.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
             let Some(Ok(column)) = column else { continue };
             for (row, classes) in batch.labels.chunks(labels.len()).enumerate() {
-                let (seen, is_positive) = (&mut tally.labels[at], classes[at] == 1.0);
+                let seen = &mut tally.labels[at];
+                let is_positive = classes[at] == 1.0;
                 match (column.text(row, &mut scratch), column.comparable(row)) {
                     (Ok(Some(text)), _) => seen.add_text(text, is_positive),
                     (Err(_), Ok(Some(x))) => seen.add_text(x.to_string().as_bytes(), is_positive),

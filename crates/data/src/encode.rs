@@ -180,7 +180,8 @@ impl<'a> Rows<'a> {
     }
 
     fn numbers(&self, out: &mut Vec<f32>) -> Result<()> {
-        let (start, width) = (out.len(), self.schema.numbers().len());
+        let start = out.len();
+        let width = self.schema.numbers().len();
         out.resize(start + self.count() * width, 0.0);
         let mut values = Vec::new();
         for (j, number) in self.schema.numbers().iter().enumerate() {
@@ -208,7 +209,8 @@ impl<'a> Rows<'a> {
     }
 
     fn labels(&self, out: &mut Vec<f32>) -> Result<()> {
-        let (start, width) = (out.len(), self.schema.labels().len());
+        let start = out.len();
+        let width = self.schema.labels().len();
         out.resize(start + self.count() * width, 0.0);
         for (j, label) in self.schema.labels().iter().enumerate() {
             let column = self.column(&label.column)?;
@@ -272,7 +274,8 @@ impl<'a> Rows<'a> {
 
     fn users(&self, name: &str, out: &mut Vec<u64>) -> Result<()> {
         let column = self.column(name)?;
-        let (salt, mut scratch) = (Salt::new(""), Scratch::default());
+        let salt = Salt::new("");
+        let mut scratch = Scratch::default();
         for i in 0..self.count() {
             let user = column.text(i, &mut scratch).map_err(self.fault(i, name))?;
             let user = user.ok_or_else(|| self.fault(i, name)("the user ID is missing".into()))?;

@@ -78,8 +78,9 @@ impl JaggedIndices {
     /// all three.
     pub fn padded(&self, width: usize) -> (Vec<i64>, Vec<f32>, Vec<f32>) {
         let elements = self.len() * width;
-        let (mut positions, mut coefficients, mut mask) =
-            (vec![0; elements], vec![0.0; elements], vec![0.0; elements]);
+        let mut positions = vec![0; elements];
+        let mut coefficients = vec![0.0; elements];
+        let mut mask = vec![0.0; elements];
         self.for_each(Some(width), |index, position, coefficient| {
             (positions[index], coefficients[index], mask[index]) =
                 (position as i64, coefficient, 1.0);

@@ -129,7 +129,8 @@ impl Profile {
             let found =
                 candidates.find(|&at| self.columns.get(at).is_some_and(|it| it.name == *name));
             let at = found.unwrap_or_else(|| {
-                let (name, absent_from) = (name.clone(), self.first_file.clone());
+                let name = name.clone();
+                let absent_from = self.first_file.clone();
                 self.columns.push(ColumnProfile { name, absent_from, ..ColumnProfile::default() });
                 present.push(true);
                 present.len() - 1
@@ -205,7 +206,8 @@ impl ColumnProfile {
         let is_vector = column.as_ref().is_ok_and(Column::is_vector);
         let name = if is_vector { "vector".into() } else { type_name(field) };
         self.types.entry(name).or_insert_with(|| file.into());
-        let (column, stored) = (column?, leaf(field.data_type()));
+        let column = column?;
+        let stored = leaf(field.data_type());
         let mut entries = Vec::new();
         for i in 0..array.len() {
             let (shape, length) = if let Some((range, items)) = column.list() {

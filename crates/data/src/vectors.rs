@@ -154,7 +154,8 @@ impl VectorFiles {
         let rows_of = |name| Ok::<_, Error>(tensors.shape(name)?.first().copied().unwrap_or(0));
         let (id, rows) = match &self.id_file {
             Some(ids) => {
-                let (mut lines, mut count) = (Lines::of_path(ids)?, 0);
+                let mut lines = Lines::of_path(ids)?;
+                let mut count = 0;
                 while lines.next()?.is_some() {
                     count += 1;
                 }
@@ -261,8 +262,10 @@ fn convert<'a, 'c>(
     let id_values = open(ids, &rules)?;
     let readers = columns.iter().map(|it| Ok((it.0.name(), open(it, &PLAIN)?)));
     let readers = readers.collect::<Result<Vec<_>>>()?;
-    let (mut keys, mut values) = (Vec::new(), Vec::new());
-    let (mut scratch, mut numbers) = (Scratch::default(), Vec::new());
+    let mut keys = Vec::new();
+    let mut values = Vec::new();
+    let mut scratch = Scratch::default();
+    let mut numbers = Vec::new();
     for (i, &row) in rows.iter().enumerate() {
         let fault = |column: &str, reason| Error::Value {
             file: file.into(),

@@ -74,7 +74,9 @@ pub struct NonFinite {
 
 impl fmt::Display for NonFinite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, loss, clock) = (&self.name, self.loss, self.clock);
+        let name = &self.name;
+        let loss = self.loss;
+        let clock = self.clock;
         let subject = match name.as_str() {
             "loss" => format!("the loss is {loss}"),
             variable if loss.is_nan() => format!("the gradient of {variable} is not finite"),

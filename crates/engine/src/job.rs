@@ -218,7 +218,8 @@ impl JobBuilder {
             downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
         }
         self.check_warm_start()?;
-        let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
+        let coordinators = self.cluster.coordinators();
+        let options = self.session.clone();
         let opening = async {
             if let (Some(checkpoints), SessionKind::Worker) = (&self.checkpoints, options.kind) {
                 let to = &checkpoints.to;
@@ -686,7 +687,8 @@ impl Job {
     /// Treat the resulting errors like [`Error::JobRolledBack`]: open the job again to resume.
     #[must_use]
     pub fn was_recreated(&self) -> bool {
-        let (coordinators, session) = (self.cluster().coordinators(), self.session());
+        let coordinators = self.cluster().coordinators();
+        let session = self.session();
         let coordinators = coordinators.clone().with_deadline(DIAGNOSE_TIMEOUT);
         let name = self.job_name();
         let check = resume::was_recreated(&coordinators, &name, session.job());
@@ -737,7 +739,8 @@ impl Job {
                 schedule.every_ms = time.as_millis().clamp(1, u64::MAX.into()) as u64;
             }
         }
-        let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
+        let coordinators = self.cluster().coordinators();
+        let job = self.session().job();
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
     }
 
@@ -757,7 +760,8 @@ impl Job {
     pub fn save_to(&self, to: &str) -> Result<String> {
         let to = temporary::parse_location(to)?;
         self.wait_for_pushes()?;
-        let (coordinators, session) = (self.cluster().coordinators(), self.session());
+        let coordinators = self.cluster().coordinators();
+        let session = self.session();
         Ok(self.cluster().block_on(resume::save(coordinators, session.job(), to.uri()))??)
     }
 

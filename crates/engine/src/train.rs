@@ -228,7 +228,8 @@ impl TrainBuilder {
         let (Ok((_, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
             return Ok(None);
         };
-        let (cluster, optimizers) = (self.job.cluster(), self.job.optimizers());
+        let cluster = self.job.cluster();
+        let optimizers = self.job.optimizers();
         let joined = Tasks::join(
             cluster.coordinators(),
             self.job.session(),
@@ -276,7 +277,8 @@ impl TrainBuilder {
             true => BestModel::default_location(&self.job, self.out.as_deref())?,
             false => None,
         };
-        let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
+        let optimizers = self.job.optimizers().clone();
+        let restart_schedule = self.restart_schedule;
         let joined = match self.join(validation) {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_versions().unwrap_or(false) => {
@@ -560,10 +562,12 @@ impl Steps {
         self.check_training_loss(false);
         self.resize_window();
         let open = self.open() > 0;
-        let (ready, stop, blocker) =
-            (&mut self.ready, self.job.cluster().stop(), &mut self.blocker);
+        let ready = &mut self.ready;
+        let stop = self.job.cluster().stop();
+        let blocker = &mut self.blocker;
         let wait_start = Instant::now();
-        let (validator, mut validates) = (self.validator.as_ref(), false);
+        let validator = self.validator.as_ref();
+        let mut validates = false;
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;

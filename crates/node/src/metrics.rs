@@ -131,7 +131,8 @@ pub fn latency_quantile(before: &[u64], now: &[u64], share: f64) -> Option<f64> 
         return None;
     }
     let wanted = share * all;
-    let (mut below, mut start) = (0.0, 0.0);
+    let mut below = 0.0;
+    let mut start = 0.0;
     for (at, &end) in LATENCY_SECONDS.iter().enumerate() {
         let up_to_here = grown(at);
         if up_to_here >= wanted && up_to_here > below {
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn registries_do_not_share_anything() {
-        let (first, second) = (Registry::new(), Registry::new());
+        let first = Registry::new();
+        let second = Registry::new();
         first.counter("downpour_test_total", "Tests").inc();
         second.counter("downpour_test_total", "Tests");
         assert!(render(&first).contains("downpour_test_total 1"));

@@ -48,8 +48,8 @@ impl Shutdown {
     /// Cancels the token on SIGTERM or SIGINT. A second signal exits immediately with status 128
     /// plus the signal number.
     pub fn on_signals(&self) -> std::io::Result<()> {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let this = self.clone();
         tokio::spawn(async move {
             loop {
@@ -84,7 +84,8 @@ impl Shutdown {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         self.shared.deferred.store(true, Ordering::Relaxed);
-        let (signaled, token) = (self.shared.signaled.clone(), self.token());
+        let signaled = self.shared.signaled.clone();
+        let token = self.token();
         self.spawn_critical(name, async move {
             let run = token.run_until_cancelled(async {
                 signaled.cancelled().await;

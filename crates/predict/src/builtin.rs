@@ -52,7 +52,8 @@ impl Builder<'_> {
         let dim = (user.dim == item.dim).then_some(user.dim as usize)?;
         let user = self.rows("rows.user", std::slice::from_ref(user), dim);
         let item = self.rows("rows.item", std::slice::from_ref(item), dim);
-        let (products, axes) = (self.op("Mul", &[&user, &item]), self.integers(&[1]));
+        let products = self.op("Mul", &[&user, &item]);
+        let axes = self.integers(&[1]);
         let score = self.op("ReduceSum", &[&products, &axes]);
         for (name, value, width) in [("score", score, 1), ("user", user, dim), ("item", item, dim)]
         {
@@ -112,7 +113,8 @@ impl Builder<'_> {
         }
         self.output("output", &sum, labels);
         for (start, (label, &sigmoid)) in schema.labels().iter().zip(&binary).enumerate() {
-            let (name, output) = (label.name.clone(), "output".into());
+            let name = label.name.clone();
+            let output = "output".into();
             self.graph.predictions.push(Output {
                 name,
                 output,
@@ -135,7 +137,8 @@ impl Builder<'_> {
         sum: &str,
     ) -> String {
         let shape = self.integers(&[-1, features as i64, dim as i64 + 1]);
-        let (rows, axes) = (self.op("Reshape", &[rows, &shape]), self.integers(&[1]));
+        let rows = self.op("Reshape", &[rows, &shape]);
+        let axes = self.integers(&[1]);
         let squares = self.op("Mul", &[&rows, &rows]);
         let [total, sum_of_squares] = [rows, squares]
             .map(|terms| self.op_with("ReduceSum", &[&terms, &axes], &[("keepdims", 0)]));
@@ -182,7 +185,8 @@ impl Builder<'_> {
             let mut norm = None;
             if !is_last && self.shape(&name("norm.weight")).is_some() {
                 let mut get = |suffix: &str| self.weight(&name(suffix), &[next]);
-                let (scale, shift) = (get("norm.weight")?, get("norm.bias")?);
+                let scale = get("norm.weight")?;
+                let shift = get("norm.bias")?;
                 match (get("norm.running_mean"), get("norm.running_var")) {
                     // In evaluation, batch normalization is part of the linear layer.
                     (Some(mean), Some(variance)) => {
@@ -190,8 +194,8 @@ impl Builder<'_> {
                         let variance = self.op("Add", &[&variance, &epsilon]);
                         let std = self.op("Sqrt", &[&variance]);
                         let scale = self.op("Div", &[&scale, &std]);
-                        let (column, centered) =
-                            (self.column(&scale), self.op("Sub", &[&bias, &mean]));
+                        let column = self.column(&scale);
+                        let centered = self.op("Sub", &[&bias, &mean]);
                         let scaled = self.op("Mul", &[&centered, &scale]);
                         weight = self.op("Mul", &[&weight, &column]);
                         bias = self.op("Add", &[&scaled, &shift]);
@@ -258,7 +262,9 @@ impl Builder<'_> {
     }
 
     fn output(&mut self, name: &str, value: &str, width: usize) {
-        let (input, output, op_type) = (vec![value.into()], vec![name.into()], "Identity".into());
+        let input = vec![value.into()];
+        let output = vec![name.into()];
+        let op_type = "Identity".into();
         self.proto.node.push(NodeProto { input, output, op_type, attribute: Vec::new() });
         self.proto.output.push(ValueInfoProto::batch(name, &[width]));
         self.graph.outputs.push(name.into());
@@ -290,7 +296,8 @@ impl Builder<'_> {
     }
 
     fn integers(&mut self, values: &[i64]) -> String {
-        let (dims, raw_data) = (vec![values.len() as i64], bytemuck::cast_slice(values).into());
+        let dims = vec![values.len() as i64];
+        let raw_data = bytemuck::cast_slice(values).into();
         self.constant(TensorProto { dims, data_type: INT64, name: String::new(), raw_data })
     }
 

@@ -152,13 +152,15 @@ impl Report {
                 causes.push(format!("{:.1}% of its keys are unseen", 100.0 * unseen));
             }
             if let Some(was) = it.training_missing.filter(|was| (was - it.missing).abs() > 0.02) {
-                let (now, was) = (100.0 * it.missing, 100.0 * was);
+                let now = 100.0 * it.missing;
+                let was = 100.0 * was;
                 causes.push(format!("{now:.1}% of its values are missing ({was:.1}% in training)"));
             }
             format!("{kind} {:?} has drifted: {}", it.name, causes.join("; "))
         };
         let not_finite = self.scores.iter().filter(|it| it.missing > 0.0).map(|it| {
-            let (name, rows) = (&it.name, (it.missing * self.rows as f64).round());
+            let name = &it.name;
+            let rows = (it.missing * self.rows as f64).round();
             format!("output {name:?} is not finite for {rows} rows; check them for huge numbers")
         });
         all.filter(|(_, it)| it.drifted).map(describe).chain(not_finite).collect()
@@ -203,7 +205,8 @@ fn psi(reference: impl Iterator<Item = f64>, counts: &[u64]) -> (f64, usize) {
 
 /// Returns the numbers at the indices `at` of each row.
 fn numbers<'a>(batch: &'a Encoded, at: &Range<usize>) -> impl Iterator<Item = f32> + use<'a> {
-    let (at, width) = (at.clone(), batch.numbers.len() / batch.rows().max(1));
+    let at = at.clone();
+    let width = batch.numbers.len() / batch.rows().max(1);
     batch.numbers.chunks(width.max(1)).flat_map(move |row| &row[at.clone()]).copied()
 }
 

@@ -114,7 +114,8 @@ impl Feed {
             }
             Source::Rows { parts } => parts,
         };
-        let (mut lookups, mut start) = (Vec::new(), 0);
+        let mut lookups = Vec::new();
+        let mut start = 0;
         for Part { table, features, pool, weighted, padding } in parts {
             let features = find(features.as_ref().filter(|it| !it.is_empty()).ok_or(COMPUTED)?)?;
             let found = tables.iter().position(|it| it.name == *table);
@@ -170,8 +171,8 @@ impl Feed {
         counts: &mut [Lookups],
     ) -> Vec<Values> {
         let rows = || batches.iter().flat_map(|&it| (0..it.rows()).map(move |row| (it, row)));
-        let (count, numbers) =
-            (batches.iter().map(|it| it.rows()).sum::<usize>(), self.defaults.len());
+        let count = batches.iter().map(|it| it.rows()).sum::<usize>();
+        let numbers = self.defaults.len();
         let mut scratch = Scratch::default();
         let values = |(plan, width): &(Plan, usize)| match plan {
             Plan::Rows(lookups) => {
@@ -297,7 +298,8 @@ impl<'t> Scratch<'t> {
 
     /// Writes each sample's result to `out`, which holds zeros and has `stride` floats per sample.
     fn pool(&mut self, combine: Combine, table: &Table, out: &mut [f32], stride: usize) {
-        let (dim, mut rows) = (table.dim, vec![0.0; self.found.len() * table.dim]);
+        let dim = table.dim;
+        let mut rows = vec![0.0; self.found.len() * table.dim];
         self.read(table, &mut rows);
         if let Combine::Pool { pooling, .. } = combine {
             let positions = (0..self.found.len() as u32).collect();

@@ -158,7 +158,8 @@ impl Follower {
         };
         let layout = |it: &Variable| (it.id, it.spec.name.clone(), it.spec.shape.clone());
         let follows = chain.windows(2).all(|pair| {
-            let (old, new) = (&pair[0], &pair[1]);
+            let old = &pair[0];
+            let new = &pair[1];
             let starts =
                 new.files.iter().map(|file| Some(file.newer_than).filter(|&it| it != Lsn::ZERO));
             starts.eq(old.files.iter().map(|file| Some(file.lsn)))
@@ -300,7 +301,8 @@ impl Delta {
             file => Network::new(file)?.into(),
         };
         network.reserve(base.network.callers())?;
-        let (shared, profile) = (base.shared.clone(), base.profile.clone());
+        let shared = base.shared.clone();
+        let profile = base.profile.clone();
         Ok(Predictor {
             shared,
             version,

@@ -107,8 +107,10 @@ impl Predictor {
                 invalid("profile.json does not describe this model's features; export again")
             })?;
         }
-        let (version, created_ms) = (features.checkpoint.clone(), features.created_ms);
-        let (encoder, task) = (Encoder::new(schema.for_prediction()), Task::whole(SOURCE).into());
+        let version = features.checkpoint.clone();
+        let created_ms = features.created_ms;
+        let encoder = Encoder::new(schema.for_prediction());
+        let task = Task::whole(SOURCE).into();
         let shared =
             Shared { columns: columns(&schema), features, graph, encoder, feed, task }.into();
         Ok(Self {
@@ -159,7 +161,8 @@ impl Predictor {
 
     /// Returns true if `other` encodes rows in the same way and has the same outputs.
     pub(crate) fn has_interface_of(&self, other: &Self) -> bool {
-        let (a, b) = (self.schema(), other.schema());
+        let a = self.schema();
+        let b = other.schema();
         // Defaults are NaN here, and only the network sees them.
         let numbers = |schema: &Schema| {
             Vec::from_iter(schema.numbers().iter().map(|it| Number { default: 0.0, ..it.clone() }))
@@ -190,7 +193,8 @@ impl Predictor {
         batch: &RecordBatch,
         first_row: u64,
     ) -> Result<impl Iterator<Item = Result<Encoded>> + use<'_>> {
-        let (rows, batch) = (batch.num_rows(), self.select(batch)?);
+        let rows = batch.num_rows();
+        let batch = self.select(batch)?;
         Ok((0..rows).step_by(CHUNK_ROWS).map(move |start| {
             let chunk = compact(&batch, start..rows.min(start + CHUNK_ROWS));
             let chunk = chunk.map_err(|error| Error::model(SOURCE, error))?;
@@ -291,7 +295,8 @@ impl Predictor {
     /// # Errors
     /// See [`Predictor::encode`] and [`Predictor::run`].
     pub fn predict(&self, batch: &RecordBatch) -> Result<Predictions> {
-        let (rows, mut values) = (batch.num_rows(), vec![Vec::new(); self.outputs().len()]);
+        let rows = batch.num_rows();
+        let mut values = vec![Vec::new(); self.outputs().len()];
         for chunk in self.encode_chunks(batch, 1)? {
             let scored = self.run(&[&chunk?])?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));

@@ -85,7 +85,8 @@ impl Recommender {
     ) -> Result<Self> {
         let mut towers = Towers::new(model)?;
         let mut reader = Reader { model, file, progress, warnings: Vec::new(), files: Vec::new() };
-        let (mut present, mut samples) = (Vec::new(), Vec::new());
+        let mut present = Vec::new();
+        let mut samples = Vec::new();
         for Side { paths, .. } in sides {
             let columns = Unlabeled::present(paths, model.schema(), file, &towers.columns())?;
             let data = Unlabeled::open(paths, model.schema(), file, &columns, &[])?;
@@ -101,7 +102,8 @@ impl Recommender {
             let id = id.map_or_else(|| towers.id_column(side), Ok)?;
             reader.entities(&mut towers, side, paths, &present[side], id)
         };
-        let (users, items) = (read(0)?, read(1)?);
+        let users = read(0)?;
+        let items = read(1)?;
         towers.check_columns(&present)?;
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
@@ -124,8 +126,10 @@ impl Recommender {
     /// Panics if `users` is out of range.
     #[must_use]
     pub fn top(&self, users: Range<usize>, k: usize, threads: NonZeroUsize) -> Vec<Match> {
-        let (dim, excluded) = (self.dim, &self.excluded[..]);
-        let (all, items) = (&self.users.vectors, &self.items.vectors);
+        let dim = self.dim;
+        let excluded = &self.excluded[..];
+        let all = &self.users.vectors;
+        let items = &self.items.vectors;
         search::Search { users: all, items, dim, excluded, k }.run(users, threads)
     }
 }
@@ -155,10 +159,14 @@ impl Reader<'_> {
         columns: &[&str],
         id: &str,
     ) -> Result<Entities> {
-        let (data, hasher) = (self.open(paths, columns, &[id])?, IdHasher::new(self.model, id)?);
+        let data = self.open(paths, columns, &[id])?;
+        let hasher = IdHasher::new(self.model, id)?;
         let failed = |error: ArrowError| Error::model(format!("column {id:?}"), error);
-        let (mut ids, mut vectors, mut positions) = (Vec::new(), Vec::new(), HashMap::default());
-        let (mut missing, mut tally) = (0, self.model.tally());
+        let mut ids = Vec::new();
+        let mut vectors = Vec::new();
+        let mut positions = HashMap::default();
+        let mut missing = 0;
+        let mut tally = self.model.tally();
         for rows in data.rows()? {
             let rows = rows?;
             (self.progress)(rows.chunk.rows.len() as u64);
@@ -172,7 +180,8 @@ impl Reader<'_> {
                 continue;
             }
             let numbers = rows.chunk.rows.iter().zip(&is_new).filter(|it| *it.1).map(|it| *it.0);
-            let (numbers, mask) = (numbers.collect(), BooleanArray::from(is_new));
+            let numbers = numbers.collect();
+            let mask = BooleanArray::from(is_new);
             let batch = filter_record_batch(&rows.chunk.batch, &mask).map_err(failed)?;
             let new = filter(&rows.kept[0], &mask).map_err(failed)?;
             // The dictionaries of all chunks together may not fit the type of their indices.
@@ -203,7 +212,8 @@ impl Reader<'_> {
     }
 
     fn pairs(&mut self, paths: &[String], sides: [&Entities; 2]) -> Result<Vec<(u32, u32)>> {
-        let (mut pairs, columns) = (Vec::new(), sides.map(|it| it.field.name().as_str()));
+        let mut pairs = Vec::new();
+        let columns = sides.map(|it| it.field.name().as_str());
         if paths.is_empty() {
             return Ok(pairs);
         }
@@ -213,7 +223,8 @@ impl Reader<'_> {
         }
         let data = self.open(paths, &columns, &[])?;
         let [users, items] = columns.map(|column| IdHasher::new(self.model, column));
-        let (users, items) = (users?, items?);
+        let users = users?;
+        let items = items?;
         let position = |side: usize, hash: Option<u64>| sides[side].positions.get(&hash?).copied();
         for rows in data.rows()? {
             let rows = rows?;

@@ -88,7 +88,8 @@ impl TinyJob {
     pub async fn save(&mut self, rows: &[Row<'_>], weight: f32, incremental: bool) -> String {
         self.saved += 1;
         let base = self.latest.take().filter(|_| incremental);
-        let (lsn, shard) = (Lsn::new(PrimaryEpoch(1), self.saved), ShardId(0));
+        let lsn = Lsn::new(PrimaryEpoch(1), self.saved);
+        let shard = ShardId(0);
         let newer_than = base.as_ref().map_or(Lsn::ZERO, |base| base.files[0].lsn);
         let owner = ShardIdentity { job: JOB.into(), shard, shards: 1, seed: 7 };
         let file = ShardFile::new(owner, &snapshot(rows, weight, lsn, newer_than));
@@ -168,11 +169,14 @@ fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> 
                     counts: bytes(&[]),
                 });
             }
-            let (lsns, floats) = (lsn.0.to_le_bytes().to_vec().into(), bytes(&[first, 0.37]));
+            let lsns = lsn.0.to_le_bytes().to_vec().into();
+            let floats = bytes(&[first, 0.37]);
             Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats, expected_rows: 0 })
         }));
     }
-    let (blocks, lsns, floats) = (vec![0, 1], vec![lsn.0; 2], bytes(&[1.0, 0.0, 1.0, 0.0, weight]));
+    let blocks = vec![0, 1];
+    let lsns = vec![lsn.0; 2];
+    let floats = bytes(&[1.0, 0.0, 1.0, 0.0, weight]);
     pieces.push(Chunk::Blocks(v1::SnapshotBlocks { variable: 3, blocks, lsns, floats }));
     let rows = rows.iter().filter(|row| !row.2.is_nan()).count() as u64;
     pieces.push(Chunk::End(v1::SnapshotEnd { rows, blocks: 2 }));

@@ -110,7 +110,8 @@ async fn export_scores_nulls_lists_and_unseen_keys() {
         assert_logits(&model, [1.575, 2.25, -0.1, 0.25], tolerance);
         assert!(summary.warnings[0].contains("pass it as `Options::data`"), "{summary:?}");
 
-        let (encoded, mut tally) = (model.encode(&batch(SAMPLES)).unwrap(), model.tally());
+        let encoded = model.encode(&batch(SAMPLES)).unwrap();
+        let mut tally = model.tally();
         let twice = model.run_and_count(&[&encoded, &encoded], &mut tally).unwrap();
         assert_eq!(twice.values[0], [scores(&model), scores(&model)].concat());
         let features = model.report(&tally).features;
@@ -222,11 +223,12 @@ async fn follower_scores_like_a_fresh_export() {
         let mut fixture = Fixture::new().await;
         let options = Options { rows, ..Options::default() };
         let (base, _) = fixture.export("base", options.clone()).await.unwrap();
-        let (before, mut follower) = (scores(&base), fixture.follow(Some(base.clone())));
+        let before = scores(&base);
+        let mut follower = fixture.follow(Some(base.clone()));
         assert!(follower.poll().await.unwrap().is_none());
         for step in 0..12u8 {
-            let (x, user) =
-                (f32::from(step) / 7.0, ["ada", "grace", "alan"][usize::from(step % 3)]);
+            let x = f32::from(step) / 7.0;
+            let user = ["ada", "grace", "alan"][usize::from(step % 3)];
             // These checkpoints remove the user's row, and later checkpoints add it again.
             let first = if [3, 4, 10].contains(&step) { f32::NAN } else { x };
             let changed = [("user", user, first), ("tags", "new", -x), ("tags", "a", x * x)];

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn only_a_push_sent_after_the_outage_ends_it() {
-        let (acks, start) = (Acks::default(), Instant::now());
+        let acks = Acks::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         acks.outage(Outage::Reset, at(100));
         acks.acknowledged(at(99), at(110));

@@ -80,7 +80,8 @@ impl Bulk {
         pushes: impl Iterator<Item = (u64, bool)>,
     ) -> Result<(u64, u64)> {
         let expected = self.draws.expected(pushes);
-        let (mut lost, mut duplicated) = (0, 0);
+        let mut lost = 0;
+        let mut duplicated = 0;
         let mut values = vec![0.0; CHUNK_ROWS as usize * DIM];
         for keys in self.chunks() {
             let values = &mut values[..keys.len() * DIM];
@@ -149,7 +150,8 @@ impl Expected {
         // An `f32` counter is exact up to 2^24.
         let pushes = row.iter().map(|float| *float as u32);
         pushes.fold((0, 0), |(missing, surplus), pushes| {
-            let (less, more) = (self.min.saturating_sub(pushes), pushes.saturating_sub(self.max));
+            let less = self.min.saturating_sub(pushes);
+            let more = pushes.saturating_sub(self.max);
             (missing.max(less.into()), surplus.max(more.into()))
         })
     }

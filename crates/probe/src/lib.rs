@@ -286,7 +286,8 @@ impl Probe {
     /// Returns true if the session reported this push as rolled back on the shard of its serial
     /// row.
     fn is_rolled_back(&self, serial: u64) -> bool {
-        let (shard, clock) = (self.shard_of_serial(serial), serial - self.first_serial);
+        let shard = self.shard_of_serial(serial);
+        let clock = serial - self.first_serial;
         let in_range = |(first, last): (u64, u64)| (first..=last).contains(&clock);
         // The clock range of an old rollback is not retained, so it matches every push.
         { self.rolled_back.iter() }.any(|one| one.shard == shard && one.clocks.is_none_or(in_range))
@@ -300,7 +301,8 @@ impl Probe {
     async fn reopen(&mut self) -> Result<()> {
         if self.session.ended().is_some() {
             self.rolled_back.extend(self.session.rolled_back());
-            let (options, job) = (SessionOptions::worker("verify"), Job::Create(self.job.clone()));
+            let options = SessionOptions::worker("verify");
+            let job = Job::Create(self.job.clone());
             self.session = Session::open(&self.coordinators, &job, options).await?;
         }
         Ok(())
@@ -350,7 +352,8 @@ pub async fn verify_all(mut probes: Vec<Probe>) -> Result<Tally> {
     }
     tally.lost = tally.lost.max(lost);
     tally.duplicated = tally.duplicated.max(duplicated);
-    let (min, max) = (tally.acknowledged, tally.acknowledged + tally.unknown);
+    let min = tally.acknowledged;
+    let max = tally.acknowledged + tally.unknown;
     // An `f32` counter is exact only up to 2^24. Beyond that, rely on the serial rows alone.
     let exact = max < 1 << f32::MANTISSA_DIGITS;
     for counter in counters.into_iter().filter(|_| exact).map(|(_, counter)| counter as u64) {
@@ -380,7 +383,8 @@ mod tests {
     #[test]
     fn each_shard_gets_the_requested_number_of_unique_keys() {
         let wanted = |shard: ShardId| if shard.0 < 3 { 21 } else { 2 };
-        let (salt, shards) = (counting_table(COUNTERS).routing_salt(), 16);
+        let salt = counting_table(COUNTERS).routing_salt();
+        let shards = 16;
         let keys = keys_on_shards(salt, shards, wanted);
         assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "{keys:?}");
         for shard in (0..shards).map(ShardId) {

@@ -22,9 +22,11 @@ const ROUTES: &str =
 
 pub(crate) async fn serve(listener: TcpListener, orders: mpsc::Sender<Order>) {
     loop {
-        let (stream, orders) = (TokioIo::new(accept(&listener).await), orders.clone());
+        let stream = TokioIo::new(accept(&listener).await);
+        let orders = orders.clone();
         let service = service_fn(move |request| {
-            let (command, orders) = (parse(&request), orders.clone());
+            let command = parse(&request);
+            let orders = orders.clone();
             async move {
                 Ok::<_, Infallible>(
                     execute(command, orders).await.unwrap_or_else(|it| error_reply(&it)),

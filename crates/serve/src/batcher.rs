@@ -125,7 +125,8 @@ fn score(
         Ok(predictions) => {
             server.metrics.batch_rows.observe(predictions.rows as f64);
             server.metrics.batch_latency.observe(start.elapsed().as_secs_f64());
-            let (batch, mut end) = (Arc::new(predictions), 0);
+            let batch = Arc::new(predictions);
+            let mut end = 0;
             results.extend(requests.iter().map(|request| {
                 end += request.rows;
                 Ok(Scores { batch: batch.clone(), rows: end - request.rows..end })

@@ -137,8 +137,10 @@ impl Options for Config {
         const YEAR_MS: u64 = 365 * 86_400_000;
         let mut problems = self.common.problems();
         problems.extend(check_host_port("admin", &self.admin));
-        let (model, follow) = (self.model.is_some(), self.follow.is_some());
-        let (cert, key) = (self.tls_cert.is_some(), self.tls_key.is_some());
+        let model = self.model.is_some();
+        let follow = self.follow.is_some();
+        let cert = self.tls_cert.is_some();
+        let key = self.tls_key.is_some();
         let too_small = self.queue_bytes < self.request_bytes_max;
         for (wrong, field, problem) in [
             (!model && !follow, "model", "is required, unless --follow is set"),

@@ -88,7 +88,8 @@ impl Versions {
             Command::Pin(Some(version)) => self.pin(&version).await?,
             Command::Pin(None) => self.pin(&current?).await?,
             Command::RollBack => {
-                let (current, versions) = (current?, self.list().await?);
+                let current = current?;
+                let versions = self.list().await?;
                 let previous = versions.iter().rfind(|it| **it < current).ok_or_else(|| {
                     conflict(format!("there is no checkpoint before {}", quote(&current)))
                 })?;
@@ -139,7 +140,8 @@ impl Versions {
     }
 
     async fn load(&mut self, version: &str) -> Result<Arc<Predictor>> {
-        let (name, versions) = (quote(version), self.list().await?);
+        let name = quote(version);
+        let versions = self.list().await?;
         if !versions.iter().any(|it| it == version) {
             let newest = versions[versions.len().saturating_sub(10)..].join(", ");
             return Err(Error::not_found(format!("there is no version {name} among [{newest}]")));

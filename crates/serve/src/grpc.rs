@@ -140,7 +140,8 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
         outputs.extend(model.default_outputs());
     }
     let inputs = inputs(&model, &request, server.config.request_rows_max)?;
-    let (rows, is_raw) = (inputs.rows as i64, !request.raw_input_contents.is_empty());
+    let rows = inputs.rows as i64;
+    let is_raw = !request.raw_input_contents.is_empty();
     call.span.int("rows", rows);
     let mut response = ModelInferResponse {
         model_name: model.name.clone(),

@@ -304,7 +304,8 @@ impl Builder {
             |found| Err(Error::invalid(format!("the shape is {shape}, but the data has {found}")));
         let Some(offsets) = &data.offsets else {
             let elements = &self.inputs.elements[data.elements.clone()];
-            let (count, width) = (elements.len(), width.unwrap_or(1));
+            let count = elements.len();
+            let width = width.unwrap_or(1);
             return match rows.checked_mul(width) == Some(count) {
                 true => Ok((rows, Layout::Fixed(width))),
                 // Every row is a null list.
@@ -352,7 +353,8 @@ impl Builder {
                 return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message).in_input(name));
             }
             if !inputs.columns.is_empty() && rows != inputs.rows {
-                let (first, theirs) = (quote(&columns[0].name), inputs.rows);
+                let first = quote(&columns[0].name);
+                let theirs = inputs.rows;
                 let message = format!("it has {rows} rows, but input {first} has {theirs}");
                 return Err(Error::invalid(message).in_input(name));
             }
@@ -399,7 +401,8 @@ fn split(inputs: &mut Inputs, values: &mut Tensor, lengths: &Tensor) -> Result<(
     if !matches!((values.layout, lengths.layout), (Layout::Fixed(1), Layout::Fixed(1))) {
         return Err(Error::invalid("the lengths and their values must be flat lists"));
     }
-    let (first, mut end) = (inputs.offsets.len(), values.elements.start);
+    let first = inputs.offsets.len();
+    let mut end = values.elements.start;
     inputs.offsets.push(end);
     for element in &inputs.elements[lengths.elements.clone()] {
         end = end.saturating_add(match *element {

@@ -40,7 +40,8 @@ impl Thread {
     fn start(server: &Arc<Server>, index: usize) -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (batcher, task) = Batcher::new(server.clone(), server.node.shutdown.token());
-        let (handle, task) = (runtime.handle().clone(), runtime.spawn(task));
+        let handle = runtime.handle().clone();
+        let task = runtime.spawn(task);
         let thread = std::thread::Builder::new().name(format!("score-{index}"));
         thread.spawn(move || runtime.block_on(task))?;
         Ok(Self { runtime: handle, batcher, connections: TaskTracker::new() })
@@ -60,7 +61,9 @@ pub(crate) async fn serve(
     let next = async || (slots.clone().acquire_owned().await, accept(&listener).await);
     while let Some((slot, stream)) = stopping.run_until_cancelled(next()).await {
         let Some(thread) = threads.iter().min_by_key(|it| it.connections.len()) else { break };
-        let (batcher, tls, stream) = (thread.batcher.clone(), tls.clone(), stream.into_std());
+        let batcher = thread.batcher.clone();
+        let tls = tls.clone();
+        let stream = stream.into_std();
         let connections = server.metrics.connections.clone();
         let task = async move {
             connections.inc();

@@ -67,7 +67,8 @@ impl Model {
             Some(_) => Err(Error::invalid(format!("output {} is requested twice", quote(name)))),
             None => {
                 let names = Vec::from_iter(outputs.iter().map(|output| output.name.as_str()));
-                let (name, names) = (quote(name), names.join(", "));
+                let name = quote(name);
+                let names = names.join(", ");
                 Err(Error::invalid(format!("there is no output {name}; the model has: {names}")))
             }
         }

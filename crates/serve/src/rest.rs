@@ -194,7 +194,8 @@ fn decode(
     let valid = std::str::from_utf8(text)
         .unwrap_or_else(|_| text.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
     let mut parser = Parser::new(valid);
-    let (mut builder, mut wanted) = (Builder::new(model.clone(), body.len()), Wanted::default());
+    let mut builder = Builder::new(model.clone(), body.len());
+    let mut wanted = Wanted::default();
     let parsed = parser.object(|parser, key| match key {
         "inputs" => parser.array(|parser| input(parser, &mut builder, &mut binary)),
         "id" => parser.string().map(|id| wanted.id = Some(id.into())),
@@ -202,7 +203,8 @@ fn decode(
             flag(parser, "binary_data_output").map(|it| wanted.binary = it == Some(true))
         }
         "outputs" => parser.array(|parser| {
-            let (mut name, mut binary) = (Cow::from(""), None);
+            let mut name = Cow::from("");
+            let mut binary = None;
             parser.object(|parser, key| match key {
                 "name" => parser.string().map(|it| name = it),
                 "parameters" => flag(parser, "binary_data").map(|it| binary = it),
@@ -256,7 +258,8 @@ struct Fields<'a> {
 
 /// Reads one input. If it is binary, its data is taken from the start of `binary`.
 fn input(parser: &mut Parser, builder: &mut Builder, binary: &mut &[u8]) -> Result<()> {
-    let (start, mut fields) = (parser.clone(), Fields::default());
+    let start = parser.clone();
+    let mut fields = Fields::default();
     let parsed = parser.object(|parser, key| match key {
         "name" => parser.string().map(|it| fields.name = Some(it)),
         "datatype" => parser.string().map(|it| fields.datatype = Some(it)),
@@ -316,7 +319,8 @@ fn write(out: &mut Vec<u8>, literal: &str, value: &(impl serde::Serialize + ?Siz
 
 fn encode(model: &Model, wanted: &Wanted, scores: &Scores) -> Reply {
     let rows = scores.rows.len();
-    let (mut out, mut binary) = (Vec::with_capacity(320 + 12 * rows), None::<Vec<u8>>);
+    let mut out = Vec::with_capacity(320 + 12 * rows);
+    let mut binary = None::<Vec<u8>>;
     write(&mut out, r#"{"model_name":"#, &model.name);
     write(&mut out, r#","model_version":"#, model.version());
     if let Some(id) = &wanted.id {

@@ -64,7 +64,8 @@ impl Server {
     /// Returns the model that a request names. An empty `version` selects the current one.
     pub(crate) fn model(&self, name: &str, version: &str) -> Result<Arc<Model>> {
         if name != self.name {
-            let (name, ours) = (quote(name), quote(&self.name));
+            let name = quote(name);
+            let ours = quote(&self.name);
             return Err(Error::not_found(format!(
                 "there is no model {name}; this server has {ours}"
             )));
@@ -108,7 +109,8 @@ impl Server {
 
     /// Updates the metrics that depend on the time, and returns the drift report.
     pub(crate) async fn refresh(self: &Arc<Self>) -> Option<Report> {
-        let (server, model) = (self.clone(), self.current()?);
+        let server = self.clone();
+        let model = self.current()?;
         let taken = SystemTime::UNIX_EPOCH + Duration::from_millis(model.predictor.created_ms());
         self.metrics.model_age.set(taken.elapsed().unwrap_or_default().as_secs_f64());
         let report = move || server.drift.report(&model.predictor, &server.metrics, Instant::now());

@@ -29,7 +29,8 @@ pub(crate) async fn read(server: &Server, mut body: Incoming) -> (Bytes, Result<
     let timeout = Duration::from_millis(server.config.read_timeout_ms);
     let oversized = body.size_hint().lower() > limit as u64;
     // Most bodies are one chunk, which needs no copy.
-    let (mut first, mut all) = (Bytes::new(), Vec::new());
+    let mut first = Bytes::new();
+    let mut all = Vec::new();
     let chunks = async {
         let mut reserved = None;
         while !body.is_end_stream()

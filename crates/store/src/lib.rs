@@ -151,7 +151,8 @@ impl Problem {
     #[must_use]
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         let chain = || std::iter::successors(Some(error), |&error| error.source());
-        let (text, root) = (error.to_string(), chain().last().unwrap_or(error).to_string());
+        let text = error.to_string();
+        let root = chain().last().unwrap_or(error).to_string();
         let problem = |kind, message: &str| Problem { kind, message: message.into() };
         // `object_store` keeps the status and body of a response in a private type.
         if text.contains("/latest/api/token") || text.contains("/latest/meta-data/") {

@@ -99,7 +99,8 @@ impl Identity {
         let malformed = |error: x509_cert::der::Error| format!("it is malformed: {error}");
         let certificate = Certificate::from_der(der).map_err(malformed)?;
         let certificate = certificate.tbs_certificate();
-        let (mut roles, mut jobs) = (Vec::new(), Vec::new());
+        let mut roles = Vec::new();
+        let mut jobs = Vec::new();
         for unit in certificate.subject().iter().filter(|part| part.oid == ORGANIZATIONAL_UNIT) {
             let unit = String::from(DirectoryString::try_from(&unit.value).map_err(malformed)?);
             roles.extend(unit.parse::<Role>().ok());
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn job_limits_match_names_prefixes_and_evaluations() {
-        let (name, jobs) = (String::new(), vec!["ctr".into(), "search-*".into()]);
+        let name = String::new();
+        let jobs = vec!["ctr".into(), "search-*".into()];
         let identity = Identity { name, role: Role::Worker, jobs, expires: SystemTime::now() };
         for job in ["ctr", "search-", "search-7", "evaluate-1f-2.ctr"] {
             assert!(identity.may_access(job), "{job}");

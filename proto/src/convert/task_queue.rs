@@ -120,7 +120,8 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
 
     fn try_from(record: v1::TaskQueueRecord) -> Result<Self, Invalid> {
         check_range("tasks_done", record.tasks_done, 0, u64::MAX / 2)?;
-        let (mut holders, mut count) = (BTreeMap::new(), 0);
+        let mut holders = BTreeMap::new();
+        let mut count = 0;
         let mut positions = |field, ranges| positions(field, ranges, &mut count);
         for holder in record.holders {
             let v1::TaskQueueHolder {
@@ -133,7 +134,8 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
                 validates,
             } = holder;
             check_range("holders.done", done, 0, u64::MAX / 2)?;
-            let (started, ahead) = (positions("started", started)?, positions("ahead", ahead)?);
+            let started = positions("started", started)?;
+            let ahead = positions("ahead", ahead)?;
             let validates = validates.map(Into::into);
             let holder = WorkerLeases { turn, step_us, started, ahead, done, validates };
             if holders.insert(SessionId(session), holder).is_some() {

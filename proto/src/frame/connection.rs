@@ -88,7 +88,8 @@ impl Connection {
     /// Fails if the connection breaks, the server closes it, or responses time out.
     pub async fn drive(&mut self) -> io::Result<()> {
         let mut spare = frame::reserve_for_read(&mut self.received, self.missing);
-        let (stream, outgoing) = (&mut self.stream, self.out.outgoing());
+        let stream = &mut self.stream;
+        let outgoing = self.out.outgoing();
         // Resolves to true if the server has shown signs of life.
         let transfer = poll_fn(|cx| {
             if !outgoing.has_remaining() {
@@ -177,10 +178,12 @@ mod tests {
     async fn many_tensors_are_sent_with_the_fewest_writes() {
         for (tensors, wanted) in [(200, 1), (BUFFERS_MAX, 2)] {
             let rows = (0..tensors).map(|at| vec![at as u8; OWN_BUFFER_BYTES].into()).collect();
-            let (part, mut segments) =
-                (v1::PulledPart { rows, ..Default::default() }, Segments::default());
+            let part = v1::PulledPart { rows, ..Default::default() };
+            let mut segments = Segments::default();
             part.gather(&mut segments);
-            let (outgoing, mut wire, mut writes) = (segments.outgoing(), Vec::new(), 0);
+            let outgoing = segments.outgoing();
+            let mut wire = Vec::new();
+            let mut writes = 0;
             while outgoing.has_remaining() {
                 write_some(&mut wire, outgoing).await.expect("writing to a Vec cannot fail");
                 writes += 1;

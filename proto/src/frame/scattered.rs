@@ -217,7 +217,8 @@ mod tests {
     proptest! {
         #[test]
         fn pieces_encode_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>, without: Option<u32>) {
-            let (joined, uninitialized) = (pieces.concat().into(), without.unwrap_or(0));
+            let joined = pieces.concat().into();
+            let uninitialized = without.unwrap_or(0);
             let values: Scattered = pieces.into_iter().map(Bytes::from).collect();
             let generated = Generated { blocks: blocks.clone(), values: joined, uninitialized: 0 };
             prop_assert_eq!(values.clone().into_contiguous(), &generated.values);

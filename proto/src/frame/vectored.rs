@@ -512,8 +512,8 @@ mod tests {
     #[test]
     fn small_tensors_are_packed_into_few_buffers() {
         let rows = (0..100).map(|byte| vec![byte; OWN_BUFFER_BYTES - 1].into()).collect();
-        let (part, mut segments) =
-            (v1::PulledPart { rows, ..Default::default() }, Segments::default());
+        let part = v1::PulledPart { rows, ..Default::default() };
+        let mut segments = Segments::default();
         part.gather(&mut segments);
         let out = segments.outgoing();
         assert!(out.buffers.len() <= 5 && out.buffers.iter().all(|one| one.len() <= OPEN_BYTES));

@@ -25,7 +25,8 @@ fn route(shard: u32, primary: Option<u32>, in_sync: &[u32]) -> v1::ShardRoute {
 }
 
 fn node(node: u32, name: &str, alive: bool) -> v1::NodeView {
-    let (name, address) = (name.to_owned(), format!("127.0.0.1:{node}"));
+    let name = name.to_owned();
+    let address = format!("127.0.0.1:{node}");
     v1::NodeView {
         node,
         name,

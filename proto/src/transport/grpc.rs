@@ -120,7 +120,8 @@ pub fn channel_with(
         .keep_alive_while_idle(true);
     let address = address.to_owned();
     let connect = move |_| {
-        let (address, credentials) = (address.clone(), credentials.clone());
+        let address = address.clone();
+        let credentials = credentials.clone();
         async move {
             Stream::connect(&address, role, Protocol::Grpc, credentials).await.map(TokioIo::new)
         }

@@ -77,7 +77,8 @@ pub fn install(dir: Option<&Path>) -> Result<(), Refusal> {
 pub fn install_as(dir: Option<&Path>, role: Role) -> Result<(), Refusal> {
     install(dir)?;
     let Some(credentials) = installed() else { return Ok(()) };
-    let (actual, file) = (credentials.identity().role, credentials.dir.join(FILES[1]));
+    let actual = credentials.identity().role;
+    let file = credentials.dir.join(FILES[1]);
     if actual != role {
         let file = file.display();
         return Err(Refusal(format!(
@@ -328,7 +329,8 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let (leaf, algorithms) = (ParsedCertificate::try_from(leaf)?, self.algorithms.all);
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let algorithms = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(
             &leaf,
             &self.roots,

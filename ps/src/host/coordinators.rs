@@ -66,7 +66,8 @@ impl Coordinators {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut last, mut unresponsive) = (None, None);
+        let mut last = None;
+        let mut unresponsive = None;
         for _ in 0..=self.group.addresses().len() {
             let address = self.group.leader();
             let called = tokio::select! {

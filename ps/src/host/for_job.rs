@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn job_is_over_once_deleted_long_enough_and_server_is_empty() {
-        let (start, grace_period) = (Instant::now(), Duration::from_secs(3));
+        let start = Instant::now();
+        let grace_period = Duration::from_secs(3);
         let mut job = Job::default();
         let mut over = |exists, empty, s| {
             job.is_over(exists, empty, start + Duration::from_secs(s), grace_period)
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn uncordon_is_retried_until_it_succeeds() {
-        let (start, grace_period) = (Instant::now(), Duration::from_secs(3));
+        let start = Instant::now();
+        let grace_period = Duration::from_secs(3);
         let mut job = Job::default();
         let next_action = |job: &mut Job, exists, empty, s| {
             job.next_action(exists, empty, start + Duration::from_secs(s), grace_period)
@@ -190,7 +192,8 @@ mod tests {
     #[test]
     fn server_is_free_if_no_route_names_it_and_its_job_is_gone() {
         let server = |node| ServerRef { node: NodeId(node), incarnation: Incarnation(5) };
-        let (me, other) = (server(1), server(2));
+        let me = server(1);
+        let other = server(2);
         let cluster = |name: &str, route: v1::ShardRoute| {
             let spec = Some(v1::JobSpec { name: name.into(), ..Default::default() });
             let view = Some(v1::JobView { spec, shards: vec![route], ..Default::default() });

@@ -44,7 +44,8 @@ impl Lease {
     pub(crate) fn new(sent: BootTime, isolation: Duration) -> Self {
         let isolation = Some(isolation).filter(|isolation| !isolation.is_zero());
         let isolated = isolation.map_or(u64::MAX, |isolation| millis(sent, isolation));
-        let (until_ms, isolated_ms) = (AtomicU64::new(0), AtomicU64::new(isolated));
+        let until_ms = AtomicU64::new(0);
+        let isolated_ms = AtomicU64::new(isolated);
         Lease { until_ms, isolated_ms, isolation, applied_version: AtomicU64::new(0) }
     }
 

@@ -208,7 +208,8 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
         let calling = host.process.coordinators.call(time_limit, |mut client| {
             let request = request.clone();
             // Each attempt is a separate request, and the lease starts when it is sent.
-            let (sent, started) = (BootTime::now(), Instant::now());
+            let sent = BootTime::now();
+            let started = Instant::now();
             async move {
                 let reply = client.heartbeat(request).await?.into_inner();
                 Ok((sent, started.elapsed(), reply))
@@ -265,8 +266,8 @@ async fn watch(host: Arc<ServerState>) {
 async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> Result<(), Status> {
     let mut client = group::client(host.process.coordinators.group.connection(address)?);
     let request = v1::WatchRequest { job: 0, deltas: true, view_version: 0 };
-    let (mut events, mut views) =
-        (client.watch(request).await?.into_inner(), WatchedViews::default());
+    let mut events = client.watch(request).await?.into_inner();
+    let mut views = WatchedViews::default();
     while let Some(mut event) = events.message().await? {
         views.expand(&mut event)?;
         // Skip events that were already seen, which a lagging member may send.

@@ -94,7 +94,8 @@ async fn survivors(server: &ServerState) -> BTreeSet<ServerRef> {
 
 /// Stops pushes to the jobs that would lose updates if this server exited now, and returns them.
 fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) -> BTreeSet<JobId> {
-    let (replicas, mut jobs) = (server.all(), BTreeSet::new());
+    let replicas = server.all();
+    let mut jobs = BTreeSet::new();
     for replica in replicas.iter().filter(|replica| !replica.frozen.load(Ordering::Relaxed)) {
         // A primary stops waiting for a removed backup before the removal appears in its view.
         let survives = |peer: &ServerRef| {
@@ -170,7 +171,8 @@ async fn checkpoint(
         return Ok(());
     };
     ensure!(before.open.is_none(), "another checkpoint is in progress; raise --save-timeout-ms");
-    let (request_id, incremental) = (request_id(), true);
+    let request_id = request_id();
+    let incremental = true;
     let request = v1::CreateCheckpointRequest {
         job: job.0,
         uri,

@@ -134,7 +134,8 @@ fn report(
     now: Instant,
 ) -> (v1::ShardReport, ShardStats) {
     let shard = hosted.shard.lock();
-    let (state, traffic) = (shard.state(), shard.write_stats());
+    let state = shard.state();
+    let traffic = shard.write_stats();
     let mut stats = ShardStats {
         at: now,
         traffic,

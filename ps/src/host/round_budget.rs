@@ -83,13 +83,15 @@ mod tests {
             push_of(SessionId(session), 1, vec![update])
         };
         let plain = push_of(SessionId(9), 1, vec![rows(COUNTS, 1, &[1, 2], 1.0)]);
-        let (own, other) = (hosted.key.job, JobId(hosted.key.job.0 + 1));
+        let own = hosted.key.job;
+        let other = JobId(hosted.key.job.0 + 1);
         let mut taken = 0;
         for session in 1.. {
             if server.round_capacity(own, &contributes(session)) != RoundCapacity::Enough {
                 break;
             }
-            let (push, epoch) = (contributes(session), hosted.shard.lock().epoch());
+            let push = contributes(session);
+            let epoch = hosted.shard.lock().epoch();
             let pushed = server.with(&hosted, |shard| {
                 shard.push(context(epoch, 1), push, Contact::Leased, u64::MAX)
             });

@@ -528,7 +528,8 @@ impl ServerState {
         if hosted.shrinking.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (server, hosted) = (Arc::clone(self), Arc::clone(hosted));
+        let server = Arc::clone(self);
+        let hosted = Arc::clone(hosted);
         self.spawn("change in-sync set", async move {
             if let Err(status) = server.remove_from_set(&hosted, replica).await {
                 warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica,

@@ -92,7 +92,8 @@ impl DataThreads {
             handles.push(start_one(number, shutdown, linger)?);
         }
         let assignments = Assignments { sessions: HashMap::new(), loads: vec![0; count] };
-        let (assignments, next_thread) = (Arc::new(Mutex::new(assignments)), Arc::default());
+        let assignments = Arc::new(Mutex::new(assignments));
+        let next_thread = Arc::default();
         Ok(DataThreads { handles, assignments, next_thread, shutdown: shutdown.clone() })
     }
 

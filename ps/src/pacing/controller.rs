@@ -283,7 +283,8 @@ mod tests {
             priorities: [Priority; N],
             training: impl Fn(f64) -> (f64, f64),
         ) -> [f64; N] {
-            let (mut due, mut used) = ([self.now; N], [0.0; N]);
+            let mut due = [self.now; N];
+            let mut used = [0.0; N];
             for sample in 0..seconds * 10 {
                 let mut cores = 0.0;
                 for _ in 0..100 {
@@ -393,7 +394,8 @@ mod tests {
 
     #[test]
     fn debt_of_work_that_does_not_wait_is_bounded() {
-        let (now, sent_bytes) = (Instant::now(), DEBT_BYTES_MAX);
+        let now = Instant::now();
+        let sent_bytes = DEBT_BYTES_MAX;
         let mut controller = Controller::new(sent_bytes as u64, now);
         let work = Work { priority: Priority::Drain, took: MS, sent_bytes, behind: false };
         let due = (0..100).map(|_| controller.charge(now, work)).last();

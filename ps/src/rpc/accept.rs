@@ -69,7 +69,8 @@ impl Dispatcher {
         let mut hello = [0; HELLO_BYTES];
         timeout(FIRST_BYTES_TIMEOUT, stream.read_exact(&mut hello)).await??;
         let hello = Hello::from_bytes(hello).map_err(io::Error::other)?;
-        let (process, current) = (Arc::clone(&self.process), Arc::clone(&self.current));
+        let process = Arc::clone(&self.process);
+        let current = Arc::clone(&self.current);
         self.process.threads.spawn(hello, stream, |stream| frames::serve(process, current, stream))
     }
 }

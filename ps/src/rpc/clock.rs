@@ -150,7 +150,8 @@ async fn session_exists(
     if hosted.shard.lock().state().clock_table().is_known(session) {
         return Ok(true);
     }
-    let (job, session) = (hosted.key.job.0, session.0);
+    let job = hosted.key.job.0;
+    let session = session.0;
     let response = host.process.coordinators.call(SESSION_CHECK_TIMEOUT, |mut client| async move {
         let request = v1::RenewSessionRequest { job, session, ..Default::default() };
         client.renew_session(request).await

@@ -87,7 +87,8 @@ impl Lists {
         if request.len() < 2 * SHARDS_MAX as usize {
             return Ok(());
         }
-        let (mut parts, mut items) = (0, 0);
+        let mut parts = 0;
+        let mut items = 0;
         for_each_list(request, |field, part| {
             if field == self.parts {
                 parts += 1;
@@ -347,7 +348,8 @@ mod tests {
 
     #[test]
     fn too_many_parts_or_items_are_rejected_before_decoding() {
-        let (parts_max, half) = (SHARDS_MAX as usize, ITEMS_MAX / 2);
+        let parts_max = SHARDS_MAX as usize;
+        let half = ITEMS_MAX / 2;
         for (lists, fits) in [
             (PULL, [pull(0, 0), pull(parts_max, 0), pull(1, half)]),
             (PUSH, [push(0, 0), push(parts_max, 0), push(2, half)]),

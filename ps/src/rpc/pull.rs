@@ -155,7 +155,8 @@ async fn pull_part(
         let shard = hosted.shard.lock();
         read(shard.read(PrimaryEpoch(part.epoch), host.lease.contact())?)
     };
-    let (mut pulled, mut rows) = (v1::PulledPart::default(), Rows::new(&part.rows));
+    let mut pulled = v1::PulledPart::default();
+    let mut rows = Rows::new(&part.rows);
     let remaining_before = *remaining;
     // A part of typical size is read with a single acquisition of the lock.
     let mut done = read(&mut |state| {
@@ -183,7 +184,8 @@ fn pull_dense(
     wanted: &v1::PullDense,
     remaining: &mut usize,
 ) -> Result<v1::PulledDense, PartError> {
-    let (id, have) = (VariableId(wanted.variable), Lsn(wanted.have_lsn));
+    let id = VariableId(wanted.variable);
+    let have = Lsn(wanted.have_lsn);
     let end = if wanted.end_block == 0 { u32::MAX } else { wanted.end_block };
     let among = wanted.first_block..end;
     let (bytes, blocks) = state.dense_size(id, have, &among)?;

@@ -122,7 +122,8 @@ pub(crate) async fn apply(
     };
     let mut throttle = Throttle::start();
     for part in request.parts {
-        let (shard, sequence) = (part.shard, part.sequence);
+        let shard = part.shard;
+        let sequence = part.sequence;
         let state = pending.span.check(header.apply_part(server.as_ref(), part))?;
         pending.parts.push(PendingPart { shard, sequence, state });
         throttle.maybe_yield().await;

@@ -232,7 +232,8 @@ pub(crate) fn replicate(
     let incoming = records.and_then(|records| {
         let check =
             shard.check.map(|check| DigestCheck { lsn: Lsn(check.lsn), digest: check.digest });
-        let (epoch, commit) = (epoch(shard.epoch)?, Lsn(shard.commit_lsn));
+        let epoch = epoch(shard.epoch)?;
+        let commit = Lsn(shard.commit_lsn);
         Ok(IncomingBatch { epoch, source, commit, records, check })
     });
     let incoming = match incoming {

@@ -47,7 +47,8 @@ impl Shard for Service {
         &self,
         request: Request<Streaming<v1::PushRequest>>,
     ) -> Result<Response<Self::PushStream>, Status> {
-        let (caller, requests) = (Caller::of(&request), request.into_inner());
+        let caller = Caller::of(&request);
+        let requests = request.into_inner();
         let replies =
             push::serve(Arc::clone(&self.process), Arc::clone(&self.current), caller, requests);
         Ok(Response::new(Box::pin(replies)))

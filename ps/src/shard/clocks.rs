@@ -210,8 +210,8 @@ impl Shard {
         }
         let clock_table = self.state.clock_table();
         if self.view.consistency != *clock_table.newest_modes() {
-            let (since, consistency) =
-                (clock_table.mode_change_boundary(), self.view.consistency.clone());
+            let since = clock_table.mode_change_boundary();
+            let consistency = self.view.consistency.clone();
             self.append(Body::ModeChange(ModeChange { since, consistency }));
         }
         while let Some(end) =

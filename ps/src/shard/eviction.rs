@@ -84,7 +84,8 @@ impl Shard {
         for (update, new_rows) in self.state.rows_to_evict(push, headroom) {
             let keys = update.change.rows().map(|(keys, _)| Keys::trusted(keys));
             let keep: Vec<u64> = keys.into_iter().flat_map(Keys::iter).collect();
-            let (mut missing, mut bytes) = (new_rows, 0);
+            let mut missing = new_rows;
+            let mut bytes = 0;
             for _ in 0..SPARE_PAGES + update.change.bytes() / BYTES_PER_PAGE {
                 let table = self.state.table_mut(update.variable).filter(|_| missing > 0);
                 let Some((table, lineage)) = table else { break };

@@ -187,7 +187,9 @@ impl Shard {
     /// started yet.
     pub fn start_transfer(&mut self) -> Option<SnapshotTransfer> {
         let server = self.route_learner?;
-        let (epoch, set_version, at) = (self.epoch, self.set_version, self.last());
+        let epoch = self.epoch;
+        let set_version = self.set_version;
+        let at = self.last();
         let Role::Primary(set) = &mut self.role else { return None };
         if set.learner.is_some() {
             return None;
@@ -249,8 +251,11 @@ impl Shard {
     /// Returns the addition to commit now, if any. From then on, pushes wait for the learner until
     /// a newer set is read back, regardless of the outcome.
     pub fn proposal(&mut self) -> Option<Proposal> {
-        let (epoch, set_version) = (self.epoch, self.set_version);
-        let (last, commit, lag_max) = (self.last(), self.commit, self.lag_max());
+        let epoch = self.epoch;
+        let set_version = self.set_version;
+        let last = self.last();
+        let commit = self.commit;
+        let lag_max = self.lag_max();
         let Role::Primary(set) = &mut self.role else { return None };
         let learner = set.learner.as_mut()?;
         if learner.proposed.is_none() && !learner.progress(last, commit, lag_max) {
@@ -275,7 +280,9 @@ impl Shard {
 
     /// Re-evaluates the learner after its progress or the commit LSN may have advanced.
     pub(super) fn learner_progress(&mut self) {
-        let (last, commit, lag_max) = (self.last(), self.commit, self.lag_max());
+        let last = self.last();
+        let commit = self.commit;
+        let lag_max = self.lag_max();
         if let Role::Primary(set) = &mut self.role
             && let Some(learner) = &mut set.learner
         {

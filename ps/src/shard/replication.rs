@@ -91,7 +91,9 @@ impl Shard {
             BatchCapacity::EmptyMessage(bytes) => (bytes, true),
             BatchCapacity::Remaining(bytes) => (bytes, false),
         };
-        let (epoch, commit, last) = (self.epoch, self.commit, self.last());
+        let epoch = self.epoch;
+        let commit = self.commit;
+        let last = self.last();
         let set = match &mut self.role {
             Role::Promoting(set) | Role::Primary(set) => set,
             Role::Backup | Role::Learner | Role::Removed => return None,
@@ -141,7 +143,8 @@ impl Shard {
         if ack.epoch != self.epoch || ack.not_ready {
             return Ok(());
         }
-        let (last, known) = (self.last(), self.state.lineage().contains(ack.last));
+        let last = self.last();
+        let known = self.state.lineage().contains(ack.last);
         let promoting = matches!(self.role, Role::Promoting(_));
         let Some(position) = self.wait_set_mut().and_then(|set| set.get_mut(replica)) else {
             return Ok(());

@@ -251,7 +251,9 @@ impl ShardState {
     }
 
     fn apply_from(&mut self, source: Source, record: &Record) -> Result<ApplyStats, ApplyError> {
-        let (lsn, previous, last) = (record.lsn, record.previous, self.last());
+        let lsn = record.lsn;
+        let previous = record.previous;
+        let last = self.last();
         if previous != last || lsn <= last || lsn != last.next_in(lsn.epoch()) {
             return Err(ApplyError::OutOfOrder { record: lsn, previous, last });
         }
@@ -454,7 +456,8 @@ impl ShardState {
         if !aligned || !table::fits(&rows.keys, &rows.floats, row_bytes) {
             return Err(Invalid::new("rows.floats", "do not match the number of keys and LSNs"));
         }
-        let (keys, lsns) = (Keys::trusted(&rows.keys), Keys::trusted(&rows.lsns));
+        let keys = Keys::trusted(&rows.keys);
+        let lsns = Keys::trusted(&rows.lsns);
         lsns.iter().try_for_each(|lsn| check_in_history(lineage, Lsn(lsn), "rows.lsns"))?;
         if let Some(key) = keys.iter().find(|&key| !partition.contains(key)) {
             return Err(Invalid::new("rows.keys", format!("key {key} belongs to another shard")));
@@ -822,7 +825,9 @@ impl VariableState {
         let partition = Partition { shard, shards, salt: spec.routing_salt() };
         let parameters = match &spec.shape {
             Shape::Table(TableSpec { dim, init, storage, .. }) => {
-                let (dim, init, optimizer) = (*dim as usize, *init, spec.optimizer);
+                let dim = *dim as usize;
+                let init = *init;
+                let optimizer = spec.optimizer;
                 let salt = salt(&spec.name);
                 let mut table = Table::new(TableConfig { dim, init, optimizer, seed, salt });
                 table.configure((optimizer, *storage), shards, false, Lsn::ZERO);

@@ -194,7 +194,8 @@ fn push_below_min_in_sync_keeps_its_sequence_number() {
 #[test]
 fn push_and_duplicate_need_min_in_sync_to_be_acknowledged() {
     let two = changed(&view(1, route(1, 1, 1, &[1, 2])), |view| view.spec.min_in_sync = 2);
-    let (mut primary, mut backup) = (replica(server(1), &two), replica(server(2), &two));
+    let mut primary = replica(server(1), &two);
+    let mut backup = replica(server(2), &two);
     promote(&mut primary, std::slice::from_mut(&mut backup));
     let had_by_two = ticket(push(&mut primary, counting(1, &[5])));
     replicate(&mut primary, &mut backup);
@@ -341,7 +342,8 @@ fn request_with_newer_view_or_epoch_is_retried() {
 #[test]
 fn candidate_does_not_serve_until_all_replicas_are_fenced() {
     let view = view(1, route(1, 1, 1, &[1, 2]));
-    let (mut candidate, mut backup) = (replica(server(1), &view), replica(server(2), &view));
+    let mut candidate = replica(server(1), &view);
+    let mut backup = replica(server(2), &view);
     assert_eq!(candidate.promotion(), Promotion::Fence(vec![server(2)]));
     assert_eq!(push(&mut candidate, counting(1, &[5])), retry(RetryReason::NotReady));
     assert!(candidate.read(PrimaryEpoch(1), Contact::Leased).is_err());

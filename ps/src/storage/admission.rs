@@ -56,7 +56,8 @@ impl Generation {
 
     /// Returns the position of the hash's entry, or of the free entry where it belongs.
     fn position(&self, hash: u64) -> Option<usize> {
-        let (home, entries) = (self.home(hash), &self.entries[..]);
+        let home = self.home(hash);
+        let entries = &self.entries[..];
         let is_last = |&entry: &u32| entry == 0 || entry & !COUNT_MASK == fingerprint(hash);
         let after_home = entries[home..].iter().position(is_last).map(|offset| home + offset);
         after_home.or_else(|| entries[..home].iter().position(is_last))
@@ -91,7 +92,8 @@ impl Counters {
         if self.generations.last().is_none_or(Generation::is_full) {
             self.add_generation(entries_in(bytes_max));
         }
-        let (hash, newest) = (Self::hash(key), self.generations.last_mut());
+        let hash = Self::hash(key);
+        let newest = self.generations.last_mut();
         let newest = newest.expect("a generation was added");
         let at = newest.position(hash).expect("a generation that is not full has a free entry");
         let entry = &mut Arc::make_mut(&mut newest.entries)[at];
@@ -167,7 +169,8 @@ impl Counters {
     /// neither in the snapshot nor loaded already.
     pub(crate) fn start_loading(&mut self, all: &[v1::CounterGeneration], newer_than: Lsn) -> bool {
         let generation = |&v1::CounterGeneration { number, lsn, entries }: &_| {
-            let (lsn, size) = (Lsn(lsn), entries as usize);
+            let lsn = Lsn(lsn);
+            let size = entries as usize;
             if lsn > newer_than {
                 let empty = Generation { number, lsn, size, used: 0, entries: Arc::default() };
                 return (1..=ENTRIES_MAX).contains(&size).then_some(empty);
@@ -232,10 +235,12 @@ mod tests {
 
     #[test]
     fn incremental_snapshot_has_only_the_written_generations() {
-        let (mut counters, mut copy) = (Counters::default(), Counters::default());
+        let mut counters = Counters::default();
+        let mut copy = Counters::default();
         for (lsn, keys) in [(1, 0..4000), (2, 4000..4010)] {
             count(&mut counters, keys, lsn, u64::MAX);
-            let (described, base) = (counters.describe(), Lsn(lsn - 1));
+            let described = counters.describe();
+            let base = Lsn(lsn - 1);
             assert_eq!(Counters::default().start_loading(&described, base), lsn == 1);
             assert!(copy.start_loading(&described, base) && !copy.is_loaded());
             let parts = Vec::from_iter(counters.snapshot(base));

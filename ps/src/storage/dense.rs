@@ -233,7 +233,8 @@ impl Dense {
     /// Returns the numbers and floats of about `bytes` bytes of blocks from `cursor` on, and the
     /// number of the next block.
     pub(crate) fn scan(&self, cursor: u32, bytes: usize) -> (Vec<u64>, BytesMut, Option<u32>) {
-        let (mut out, mut blocks) = (BlocksOut::default(), self.blocks.range(cursor..));
+        let mut out = BlocksOut::default();
+        let mut blocks = self.blocks.range(cursor..);
         while out.floats.len() < bytes
             && let Some((&number, block)) = blocks.next()
         {

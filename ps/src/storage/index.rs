@@ -125,8 +125,10 @@ impl Index {
         if pages.is_empty() {
             return rows.fill(NONE);
         }
-        let (mut homes, mut tags) = ([0u32; BATCH], [0u32; BATCH]);
-        let (homes, tags) = (&mut homes[..len], &mut tags[..len]);
+        let mut homes = [0u32; BATCH];
+        let mut tags = [0u32; BATCH];
+        let homes = &mut homes[..len];
+        let tags = &mut tags[..len];
         for (at, hash) in (0..len).zip(hashes) {
             homes[at] = (self.page_number(hash) * BUCKETS + home(hash)) as u32;
             tags[at] = tag(hash);
@@ -311,7 +313,8 @@ impl Index {
     #[inline]
     fn page_number(&self, hash: u64) -> usize {
         let position = (hash & 0xFFFF_FFFF) << self.depth;
-        let (group, rest) = ((position >> 32) as usize, position & 0xFFFF_FFFF);
+        let group = (position >> 32) as usize;
+        let rest = position & 0xFFFF_FFFF;
         let pages = self.pages_each + usize::from(group < self.frontier);
         group * PAGES_MAX + ((rest * u64::from(pages as u32)) >> 32) as usize
     }
@@ -323,8 +326,11 @@ pub(crate) fn lookup_hints_in_each<'a>(
     hashes: impl Iterator<Item = (&'a Index, u64)>,
     rows: &mut [u32],
 ) {
-    let (mut pages, mut homes, mut tags) = ([&None; BATCH], [0u8; BATCH], [0u32; BATCH]);
-    let (tags, prefetcher) = (&mut tags[..rows.len()], Prefetcher::best());
+    let mut pages = [&None; BATCH];
+    let mut homes = [0u8; BATCH];
+    let mut tags = [0u32; BATCH];
+    let tags = &mut tags[..rows.len()];
+    let prefetcher = Prefetcher::best();
     for (at, (index, hash)) in (0..tags.len()).zip(hashes) {
         pages[at] = index.pages.get(index.page_number(hash)).unwrap_or(&None);
         prefetcher.line(pages[at]);
@@ -342,14 +348,16 @@ pub(crate) fn lookup_hints_in_each<'a>(
 /// many memory requests in flight.
 #[inline(always)]
 fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &'a Bucket) {
-    let (len, prefetcher) = (rows.len(), Prefetcher::best());
+    let len = rows.len();
+    let prefetcher = Prefetcher::best();
     let mut buckets = [&EMPTY[0]; BATCH];
     for (at, first) in buckets[..len].iter_mut().enumerate() {
         *first = bucket(at, 0);
         prefetcher.line(*first);
     }
     // Collect the unresolved positions without branching: always store, and count conditionally.
-    let (mut open, mut count) = ([0u8; BATCH], 0);
+    let mut open = [0u8; BATCH];
+    let mut count = 0;
     for at in 0..len {
         open[count % BATCH] = at as u8;
         count += usize::from(!match_tag(buckets[at], tags[at], &mut rows[at]));

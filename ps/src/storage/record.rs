@@ -526,7 +526,8 @@ impl TryFrom<v1::Record> for Record {
             }
             v1::record::Body::TimeMark(mark) => Body::TimeMark(mark),
         };
-        let (lsn, previous) = (Lsn(record.lsn), Lsn(record.previous_lsn));
+        let lsn = Lsn(record.lsn);
+        let previous = Lsn(record.previous_lsn);
         let first = lsn.count() == 1 && previous.epoch() < lsn.epoch();
         if lsn.epoch().0 == 0 || !(first || (lsn.count() > 1 && previous.0 == lsn.0 - 1)) {
             let problem = format!("{lsn} does not follow {previous}");
@@ -686,7 +687,10 @@ mod tests {
                 .collect()
         };
         for updates in [updates(0, 0), updates(1, 0), updates(300, 4), updates(2, 1 << 22)] {
-            let (shard, epoch, sequence, rollback_epoch) = (u32::MAX, max, max, max);
+            let shard = u32::MAX;
+            let epoch = max;
+            let sequence = max;
+            let rollback_epoch = max;
             let read = Some(v1::Read::default());
             let part = v1::PushPart { shard, epoch, sequence, updates, rollback_epoch, read };
             let resolved = part.updates.iter().map(|update| v1::ResolvedUpdate {

@@ -339,7 +339,8 @@ mod tests {
             keys: keys(&[1]).into(),
             gradients: vec![0; bytes].into(),
         };
-        let (session, variable) = (SessionId(7), VariableId(1));
+        let session = SessionId(7);
+        let variable = VariableId(1);
         let mut buffered = Contributions::default();
         buffered.insert(session, 1, variable, change(4));
         buffered.insert(session, 1, variable, change(8));

@@ -114,7 +114,8 @@ impl Table {
         resets: bool,
         lsn: Lsn,
     ) -> bool {
-        let (dim, layout) = (self.dim, storage.layout(self.dim, &optimizer));
+        let dim = self.dim;
+        let layout = storage.layout(self.dim, &optimizer);
         let old_layout = std::mem::replace(&mut self.layout, layout);
         (self.optimizer, self.admits) = (optimizer, storage.admit_after > 1);
         self.rows_max = storage.shard_rows_max(layout, shards).unwrap_or(u64::MAX);
@@ -175,7 +176,8 @@ impl Table {
         if let Some((rows, samples)) = hints.take(keys) {
             return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
         }
-        let (mut rows, mut all) = ([NONE; BATCH], true);
+        let mut rows = [NONE; BATCH];
+        let mut all = true;
         for keys in keys.chunks(BATCH) {
             let rows = &mut rows[..keys.len()];
             self.lookup_hints(keys, rows);
@@ -307,7 +309,8 @@ impl Table {
     #[inline(always)]
     fn push_batches(&mut self, keys: Keys<'_>, gradients: &[u8], update: &Update, lsn: Lsn) -> u64 {
         let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
-        let (mut rows, mut skipped) = ([NONE; BATCH], 0);
+        let mut rows = [NONE; BATCH];
+        let mut skipped = 0;
         for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
             let rows = &mut rows[..keys.len()];
             if !self.pull_cache.get_mut().take(keys, rows) {
@@ -476,7 +479,8 @@ impl Table {
     fn add(&mut self, key: u64) -> u32 {
         let row = self.arena.push();
         put_key(self.arena.row_mut(row).0, key);
-        let (arena, salt) = (&self.arena, self.salt);
+        let arena = &self.arena;
+        let salt = self.salt;
         let prefetch_row = |row| arena.prefetch_header(row);
         self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(arena.key(row), salt));
         row
@@ -593,7 +597,8 @@ fn apply_encoded(
     gradients: &[u8],
     seed: u64,
 ) -> u64 {
-    let (mut values, mut skipped) = (vec![0.0; layout.values()], 0);
+    let mut values = vec![0.0; layout.values()];
+    let mut skipped = 0;
     let gradients = gradients.chunks_exact(dim * FLOAT_BYTES);
     InstructionSet::best().run(
         #[inline(always)]
@@ -781,7 +786,8 @@ mod tests {
     fn new_keys_are_counted_and_rejected_across_batches() {
         let mut table = counting(1, Init::Zeros);
         push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
-        let (raw, mut headroom) = (raw_keys(0..700), table.row_cost());
+        let raw = raw_keys(0..700);
+        let mut headroom = table.row_cost();
         assert_eq!(table.growth(Keys::trusted(&raw), Admission::Counted), 3 * table.row_cost());
         assert_eq!(
             table.fit_new_keys(Keys::trusted(&raw), Admission::Counted, &mut headroom),

@@ -185,8 +185,8 @@ impl Client<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_push_survives_failover_and_is_deduplicated() {
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     create_job(&script, &["ps-0", "ps-1"]);
     let client = Client { script: &script, server: &first };
     assert!(!client.acknowledged(1).await);
@@ -210,8 +210,8 @@ async fn acknowledged_push_survives_failover_and_is_deduplicated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_backup_is_removed_and_pushes_continue() {
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     create_job(&script, &["ps-0", "ps-1"]);
     let client = Client { script: &script, server: &first };
     client.acknowledged(1).await;
@@ -227,8 +227,8 @@ async fn dead_backup_is_removed_and_pushes_continue() {
 async fn aborted_learner_does_not_count_as_an_isr_shrink() {
     const REMOVED: &str = "downpour_ps_isr_shrinks_total";
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     // Nothing listens on this port, so the snapshot transfer fails.
     let learner = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-0", "ps-1"]);
@@ -265,8 +265,8 @@ async fn staleness_is_recorded_for_pushes_with_a_read_position() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planned_primary_changes_lose_no_pushes() {
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     create_job(&script, &["ps-0", "ps-1"]);
     for sequence in 1..=6 {
         let (leader, follower) =
@@ -339,8 +339,8 @@ async fn request_with_too_many_parts_is_rejected_before_decoding() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_primary_fetches_records_from_the_other_backup() {
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     // The test acts as the primary of epoch 1 and dies when only the second backup has its records.
     let me = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-x", "ps-0", "ps-1"]);
@@ -364,12 +364,13 @@ async fn new_primary_fetches_records_from_the_other_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_replica_yields_its_promotion_to_another() {
     let script = Script::start().await;
-    let (first, second) =
-        (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
+    let first = Server::start(&script, "ps-0").await;
+    let second = Server::start(&script, "ps-1").await;
     let me = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-x", "ps-0", "ps-1"]);
     let backup = |name| script.server(name).expect("known");
-    let (wrong, right) = (backup("ps-0"), backup("ps-1"));
+    let wrong = backup("ps-0");
+    let right = backup("ps-1");
     let another = v1::Check { lsn: 1 << 40 | 2, digest: 1 };
     let acks = replicate(&script, me, wrong, Some(another)).await;
     assert!(acks.iter().all(|ack| ack.diverged), "{acks:?}");

@@ -30,7 +30,8 @@ impl Catalog {
         for batch in Batches::new(dataset, Encoder::new(schema.clone()), tasks, options) {
             let batch = batch?;
             for row in 0..batch.rows() {
-                let (users, items) = (batch.features[0].row(row), batch.features[1].row(row));
+                let users = batch.features[0].row(row);
+                let items = batch.features[1].row(row);
                 catalog.items.extend(items);
                 for user in users {
                     catalog.by_user.entry(*user).or_default().extend(items);

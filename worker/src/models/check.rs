@@ -28,7 +28,8 @@ pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Check> {
         let item = synthetic("rows.item", &[ROWS, item.dim.into()], false)?;
         vec![MatrixFactorization::score(&user, &item)?, user, item]
     } else {
-        let (vars, inputs) = (VarStore::new(Device::Cpu), Inputs::new(kind, schema)?);
+        let vars = VarStore::new(Device::Cpu);
+        let inputs = Inputs::new(kind, schema)?;
         let model = network(kind, &vars, &inputs, options)?;
         let _no_grad = tch::no_grad_guard();
         for (name, mut tensor) in vars.variables() {

@@ -48,7 +48,8 @@ impl Model for DeepFm {
 impl Network for DeepFm {
     fn run(&self, batch: &dyn Batch, train: bool) -> Result<Tensor> {
         let parts = batch.stacked(&[1, self.dim]);
-        let (linear, vectors) = (parts[0].f_sum_dim_intlist(1, false, Kind::Float)?, &parts[1]);
+        let linear = parts[0].f_sum_dim_intlist(1, false, Kind::Float)?;
+        let vectors = &parts[1];
         // Σ_{i<j} ⟨v_i, v_j⟩ = ½ (‖Σ v_i‖² − Σ ‖v_i‖²)
         let square_of_sum = vectors.f_sum_dim_intlist(1, false, Kind::Float)?.f_square()?;
         let sum_of_squares = vectors.f_square()?.f_sum_dim_intlist(1, false, Kind::Float)?;

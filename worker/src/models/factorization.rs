@@ -79,7 +79,8 @@ impl MatrixFactorization {
     /// plus the L2 penalty.
     pub fn loss(&self, step: &Step) -> Result<Tensor> {
         let negatives = step.lookup(&self.items, &self.sample_negatives(step))?;
-        let (user, item) = (step.embedding_at(0), step.embedding_at(1));
+        let user = step.embedding_at(0);
+        let item = step.embedding_at(1);
         let difference = Self::score(&user, &item.f_sub(&negatives)?)?;
         let loss = weighted_mean(&difference.f_log_sigmoid()?.f_neg()?, &step.weights())?;
         if self.l2 == 0.0 {

@@ -83,7 +83,8 @@ impl NormLayer {
     }
 
     fn forward(&self, x: &Tensor, train: bool) -> Result<Tensor> {
-        let (weight, bias) = (Some(&self.weight), Some(&self.bias));
+        let weight = Some(&self.weight);
+        let bias = Some(&self.bias);
         let Some((mean, variance)) = &self.running else {
             return Ok(x.f_layer_norm(
                 self.weight.size().as_slice(),

@@ -52,7 +52,8 @@ impl DenseVariable {
     }
 
     pub(crate) fn shallow_clone(&self) -> Self {
-        let (name, statistic) = (self.name.clone(), self.statistic.clone());
+        let name = self.name.clone();
+        let statistic = self.statistic.clone();
         Self { name, id: self.id, tensor: self.tensor.shallow_clone(), statistic }
     }
 }

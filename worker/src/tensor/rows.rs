@@ -89,7 +89,8 @@ impl Leaf {
         let value = match &self.rows {
             Rows::Host(_) => self.gather_on_cpu(gather, &floats)?,
             Rows::Device(rows) => {
-                let (start, length) = (floats.start as i64, floats.len() as i64);
+                let start = floats.start as i64;
+                let length = floats.len() as i64;
                 self.gather_on_device(rows, gather)?.f_narrow(-1, start, length)?
             }
         };
@@ -102,7 +103,8 @@ impl Leaf {
     }
 
     fn shape(&self, gather: &Gather, dim: usize) -> Vec<i64> {
-        let (bags, dim) = (gather.index.bags.len() as i64, dim as i64);
+        let bags = gather.index.bags.len() as i64;
+        let dim = dim as i64;
         gather.index.width.map_or_else(|| vec![bags, dim], |width| vec![bags, width as i64, dim])
     }
 
@@ -138,7 +140,8 @@ impl Leaf {
     }
 
     fn gather_on_device(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
-        let (device, bags) = (rows.device(), &gather.index.bags);
+        let device = rows.device();
+        let bags = &gather.index.bags;
         let on_device = |values: Vec<i64>| Tensor::f_from_slice(&values)?.f_to_device(device);
         let wide = |values: &[u32]| on_device(values.iter().map(|&value| value.into()).collect());
         if bags.positions.is_empty() {
@@ -364,7 +367,8 @@ mod tests {
         let host = Leaf::new(Vec::new(), Vec::new(), 4, Device::Cpu, true).unwrap();
         for leaf in [host.on_device(), host] {
             let bags = || JaggedIndices::new(Pooling::Mean, Vec::new(), &[0, 0, 0], &[]);
-            let (pooled, padded) = (Gather::new(bags(), None), Gather::new(bags(), Some(3)));
+            let pooled = Gather::new(bags(), None);
+            let padded = Gather::new(bags(), Some(3));
             assert_eq!(floats(&leaf.gather(&pooled).unwrap()).unwrap(), [0.0; 8]);
             assert_eq!(leaf.gather(&padded).unwrap().size(), [2, 3, 4]);
             assert!(!leaf.gather(&pooled).unwrap().requires_grad());

@@ -157,7 +157,8 @@ fn mf_bpr_learns_user_preferences() {
         .file("schema.toml", "dim = 8\n[[key]]\ncolumn = \"user\"\n[[key]]\ncolumn = \"item\"\n");
     // Users like the 40 items that are congruent to their ID modulo 4. Each user has 9 of them in
     // the training set and 1 in the test set.
-    let (mut train, mut test) = ("user,item\n".to_owned(), "user,item\n".to_owned());
+    let mut train = "user,item\n".to_owned();
+    let mut test = "user,item\n".to_owned();
     for user in 0..80u64 {
         for n in 0..10 {
             let item = user % 4 + 4 * ((user * 7 + n * 11) % 40);
@@ -332,7 +333,8 @@ fn errors_name_the_flag_file_and_column() {
     cluster.file("wrong.toml", &SCHEMA.replace("\"user\"", "\"usr\""));
     let base = "--coordinators @cluster --job bad --shards 4";
     let unreachable = "train --coordinators 127.0.0.1:1 --job bad --model lr --schema @schema.toml --train @train.csv";
-    let (failed, usage) = (1, 2);
+    let failed = 1;
+    let usage = 2;
     for (status, arguments, words) in [
         (usage, format!("train {base} --schema @schema.toml --train @train.csv"), vec!["--model"]),
         (usage, format!("train {base} --model lr --train @train.csv"), vec!["--schema"]),

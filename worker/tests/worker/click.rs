@@ -48,7 +48,8 @@ fn bench_worker_follows_protocol_and_learns() {
         worker.arg("--data").arg(cluster.dir.path());
         worker.args(["--batches", &BATCHES.to_string(), "--shards", "8", "--replicas", "2"]);
         let mut worker = worker.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (mut stdin, stdout) = (worker.stdin.take().unwrap(), worker.stdout.take().unwrap());
+        let mut stdin = worker.stdin.take().unwrap();
+        let stdout = worker.stdout.take().unwrap();
         let mut lines = BufReader::new(stdout).lines();
         let mut next =
             || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
@@ -93,7 +94,8 @@ fn bench_worker_exits_mid_step_if_stdin_closes() {
     worker.args(["--coordinators", &cluster.processes.coordinator_addresses(), "--job", "left"]);
     worker.args(["--batches", &BATCHES.to_string()]).arg("--data").arg(cluster.dir.path());
     let mut worker = worker.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut stdin, stdout) = (worker.stdin.take().unwrap(), worker.stdout.take().unwrap());
+    let mut stdin = worker.stdin.take().unwrap();
+    let stdout = worker.stdout.take().unwrap();
     let ready = BufReader::new(stdout).lines().next().unwrap().unwrap();
     assert_eq!(ready, "{\"ready\":true}");
     for server in &cluster.processes.servers {

@@ -90,7 +90,8 @@ fn check_bounded_lead(depth: usize) {
     let (job, table) = cluster.job_in(&Consistency::all(SSP));
     let data = cluster.tasks(STEPS, 1);
     let most = 1 + depth as u64;
-    let (fast, slow) = (AtomicU64::new(0), AtomicU64::new(0));
+    let fast = AtomicU64::new(0);
+    let slow = AtomicU64::new(0);
     let joined = Barrier::new(2);
     let steps = |job: &Job, table: &TableHandle| {
         let steps = job.train(Paths::new([&data]), features(table));
@@ -198,7 +199,8 @@ fn hybrid_mode_averages_dense_but_not_sparse_gradients() {
 fn check_epochs_end(consistency: &Consistency, depth: usize) {
     let cluster = TestCluster::start();
     let (job, table) = cluster.job_in(consistency);
-    let (files, epochs) = (10, 2);
+    let files = 10;
+    let epochs = 2;
     let data = cluster.tasks(files, 20);
     std::thread::scope(|scope| {
         for _ in 0..3 {
@@ -237,7 +239,8 @@ fn modes_change_while_workers_train() {
     let data = cluster.tasks(files, 16);
     std::thread::scope(|scope| {
         let workers = [1, 2].map(|depth| {
-            let (cluster, data) = (&cluster, &data);
+            let cluster = &cluster;
+            let data = &data;
             scope.spawn(move || train_shared(cluster, data, depth, 2))
         });
         let changes = [SSP, SYNC, Mode::Async, SYNC, SSP, Mode::Sync { backup_workers: 1 }];

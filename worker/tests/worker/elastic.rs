@@ -276,7 +276,8 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
 fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
     let data = Data { files: 300, rows_per_file: 40 };
     let mut cluster = cluster();
-    let (files, checkpoints) = (data.write(&cluster), cluster.path("checkpoints"));
+    let files = data.write(&cluster);
+    let checkpoints = cluster.path("checkpoints");
     let uri = format!("file://{}", checkpoints.display());
     // Keep the directories of killed clusters. The first one holds the data and checkpoints.
     let mut dirs = Vec::new();
@@ -340,13 +341,15 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
 
         cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
         let (job, table) = join(&cluster.cluster, "again");
-        let (order, parts) = (task_queue.plan().order(task_queue.epoch()), task_queue.to_parts());
+        let order = task_queue.plan().order(task_queue.epoch());
+        let parts = task_queue.to_parts();
         // In rounds a sample contributes a fraction, because its gradient is divided by the number
         // of participants.
         let keys: Vec<u64> = (0..data.rows()).collect();
         let trained = || floats(&job.rows(&table, &keys).unwrap());
         let once = |count: &f32| (-1.0..0.0).contains(count);
-        let (rows, counts) = (data.rows_per_file as usize, trained());
+        let rows = data.rows_per_file as usize;
+        let counts = trained();
         for position in 0..data.files {
             let done = position < parts.next && !parts.returned.contains(&position);
             let task = counts.chunks(rows).nth(order.task(position) as usize).unwrap();

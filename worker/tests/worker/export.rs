@@ -139,7 +139,8 @@ fn numbers(text: &str) -> Vec<f32> {
 fn assert_predicts(export: &str, data: &str, outputs: &[f32], logits: &[bool]) {
     let model = Predictor::load(export).unwrap();
     let files = Arc::new(downpour_data::open(&[data], model.schema()).unwrap());
-    let (tasks, encoder) = (files.tasks().unwrap(), Encoder::new(model.schema().clone()));
+    let tasks = files.tasks().unwrap();
+    let encoder = Encoder::new(model.schema().clone());
     let options = BatchOptions { batch_size: 128, shuffle_rows: 0, seed: 0 };
     let mut predictions = Vec::new();
     for batch in Batches::new(files, encoder, tasks, options) {
@@ -190,7 +191,8 @@ fn compare_with_the_worker(models: &[(&str, &str, &str)], export_flags: &[&str])
             _ => (RANKING.into(), &[false]),
         };
         cluster.file("schema.toml", &text);
-        let (job, to) = (&format!("{model}-{schema}"), format!("file://{dir}/checkpoints"));
+        let job = &format!("{model}-{schema}");
+        let to = format!("file://{dir}/checkpoints");
         let common = format!("--job {job} --train train.parquet");
         let flags = "--schema schema.toml --init-std 0.3 --seed 11 --shards 2 --batch-size 100";
         run(worker, &format!("train {common} {flags} --model {model} {more} --checkpoint-to {to}"));

@@ -13,7 +13,9 @@ fn running_statistics_are_shared_and_match_a_local_layer() {
     let layer = |vars: &VarStore| nn::batch_norm1d(vars.root() / "norm", 2, Default::default());
     let open = || -> Job { cluster.cluster.job("norm").shards(4).open().unwrap() };
     let [vars, local_vars, other_vars] = [(); 3].map(|()| VarStore::new(Device::Cpu));
-    let (shared, local, other) = (layer(&vars), layer(&local_vars), layer(&other_vars));
+    let shared = layer(&vars);
+    let local = layer(&local_vars);
+    let other = layer(&other_vars);
     let job = open();
     job.dense("net", &vars, Sgd::lr(0.1).warm_up(5).decay(0.1)).unwrap();
     let features = Features::new().dense(["user", "x"]).label("click");

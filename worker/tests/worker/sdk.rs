@@ -111,7 +111,8 @@ fn step_pushes_each_key_once_and_skips_unused_variables() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,b,c,y\n1,2,9,0\n1,,9,0\n3,1,9,0\n");
     let job = cluster.cluster.job("counts").shards(4).open().unwrap();
-    let (shared, unused) = (counting(&job, "shared"), counting(&job, "unused"));
+    let shared = counting(&job, "shared");
+    let unused = counting(&job, "unused");
     let vars = VarStore::new(Device::Cpu);
     let used = vars.root().zeros("used", &[2]);
     let _idle = vars.root().zeros("idle", &[2]);
@@ -186,7 +187,8 @@ fn loops_continue_clock_and_evaluation_sees_all_pushes() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(64));
     let job = cluster.cluster.job("loops").shards(4).open().unwrap();
-    let (users, items) = (counting(&job, "user"), counting(&job, "item"));
+    let users = counting(&job, "user");
+    let items = counting(&job, "item");
     let vars = VarStore::new(Device::Cpu);
     let weight = vars.root().zeros("weight", &[1]);
     job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
@@ -316,7 +318,8 @@ fn zero_weight_sample_does_not_train_mf_bpr() {
     let tables =
         models::tables(models::Kind::MatrixFactorization, &job, &schema, Table::dim).unwrap();
     let seen = Catalog::read(Paths::new([&data]), &schema).unwrap();
-    let (users, items) = (tables["user"].clone(), tables["item"].clone());
+    let users = tables["user"].clone();
+    let items = tables["item"].clone();
     let model = MatrixFactorization::new(users, items, seen, 0.0, 0).unwrap();
     let features = Features::from_schema(&schema, tables);
     let mut steps = job.train(Paths::new([&data]), features).start().unwrap();
@@ -334,7 +337,8 @@ fn persistent_non_finite_gradients_fail_even_with_skip() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(400));
     let job = cluster.cluster.job("never").shards(4).open().unwrap();
-    let (users, items) = (counting(&job, "user"), counting(&job, "item"));
+    let users = counting(&job, "user");
+    let items = counting(&job, "item");
     let train = job.train(Paths::new([&data]), click_features(&users, &items));
     let mut steps = train.batch_size(2).on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
     let ended = loop {
@@ -538,8 +542,10 @@ fn batch_without_keys_trains_nothing() {
 #[test]
 fn only_a_push_creates_rows() {
     let cluster = TestCluster::start();
-    let (train, test) = ("a,y\n1,0\n,1\n2,0\n1,1\n", "a,y\n1,0\n77,1\n78,0\n");
-    let (train, test) = (cluster.file("train.csv", train), cluster.file("test.csv", test));
+    let train = "a,y\n1,0\n,1\n2,0\n1,1\n";
+    let test = "a,y\n1,0\n77,1\n78,0\n";
+    let train = cluster.file("train.csv", train);
+    let test = cluster.file("test.csv", test);
     let more = cluster.file("more.csv", "a,y\n3,0\n");
     let job = cluster.cluster.job("rows").shards(4).open().unwrap();
     let table = counting(&job, "t");

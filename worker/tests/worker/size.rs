@@ -13,7 +13,8 @@ use crate::support::TestCluster;
 fn shard_rows_equal_distinct_keys_and_are_balanced() {
     let cluster = TestCluster::start();
     let coordinators = cluster.processes.coordinator_addresses();
-    let (users, items) = (20_000, 5_000);
+    let users = 20_000;
+    let items = 5_000;
     let mut text = String::from("user,item,click\n");
     for i in 0..users {
         writeln!(text, "{i},{},{}", i % items, i % 2).unwrap();

@@ -18,15 +18,18 @@ fn train(cluster: &TestCluster, depth: usize, in_order: bool) -> (Vec<f32>, Stal
     let job = cluster.cluster.job(&format!("depth-{depth}-{in_order}")).shards(2).open().unwrap();
     let table = job.table("t", Table::dim(4).optimizer(Adagrad::lr(0.1))).unwrap();
     let vars = VarStore::new(Device::Cpu);
-    let (ws_init, bs_init) = (nn::Init::Const(0.5), Some(nn::Init::Const(0.0)));
+    let ws_init = nn::Init::Const(0.5);
+    let bs_init = Some(nn::Init::Const(0.0));
     let net = nn::linear(vars.root(), 4, 1, nn::LinearConfig { ws_init, bs_init, bias: true });
     job.dense("net", &vars, Adam::lr(0.02)).unwrap();
     let features = Features::new().one("a", &table).raw().label("y");
     let train = job.train(Paths::new([data]), features).batch_size(4);
     let mut steps = train.pipeline_depth(depth).in_order(in_order).start().unwrap();
-    let (mut predictions, started) = (Vec::new(), Instant::now());
+    let mut predictions = Vec::new();
+    let started = Instant::now();
     while let Some(step) = steps.next().unwrap() {
-        let (clock, predicted) = (step.clock(), net.forward(&step.embedding("a")).squeeze_dim(1));
+        let clock = step.clock();
+        let predicted = net.forward(&step.embedding("a")).squeeze_dim(1);
         predictions.extend(floats(&predicted.detach()));
         let loss = (predicted - step.labels()).square().mean(Kind::Float);
         step.backward(&loss).unwrap().push().unwrap();

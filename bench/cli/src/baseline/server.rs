@@ -55,7 +55,8 @@ fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<
     loop {
         let mut header = [0u32; 2];
         stream.read_exact(bytemuck::cast_slice_mut(&mut header))?;
-        let (operation, count) = (u32::from_le(header[0]), u32::from_le(header[1]) as usize);
+        let operation = u32::from_le(header[0]);
+        let count = u32::from_le(header[1]) as usize;
         match operation {
             PULL_ROWS | PUSH_ROWS => {
                 ids.resize(count, 0);
@@ -109,7 +110,8 @@ mod tests {
         let table = Table::new(10, QUAD as u32);
         let parameters = Arc::new(Parameters { table, dense: RwLock::default(), backup });
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (address, served) = (listener.local_addr().expect("bound"), Arc::clone(&parameters));
+        let address = listener.local_addr().expect("bound");
+        let served = Arc::clone(&parameters);
         std::thread::spawn(move || connection(listener.accept()?.0, &served));
         (parameters, address.to_string())
     }

@@ -180,7 +180,8 @@ impl<'a> Bench<'a> {
         let job = downpour_probe::job(JOB, SHARDS, replicas);
         let rows = (args.mib << 20) / ROW_BYTES;
         let filled = runtime.block_on(async {
-            let (job, options) = (Job::Create(job.clone()), SessionOptions::worker("fill"));
+            let job = Job::Create(job.clone());
+            let options = SessionOptions::worker("fill");
             let session = Session::open(&coordinators, &job, options).await?;
             let bulk = Bulk::fill(&session, rows, PUSH_ROWS).await?;
             session.close().await?;
@@ -251,11 +252,13 @@ impl<'a> Bench<'a> {
 
     fn loaded_drain(&mut self) -> Result<Loaded> {
         self.cluster.add_server(TIMEOUT)?;
-        let (acks, stop) = (Arc::new(Acks::recording()), Arc::new(AtomicBool::new(false)));
+        let acks = Arc::new(Acks::recording());
+        let stop = Arc::new(AtomicBool::new(false));
         let mut clients = Vec::new();
         for index in 0..CLIENTS {
             let join = Probe::join_timed(&self.coordinators, &self.job, index, Arc::clone(&acks));
-            let (mut probe, stop) = (self.runtime.block_on(join)?, Arc::clone(&stop));
+            let mut probe = self.runtime.block_on(join)?;
+            let stop = Arc::clone(&stop);
             probe.set_bulk(Arc::clone(&self.bulk));
             let push = async move { probe.push_until_set(&stop).await.map(|()| probe) };
             clients.push(self.runtime.spawn(push));
@@ -276,7 +279,8 @@ impl<'a> Bench<'a> {
         })?;
         ensure!(tally.client_errors == 0, "{} pushes failed", tally.client_errors);
         ensure!(before > 0.0, "no push was acknowledged before the drain");
-        let (lost, duplicated) = (tally.lost, tally.duplicated);
+        let lost = tally.lost;
+        let duplicated = tally.duplicated;
         Ok(Loaded { drain_s, throughput_share: during / before, lost, duplicated })
     }
 

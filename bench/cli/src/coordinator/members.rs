@@ -172,7 +172,8 @@ pub(super) async fn server(shared: Arc<Shared>, number: u32) -> Result<()> {
     };
     let registered = call!(connection, Other, register_server, request).await?;
     let me = registered.server.context("the registration has no server")?;
-    let (interval, primaries) = (Duration::from_millis(registered.heartbeat_ms), Mutex::default());
+    let interval = Duration::from_millis(registered.heartbeat_ms);
+    let primaries = Mutex::default();
     shared.servers_ready.fetch_add(1, Relaxed);
     let Err(error) = tokio::select! {
         failed = heartbeats(&connection, me, interval, &primaries) => failed,
@@ -187,7 +188,8 @@ async fn heartbeats(
     interval: Duration,
     primaries: &Primaries,
 ) -> Result<Infallible> {
-    let (mut ticks, mut reported) = (every(interval), tokio::time::Instant::now());
+    let mut ticks = every(interval);
+    let mut reported = tokio::time::Instant::now();
     loop {
         let now = ticks.tick().await;
         let mut request = v1::HeartbeatRequest { server: Some(me), ..Default::default() };
@@ -226,10 +228,12 @@ async fn repair(
     me: v1::ServerRef,
     primaries: &Primaries,
 ) -> Result<Infallible> {
-    let (mut stream, mut dead) = (None, BTreeSet::new());
+    let mut stream = None;
+    let mut dead = BTreeSet::new();
     let watch = v1::WatchRequest { job: 0, deltas: true, view_version: 0 };
     let record = |job, route: v1::ShardRoute| {
-        let (key, mut primaries) = ((job, route.shard), primaries.lock());
+        let key = (job, route.shard);
+        let mut primaries = primaries.lock();
         if route.primary != Some(me) {
             primaries.remove(&key);
         } else if primaries.get(&key).is_none_or(|known| known.set_version < route.set_version) {
@@ -244,7 +248,8 @@ async fn repair(
         }
         let change = |(&(job, shard), route): (&(u64, u32), &v1::ShardRoute)| {
             let remove = route.in_sync.iter().filter(|replica| dead.contains(&replica.node));
-            let (add, remove) = (Vec::from_iter(route.learner), Vec::from_iter(remove.copied()));
+            let add = Vec::from_iter(route.learner);
+            let remove = Vec::from_iter(remove.copied());
             (add.len() + remove.len() > 0).then(|| v1::ChangeInSyncRequest {
                 job,
                 shard,
@@ -300,7 +305,8 @@ pub(super) async fn worker(shared: Arc<Shared>, number: u32) -> Result<()> {
         shared.workers_ready.fetch_add(1, Relaxed);
         // Spread the workers' requests over the interval.
         sleep(TASK_POLL_INTERVAL * (number % 100) / 100).await;
-        let (mut leave, mut ticks) = (shared.leave.subscribe(), every(TASK_POLL_INTERVAL));
+        let mut leave = shared.leave.subscribe();
+        let mut ticks = every(TASK_POLL_INTERVAL);
         loop {
             tokio::select! {
                 _ = leave.wait_for(|leave| *leave) => break,
@@ -348,7 +354,8 @@ struct Tasks {
 
 impl Tasks {
     async fn join(connection: &Connection, job: u64, session: u64) -> Result<Self> {
-        let (data, epochs) = ("simulated".into(), 1);
+        let data = "simulated".into();
+        let epochs = 1;
         let plan = Some(v1::TaskQueuePlan { data, tasks: TASKS_MAX, epochs, ..Default::default() });
         let request = v1::DefineTaskQueueRequest { job, session, plan };
         let defined = call!(connection, Other, define_task_queue, request).await?;

@@ -58,8 +58,9 @@ impl Report {
     pub(super) fn text(&self) -> String {
         let Report { rows, dim, optimizer, ids, batch, threads, variants: [measured], .. } = self;
         let rates = |store: &Spread, baseline: &Spread, share: f64| {
-            let (store, baseline, percent) =
-                (store.median / 1e6, baseline.median / 1e6, share * 1e2);
+            let store = store.median / 1e6;
+            let baseline = baseline.median / 1e6;
+            let percent = share * 1e2;
             format!("{store:.1} M rows/s per core, {percent:.0} % of the baseline ({baseline:.1})")
         };
         let threads = output::plural(*threads, "thread");

@@ -29,7 +29,8 @@ const ROUTING_SALT: u64 = 7;
 
 /// Measures the variant that `args` selects.
 pub(super) fn measure(args: &Args) -> anyhow::Result<Measurement> {
-    let (dim, optimizer) = (args.dim as usize, args.optimizer());
+    let dim = args.dim as usize;
+    let optimizer = args.optimizer();
     if args.variant == Variant::WinnerSmallPages {
         rustix::thread::disable_transparent_huge_pages(true)
             .context("cannot disable transparent huge pages")?;
@@ -51,7 +52,10 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Measurement> {
         let rows = f64::from(args.batch) * f64::from(args.batches);
         Spread::of(seconds.into_iter().map(|seconds| rows / seconds)).unwrap_or_default()
     };
-    let (gather, lookups, scatter, updates) = (rate(), rate(), rate(), rate());
+    let gather = rate();
+    let lookups = rate();
+    let scatter = rate();
+    let updates = rate();
     Ok(Measurement {
         variant: value_name(&args.variant),
         lookup_share: lookups.median / gather.median,
@@ -101,13 +105,15 @@ fn fill(args: &Args, store: &Store) -> Growth {
         keys.sort_unstable();
         raw.clear();
         raw.extend(keys.iter().flat_map(|key| key.to_le_bytes()));
-        let (started, started_cpu) = (Instant::now(), cpu_time());
+        let started = Instant::now();
+        let started_cpu = cpu_time();
         store.push(
             shard,
             Keys::trusted(&raw),
             &gradients[..raw.len() / KEY_BYTES * args.dim as usize * 4],
         );
-        let (pause, cpu) = (started.elapsed(), cpu_time() - started_cpu);
+        let pause = started.elapsed();
+        let cpu = cpu_time() - started_cpu;
         pauses.push(pause);
         growth.longest_cpu = growth.longest_cpu.max(cpu);
         growth.cpu += cpu;

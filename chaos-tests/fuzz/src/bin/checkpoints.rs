@@ -73,8 +73,8 @@ fn train(header: &ShardHeader, state: ShardState) {
     let Some(view) = view.filter(|_| epoch < Lsn::EPOCH_MAX) else { return };
     let mut shard =
         Shard::restored(job::server(1), ShardId(0), job::LOG_BYTES_MAX, Arc::new(view), state);
-    let (keys, session) =
-        (job::raw_keys([3, 4]), header.sessions.first().map_or(1, |it| it.session));
+    let keys = job::raw_keys([3, 4]);
+    let session = header.sessions.first().map_or(1, |it| it.session);
     for variable in header.variables() {
         _ = shard.state().pull_rows(&[(variable.id, Keys::trusted(&keys))], &mut BytesMut::new());
         _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX));
@@ -98,18 +98,21 @@ fn parts(file: &[u8]) -> Vec<u8> {
     let (json, tensors) = rest.split_at(u64::from_le_bytes(*length) as usize);
     let mut index: Map<String, Value> = serde_json::from_slice(json).expect("a header");
     let metadata = index.remove("__metadata__").expect("metadata");
-    let (header, index) = (metadata["downpour"].as_str().expect("text"), Value::from(index));
+    let header = metadata["downpour"].as_str().expect("text");
+    let index = Value::from(index);
     [format!("\0{header}\0{}\0", &index.to_string()[1..]).as_bytes(), tensors].concat()
 }
 
 /// Returns a checkpoint of format 1, and a new shard file for each model.
 fn seeds() -> Vec<Vec<u8>> {
     let read = |name: &str| {
-        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/psctl/tests/fixtures/format-1");
+        let fixtures =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/psctl/tests/fixtures/format-1");
         let path = format!("{fixtures}/checkpoints/adult/20261226T044240-281-f7afce68/{name}");
         std::fs::read(path).expect("the fixture exists")
     };
-    let (stored, shard) = (read("manifest.json"), read("shard-00000.e1.n1235.a1.safetensors"));
+    let stored = read("manifest.json");
+    let shard = read("shard-00000.e1.n1235.a1.safetensors");
     let mut json: Value = serde_json::from_slice(&stored).expect("a manifest");
     let manifest = &mut json["manifest"];
     let mut seeds = vec![[manifest.to_string().into(), parts(&shard)].concat(), stored];
@@ -117,8 +120,7 @@ fn seeds() -> Vec<Vec<u8>> {
     manifest["variables"] = serde_json::json!([job::variables(1)[0]]);
     manifest["labels"] = serde_json::json!({ "best-validation": "d-1" });
     manifest["chain"] = serde_json::json!(["20261226T044239-281-f7afce68"]);
-    manifest["task_queue"]["holders"] =
-        serde_json::json!([{ "session": 1, "sequence": 1, "started": [{ "first": 19, "last": 19 }] }]);
+    manifest["task_queue"]["holders"] = serde_json::json!([{ "session": 1, "sequence": 1, "started": [{ "first": 19, "last": 19 }] }]);
     manifest["task_queue"]["validation"] = serde_json::json!({
         "phase": 1, "awaited": [1], "validator": 1, "best": { "checkpoint": "a" }
     });

@@ -37,7 +37,8 @@ fn run(data: &[u8]) {
 
 /// Splits a stream that arrives in reads of at most `read_bytes`, as a connection does.
 fn split(mut stream: &[u8], read_bytes: usize) -> (Vec<Frame>, Result<usize, Invalid>) {
-    let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut frames = Vec::new();
     loop {
         match frame::take(&mut buffer) {
             Ok(Ok(frame)) => frames.push(frame),
@@ -86,8 +87,8 @@ struct Generated {
 }
 
 fn scattered(body: &Bytes) {
-    let (ours, generated) =
-        (v1::PulledDense::decode(body.clone()), Generated::decode(body.clone()));
+    let ours = v1::PulledDense::decode(body.clone());
+    let generated = Generated::decode(body.clone());
     assert_eq!(ours.is_ok(), generated.is_ok());
     let (Ok(mut ours), Ok(generated)) = (ours, generated) else { return };
     assert_eq!(ours.encode_to_vec(), generated.encode_to_vec());
@@ -100,7 +101,8 @@ fn scattered(body: &Bytes) {
 }
 
 fn seeds() -> Vec<Vec<u8>> {
-    let (pushes, keys) = (job::training(0), job::raw_keys([1, 2]));
+    let pushes = job::training(0);
+    let keys = job::raw_keys([1, 2]);
     let from = v1::JobView { variables: job::variables(0), ..Default::default() };
     let mut replicas = job::Replicas::new(&from);
     pushes.iter().for_each(|push| job::apply(&mut replicas.primary, push.clone(), u64::MAX));

@@ -120,7 +120,8 @@ impl Cluster {
         for (id, route) in (1..).zip([job::route(1, &[1]), job::route(1, &[2, 1]), learner]) {
             SERVER.on_view(job::view(id, route, &view).expect("the view is valid"));
         }
-        let (replicas, headroom) = (Replicas::new(&view), script.headroom.wrapping_sub(1));
+        let replicas = Replicas::new(&view);
+        let headroom = script.headroom.wrapping_sub(1);
         Cluster { replicas, view, headroom, grown_bytes: 0, queue: None }
     }
 
@@ -159,7 +160,8 @@ impl Cluster {
             Request::Node(node) => drop(convert::<_, NodeView>(node)?),
             Request::Queue(record) => self.queue = Some(convert(record)?),
             Request::Tasks(request) => {
-                let (session, queue) = (SessionId(request.session), self.queue.as_mut()?);
+                let session = SessionId(request.session);
+                let queue = self.queue.as_mut()?;
                 queue.advance(session, &Advance::try_from(request).ok()?);
                 _ = v1::TaskQueueView::from(&*queue);
                 convert::<_, TaskQueue>(v1::TaskQueueRecord::from(&*queue))?;
@@ -256,7 +258,11 @@ fn client_requests(model: usize) -> Vec<Request> {
         Request::Push(encoded(&job::push(1, 3 + round, updates)))
     };
     let report = |clock| {
-        let (job, incarnation, epoch, session, participant_id) = (1, 1, 1, 1, 1);
+        let job = 1;
+        let incarnation = 1;
+        let epoch = 1;
+        let session = 1;
+        let participant_id = 1;
         let contributes = clock > 0;
         Request::Clock(v1::AdvanceRequest {
             job,
@@ -286,11 +292,14 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
         }
         cluster.replicas
     });
-    let (source, incarnation) = (Some(job::server(2).into()), job::server(1).incarnation.0);
+    let source = Some(job::server(2).into());
+    let incarnation = job::server(1).incarnation.0;
     let records = replicas.replicate();
     let shards = vec![v1::ShardRecords { job: 2, epoch: 1, records, ..Default::default() }];
     let log = v1::ReplicateRequest { source, incarnation, shards, ..Default::default() };
-    let (job, epoch, set_version) = (3, 1, 1);
+    let job = 3;
+    let epoch = 1;
+    let set_version = 1;
     let header =
         v1::InstallSnapshotHeader { source, job, epoch, set_version, ..Default::default() };
     let mut messages =
@@ -302,17 +311,19 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
     let then_serve = |job, first| {
         let mut push = v1::PushRequest { job, ..job::training(model).remove(1) };
         (push.parts[0].epoch, push.parts[0].sequence) = (2, 6);
-        let (push, pull) = (encoded(&push), pull(job, 2, job::raw_keys([3])));
+        let push = encoded(&push);
+        let pull = pull(job, 2, job::raw_keys([3]));
         vec![first, Request::Promote(job), Request::Push(push), Request::Pull(pull)]
     };
-    let (log, snapshot) =
-        (Request::Replicate(encoded(&log)), Request::Snapshot(Stream { messages }));
+    let log = Request::Replicate(encoded(&log));
+    let snapshot = Request::Snapshot(Stream { messages });
     [then_serve(2, log), then_serve(3, snapshot)]
 }
 
 fn coordinator_requests() -> Vec<Request> {
     let plan = v1::TaskQueuePlan { data: "d".into(), tasks: 3, epochs: 2, seed: 1, shuffled: true };
-    let (name, address) = ("ps".into(), "127.0.0.1:1".into());
+    let name = "ps".into();
+    let address = "127.0.0.1:1".into();
     let node = v1::NodeView { node: 1, incarnation: 1, name, address, ..Default::default() };
     let queue = v1::TaskQueueRecord { plan: Some(plan), ..Default::default() };
     let mut requests = vec![Request::Node(node), Request::Queue(queue)];
@@ -324,7 +335,9 @@ fn coordinator_requests() -> Vec<Request> {
             parked_at: (sequence > 2).then_some(2),
             result: (sequence > 3).then(Default::default),
         });
-        let (session, started, ahead) = (1, 3, 1);
+        let session = 1;
+        let started = 3;
+        let ahead = 1;
         requests.push(Request::Tasks(v1::AdvanceTaskQueueRequest {
             session,
             sequence,

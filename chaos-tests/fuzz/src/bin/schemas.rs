@@ -51,7 +51,8 @@ fn run(data: &[u8]) {
     let mut next = || Vec::from_iter(values.by_ref().take(ROWS));
     let columns = schema.columns().into_iter().map(|name| (name, column(name, next())));
     let Ok(batch) = RecordBatch::try_from_iter(columns) else { return };
-    let (task, chunk) = (Arc::new(Task::whole("memory")), Chunk::new(batch, 1));
+    let task = Arc::new(Task::whole("memory"));
+    let chunk = Chunk::new(batch, 1);
     _ = Encoder::new(schema.for_prediction()).encode(&task, &chunk);
     if let Ok(encoded) = Encoder::new(schema.clone()).encode(&task, &chunk) {
         rows::check(&schema, &encoded);

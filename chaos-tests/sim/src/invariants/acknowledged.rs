@@ -11,7 +11,8 @@ const INVARIANT: &str = "acknowledged pushes are applied exactly once";
 
 /// Checks the invariant after all clients have read their rows back.
 pub(crate) fn check(shared: &Shared) {
-    let (mut acknowledged, mut unknown) = (0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
     let mut rolled_back = BTreeMap::<ShardId, u64>::new();
     for (client, tally) in shared.tallies.borrow().iter().enumerate() {
         let reported_lost = if shared.settings.rolls_back { tally.reported_lost } else { 0 };

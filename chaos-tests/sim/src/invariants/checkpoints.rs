@@ -61,7 +61,8 @@ fn check_trained_rows(floats: &[u8]) -> Result<()> {
     let floats: Vec<f32> =
         floats.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
     for row in floats.chunks(2) {
-        let (mut weight, mut sum) = (0.0f32, ADAGRAD.initial_accumulator);
+        let mut weight = 0.0f32;
+        let mut sum = ADAGRAD.initial_accumulator;
         while sum < row[1] {
             sum += 1.0;
             weight -= ADAGRAD.learning_rate / (sum.sqrt() + ADAGRAD.epsilon);

@@ -93,7 +93,8 @@ fn new_checkpoint_sorts_after_the_restored_checkpoint() {
     let (machine, _) = Machine::with_job(1, 1);
     let mut job = machine.state.cluster().job(JobId(1)).expect("job exists").clone();
     let mut restored_from = |checkpoint: &str| {
-        let (uri, job_name) = ("file:///x".into(), "ctr".into());
+        let uri = "file:///x".into();
+        let job_name = "ctr".into();
         let checkpoint = checkpoint.into();
         let epoch = PrimaryEpoch(1);
         std::sync::Arc::make_mut(&mut job.view).requests.restore =

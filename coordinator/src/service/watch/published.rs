@@ -39,7 +39,8 @@ impl Published {
             Some(known) => (id, Arc::new(known.advance(job.view.clone()))),
             None => (id, Arc::new(PublishedJob::new(job.view.clone()))),
         });
-        let (jobs, nodes_version) = (jobs.collect(), node_versions(&cluster).max().unwrap_or(0));
+        let jobs = jobs.collect();
+        let nodes_version = node_versions(&cluster).max().unwrap_or(0);
         Published { cluster, jobs, nodes_version }
     }
 }

@@ -4,7 +4,9 @@ use proptest::prelude::*;
 #[test]
 fn invalid_command_is_rejected_with_its_field_name() {
     let register = |name: &str, address: &str, id: &str| {
-        let (name, address, request_id) = (name.into(), address.into(), id.into());
+        let name = name.into();
+        let address = address.into();
+        let request_id = id.into();
         let zone = String::new();
         let rest = v1::RegisterServerRequest::default();
         let request = v1::RegisterServerRequest { name, address, zone, request_id, ..rest };

@@ -40,7 +40,8 @@ pub(crate) fn saved(name: &str, epoch: u64, lsn: u64) -> Command {
 }
 
 pub(crate) fn ended(name: &str, error: &str) -> Command {
-    let (checkpoint, error) = (name.into(), error.into());
+    let checkpoint = name.into();
+    let error = error.into();
     Command::EndCheckpoint(CheckpointEnd { job: JOB, checkpoint, error, ended_ms: 9 })
 }
 
@@ -229,7 +230,8 @@ fn checkpoint_captures_job_metadata_at_its_start() {
     assert!(matches!(machine.apply(both), Ok(Reply::Defined { .. })));
     machine.apply_ok(Command::MarkInitialized(JOB, session, vec![VariableId(1)]));
     let label = |value: &str| {
-        let (key, value) = ("done".into(), value.into());
+        let key = "done".into();
+        let value = value.into();
         Command::LabelJob(JOB, LabelChange { key, value, expected: None })
     };
     assert!(machine.apply(label("1 of 2")).is_ok());
@@ -412,8 +414,10 @@ fn operator_schedule_overrides_workers_until_cleared() {
         machine.apply_ok(Command::ScheduleCheckpoints(JOB, asked));
         machine.state.cluster().job(JOB).unwrap().checkpoints.schedule.clone()
     };
-    let (by_worker, other) = (schedule(1000, false), schedule(2000, false));
-    let (by_operator, never) = (schedule(9000, true), schedule(0, true));
+    let by_worker = schedule(1000, false);
+    let other = schedule(2000, false);
+    let by_operator = schedule(9000, true);
+    let never = schedule(0, true);
     assert_eq!(after(Some(by_worker.clone())), Some(by_worker.clone()));
     assert_eq!(after(Some(other.clone())), Some(other), "workers with other options");
     assert_eq!(after(Some(by_operator.clone())), Some(by_operator.clone()));

@@ -205,7 +205,8 @@ fn command(cluster: &Cluster, step: Step) -> Command {
                 5 | 6 => PlacementAction::Promote(to),
                 _ => PlacementAction::Cancel,
             };
-            let (shard, reason) = (ShardId(shard as u32), String::from("it was asked for"));
+            let shard = ShardId(shard as u32);
+            let reason = String::from("it was asked for");
             Command::Place(vec![Placement { job, shard, epoch, set_version, action, reason }])
         }
         Step::Admit { server, admission } => {
@@ -223,7 +224,8 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             Command::DefineVariables(job, session, vec![table(&format!("table-{name}"), dim)])
         }
         Step::Label { job, value, expected } => {
-            let (key, value) = ("key".into(), value.to_string());
+            let key = "key".into();
+            let value = value.to_string();
             let expected = expected.map(|value| (value % 3).to_string());
             Command::LabelJob(any_job(cluster, &job), LabelChange { key, value, expected })
         }
@@ -257,13 +259,16 @@ fn checkpoint(cluster: &Cluster, job: JobId, session: SessionId, kind: u8) -> Co
             newer_than: Vec::new(),
             barrier: BarrierState::None,
         };
-        let (created_ms, chain, clock) = (cluster.version, Vec::new(), 0);
+        let created_ms = cluster.version;
+        let chain = Vec::new();
+        let clock = 0;
         let barrier_timeout_ms = u64::from(kind);
         let start =
             CheckpointStart { job, request: spec, created_ms, chain, clock, barrier_timeout_ms };
         return Command::BeginCheckpoint(start);
     };
-    let (checkpoint, error) = (spec.checkpoint, String::new());
+    let checkpoint = spec.checkpoint;
+    let error = String::new();
     match kind {
         0..5 => Command::ReachBarrier(job, session, checkpoint),
         5 | 6 => {
@@ -372,7 +377,8 @@ fn check(
     outcome: &Outcome,
     closed: &mut BTreeSet<(JobId, SessionId)>,
 ) {
-    let (old, new) = (before.cluster(), after.cluster());
+    let old = before.cluster();
+    let new = after.cluster();
     if outcome.is_err() {
         let unchanged =
             State { cluster: Cluster { version: new.version, ..old.clone() }, ..before.clone() };
@@ -382,7 +388,8 @@ fn check(
         let last = &state.last;
         (last.node, last.incarnation, state.cluster.last_job, last.session)
     };
-    let (low, high) = (counts(before), counts(after));
+    let low = counts(before);
+    let high = counts(after);
     assert!(low.0 <= high.0 && low.1 <= high.1 && low.2 <= high.2 && low.3 <= high.3);
     for (id, job) in &new.jobs {
         for route in &job.view.shards {

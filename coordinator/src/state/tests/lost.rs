@@ -21,7 +21,8 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
         shards: [].into(),
     };
     let labels = [("position".to_owned(), "7".to_owned())].into();
-    let (epoch_min, initialized) = (PrimaryEpoch(epoch_min), Vec::new());
+    let epoch_min = PrimaryEpoch(epoch_min);
+    let initialized = Vec::new();
     let task_queue = None;
     Command::Rollback(RollbackPlan {
         job: JOB,
@@ -185,7 +186,8 @@ fn rollback_revokes_initialization_missing_from_checkpoint() {
 #[test]
 fn replacing_the_last_replica_requires_proof_that_it_stopped() {
     let (mut machine, replicas) = Machine::with_job(3, 2);
-    let (first, second) = (replicas[0], replicas[1]);
+    let first = replicas[0];
+    let second = replicas[1];
     let number = |server: ServerRef| server.node.0 - 1;
     // Another replica has everything that the old process can still acknowledge.
     assert!(machine.register_from(number(first), "elsewhere", false).is_ok());

@@ -111,7 +111,8 @@ fn primary_moves_in_four_committed_steps() {
 #[test]
 fn a_backup_moves_without_a_new_epoch() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
-    let (from, to) = (replica_set[1], machine.free());
+    let from = replica_set[1];
+    let to = machine.free();
     machine.place(PlacementAction::Move(Move { from, to }));
     machine.reconcile();
     machine.promote_learner();
@@ -192,7 +193,8 @@ fn promotion_transfers_no_data() {
 fn primary_failure_during_transfer_requeues_the_move() {
     // A backup is moving, and the primary dies during the transfer.
     let (mut machine, replica_set) = Machine::with_job(4, 3);
-    let (from, to) = (replica_set[1], machine.free());
+    let from = replica_set[1];
+    let to = machine.free();
     machine.place(PlacementAction::Move(Move { from, to }));
     machine.reconcile();
     assert_eq!(machine.step(), Some(MoveStep::Copying));
@@ -283,7 +285,8 @@ fn move_can_be_canceled_only_before_promotion() {
 #[test]
 fn repeated_cancellations_in_old_logs_replay_unchanged() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
-    let (from, to) = (replica_set[1], machine.free());
+    let from = replica_set[1];
+    let to = machine.free();
     machine.place(PlacementAction::Move(Move { from, to }));
     machine.reconcile();
     machine.promote_learner();
@@ -419,7 +422,8 @@ fn events_report_failover_and_re_replication() {
     let event_texts = machine.event_texts(0);
     assert!(event_texts.iter().any(|text| text.starts_with(created)), "{event_texts:?}");
     let version = machine.state.cluster().version;
-    let (free, successor) = (machine.free(), replica_set[1]);
+    let free = machine.free();
+    let successor = replica_set[1];
     machine.mark_dead(replica_set[0]);
     machine.reconcile();
     let name = |server| machine.state.cluster().name(server);
@@ -444,7 +448,8 @@ fn servers_exchanging_shards_send_and_receive_concurrently() {
         let from = route.primary.unwrap();
         let to = servers.into_iter().find(|&other| other != from).unwrap();
         let action = PlacementAction::Move(Move { from, to });
-        let (epoch, set_version) = (route.epoch, route.set_version);
+        let epoch = route.epoch;
+        let set_version = route.set_version;
         Placement { job: JOB, shard, epoch, set_version, action, reason: "a test".into() }
     });
     assert_eq!(machine.apply(Command::Place(exchanged.collect())), Ok(Reply::Placed(4)));

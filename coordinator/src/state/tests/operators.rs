@@ -21,7 +21,8 @@ fn pause_is_idempotent_and_survives_a_snapshot() {
 #[test]
 fn eviction_closes_the_session_and_is_recorded_in_the_view() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let (stays, goes) = (machine.open(JOB), machine.open(JOB));
+    let stays = machine.open(JOB);
+    let goes = machine.open(JOB);
     assert_eq!(machine.apply(Command::EvictSession(JOB, goes, None)), Ok(Reply::Changed(true)));
     let view = machine.state.cluster().job(JOB).unwrap().view.clone();
     assert!(view.sessions.contains(goes) && !view.sessions.contains(stays));

@@ -28,7 +28,8 @@ impl Machine {
     pub(crate) fn advance(&mut self, session: SessionId, request: Advance) -> Vec<u32> {
         let task_queue = self.task_queue();
         let turn = task_queue.leases(session).map_or(0, |holder| holder.turn) + 1;
-        let (generation, epoch) = (task_queue.generation(), task_queue.epoch());
+        let generation = task_queue.generation();
+        let epoch = task_queue.epoch();
         let request = Advance { turn, epoch, ..request };
         let command = Command::AdvanceTaskQueue(JOB, session, generation, request);
         assert_eq!(self.apply(command), Ok(Reply::Done));
@@ -45,7 +46,8 @@ impl Machine {
 #[test]
 fn closing_a_session_releases_its_tasks() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let (one, other) = (machine.open(JOB), machine.open(JOB));
+    let one = machine.open(JOB);
+    let other = machine.open(JOB);
     machine.define_tasks(one, plan(3, 1)).unwrap();
     machine.define_tasks(other, plan(3, 1)).unwrap();
     assert_eq!(machine.advance(one, wants(2, 1)), [0, 1]);
@@ -139,7 +141,9 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
     let last = machine.route().primary.unwrap();
     machine.restart(last);
     let shards = place(machine.state.cluster(), &lost(machine.state.cluster()));
-    let (uri, job, checkpoint) = ("file:///x".into(), "ctr".into(), name.into());
+    let uri = "file:///x".into();
+    let job = "ctr".into();
+    let checkpoint = name.into();
     let rollback = RollbackPlan {
         job: JOB,
         from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
@@ -195,7 +199,9 @@ fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
         }
         let lost = lost(machine.state.cluster());
         assert_eq!(lost.len(), shards.len());
-        let (uri, job, checkpoint) = ("file:///x".into(), "ctr".into(), name.into());
+        let uri = "file:///x".into();
+        let job = "ctr".into();
+        let checkpoint = name.into();
         let from = Rollback { uri, job, checkpoint, shards: BTreeMap::new() };
         let rollback = RollbackPlan {
             job: JOB,

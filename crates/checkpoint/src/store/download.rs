@@ -105,7 +105,8 @@ impl Download {
     /// Wraps content that is already in memory.
     pub(crate) fn of(name: &str, content: Bytes) -> Self {
         let expected = Stored { bytes: content.len() as u64, crc32: crc32fast::hash(&content) };
-        let (checksum, source) = (Checksum::default(), Source::Memory(content));
+        let checksum = Checksum::default();
+        let source = Source::Memory(content);
         Download { name: name.to_owned(), expected, checksum, source }
     }
 
@@ -148,7 +149,8 @@ impl Download {
     /// Reads the bytes that have not been read yet, and compares the checksum.
     pub(crate) fn verify(&mut self) -> Result<(), Error> {
         while self.read_next_gap()?.is_some() {}
-        let (object, expected) = (self.name.clone(), self.expected.crc32);
+        let object = self.name.clone();
+        let expected = self.expected.crc32;
         match self.checksum.finish(self.expected.bytes) {
             Some(crc32) if crc32 == expected => Ok(()),
             Some(crc32) => Err(Error::Checksum { object, crc32, expected }),
@@ -185,7 +187,8 @@ impl Blocks {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let at = offset + bytes.len() as u64;
-            let (index, start) = (at / BLOCK_BYTES, (at % BLOCK_BYTES) as usize);
+            let index = at / BLOCK_BYTES;
+            let start = (at % BLOCK_BYTES) as usize;
             let (block, unread) = match self.received.remove(&index) {
                 Some(received) => received,
                 None => self.receive(index).map(|block| (block.clone(), block.len()))?,
@@ -214,7 +217,8 @@ impl Blocks {
     fn request(&mut self, index: u64) -> JoinHandle<Result<Bytes, Error>> {
         self.requested[index as usize] = true;
         let range = index * BLOCK_BYTES..self.bytes.min((index + 1) * BLOCK_BYTES);
-        let (store, object) = (self.store.clone(), self.object.clone());
+        let store = self.store.clone();
+        let object = self.object.clone();
         self.runtime.spawn(async move { store.read_range(&object, range).await })
     }
 }

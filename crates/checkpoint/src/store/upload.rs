@@ -58,7 +58,8 @@ impl Store {
     /// # Errors
     /// Fails if the object already exists or the store fails.
     pub async fn upload(&self, object: &str, bytes: u64) -> Result<Upload, Error> {
-        let (path, failed) = (self.path(object), |source| self.map_error(object, source));
+        let path = self.path(object);
+        let failed = |source| self.map_error(object, source);
         let target = match &self.backend {
             _ if bytes <= SINGLE_BYTES_MAX => Target::Memory(vec![0; bytes as usize]),
             _ if self.exists(object).await? => return Err(Error::Exists(self.full_name(object))),
@@ -71,7 +72,8 @@ impl Store {
                 Target::Parts(Parts::new(Arc::clone(bucket), path, id, bytes))
             }
         };
-        let (store, object) = (self.clone(), object.to_owned());
+        let store = self.clone();
+        let object = object.to_owned();
         Ok(Upload { store, object, bytes, checksum: Checksum::default(), target })
     }
 
@@ -135,7 +137,8 @@ impl Upload {
 
     async fn copy(&mut self, mut content: impl Read + Send + 'static) -> Result<(), Error> {
         loop {
-            let (offset, name) = (self.checksum.bytes(), self.store.full_name(&self.object));
+            let offset = self.checksum.bytes();
+            let name = self.store.full_name(&self.object);
             // One more byte than expected reveals content that is too long.
             let wanted = PART_BYTES.min(self.bytes - offset + 1);
             let part: Vec<u8>;
@@ -169,7 +172,8 @@ impl Upload {
 
     async fn complete(&mut self) -> Result<Stored, Error> {
         let crc32 = self.checksum.finish(self.bytes).ok_or_else(|| self.wrong_size())?;
-        let (store, object) = (&self.store, &self.object);
+        let store = &self.store;
+        let object = &self.object;
         let failed = |source| store.map_error(object, source);
         match &mut self.target {
             Target::Memory(content) => {
@@ -177,7 +181,8 @@ impl Upload {
                 simulated_wait().await;
                 let stale = planted(Bug::StaleCheckpoint);
                 let mode = if stale { PutMode::Overwrite } else { PutMode::Create };
-                let (path, payload) = (store.path(object), std::mem::take(content).into());
+                let path = store.path(object);
+                let payload = std::mem::take(content).into();
                 store.objects.put_opts(&path, payload, mode.into()).await.map_err(failed)?;
                 if let Backend::Directory(files) = &store.backend {
                     let path = files.path_to_filesystem(&path).map_err(failed)?;
@@ -306,7 +311,8 @@ impl Parts {
     fn write(&mut self, mut offset: u64, mut bytes: &[u8]) {
         let part_bytes = part_bytes(self.bytes);
         while !bytes.is_empty() {
-            let (index, at) = (offset / part_bytes, (offset % part_bytes) as usize);
+            let index = offset / part_bytes;
+            let at = (offset % part_bytes) as usize;
             let size = part_bytes.min(self.bytes - index * part_bytes) as usize;
             let (mut part, missing) =
                 self.filling.remove(&index).unwrap_or_else(|| (vec![0; size], size));
@@ -317,7 +323,9 @@ impl Parts {
                 self.filling.insert(index, (part, missing - head.len()));
                 continue;
             }
-            let (bucket, path, id) = (Arc::clone(&self.bucket), self.path.clone(), self.id.clone());
+            let bucket = Arc::clone(&self.bucket);
+            let path = self.path.clone();
+            let id = self.id.clone();
             self.sending.spawn(async move {
                 Ok((index, bucket.put_part(&path, &id, index as usize, part.into()).await?))
             });

@@ -155,7 +155,8 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
         flipped[at] ^= 4;
         fs::write(&path, &flipped).unwrap();
         about(verify(second.clone()).await.unwrap_err(), "checksum");
-        let (chain, into) = ([second.clone()], tempfile::tempdir().unwrap());
+        let chain = [second.clone()];
+        let into = tempfile::tempdir().unwrap();
         let exported = export(&catalog, &chain, into.path(), 1 << 20, |_, _, _| ()).await;
         about(exported.unwrap_err(), "checksum");
     }

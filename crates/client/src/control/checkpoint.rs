@@ -131,7 +131,8 @@ impl Coordinators {
         timeout: Duration,
         mut progress: impl FnMut(&CheckpointProgress),
     ) -> Result<v1::EndedCheckpoint, Error> {
-        let (mut deadline, mut stored) = (Instant::now() + timeout, 0);
+        let mut deadline = Instant::now() + timeout;
+        let mut stored = 0;
         loop {
             let (checkpoints, current) = self.checkpoints(job).await?;
             progress(&current);
@@ -164,7 +165,8 @@ impl Coordinators {
         job: JobId,
         schedule: impl Into<Option<v1::CheckpointSchedule>>,
     ) -> Result<(), Error> {
-        let (job, schedule) = (job.0, schedule.into());
+        let job = job.0;
+        let schedule = schedule.into();
         let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
         self.send_schedule("schedule checkpoints", request).await
     }
@@ -245,11 +247,13 @@ mod tests {
     fn outcome_is_found_after_later_checkpoints_finish() {
         let ended_as = |complete: &str, failed: &str| {
             let ended = |checkpoint: &str, error: &str| {
-                let (checkpoint, error) = (checkpoint.to_owned(), error.to_owned());
+                let checkpoint = checkpoint.to_owned();
+                let error = error.to_owned();
                 let ended = v1::EndedCheckpoint { checkpoint, error, ..Default::default() };
                 Some(ended).filter(|ended| !ended.checkpoint.is_empty())
             };
-            let (complete, failed) = (ended(complete, ""), ended(failed, "full"));
+            let complete = ended(complete, "");
+            let failed = ended(failed, "full");
             let checkpoints = v1::JobCheckpoints { complete, failed, ..Default::default() };
             super::ended(checkpoints, "5").map(|ended| (ended.checkpoint, ended.error.is_empty()))
         };

@@ -88,7 +88,8 @@ impl Coordinators {
 
     /// Returns a client whose attempt timeout and deadline are extended by `longer`, for slow RPCs.
     pub(crate) fn with_extra_timeout(&self, longer: Duration) -> Self {
-        let (attempt, deadline) = (self.attempt_timeout + longer, self.deadline + longer);
+        let attempt = self.attempt_timeout + longer;
+        let deadline = self.deadline + longer;
         Coordinators { attempt_timeout: attempt, deadline, ..self.clone() }
     }
 
@@ -354,7 +355,8 @@ impl Coordinators {
         progress: Option<v1::WorkerProgress>,
         barrier: &str,
     ) -> Result<bool, Error> {
-        let (job, session) = (job.0, session.0);
+        let job = job.0;
+        let session = session.0;
         let request =
             v1::RenewSessionRequest { job, session, progress, barrier_checkpoint: barrier.into() };
         let reply = self
@@ -485,7 +487,8 @@ mod tests {
     #[test]
     fn full_response_of_an_old_coordinator_is_made_brief() {
         let report = |last_lsn| v1::ShardReport { last_lsn, ..Default::default() };
-        let (view, reports) = (Some((&view(1)).into()), vec![report(0), report(7)]);
+        let view = Some((&view(1)).into());
+        let reports = vec![report(0), report(7)];
         let cluster = v1::GetClusterResponse {
             jobs: vec![v1::JobStatus { view, reports, ..Default::default() }],
             nodes: vec![(&node(1, 1, true)).into(), (&node(2, 2, false)).into()],

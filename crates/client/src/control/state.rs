@@ -93,8 +93,8 @@ impl JobState {
     /// only accepted change is being marked dead.
     pub(crate) fn apply_node(&mut self, node: NodeView) -> bool {
         let is_newer = self.nodes.get(&node.server.node).is_none_or(|known| {
-            let (known_incarnation, incarnation) =
-                (known.server.incarnation, node.server.incarnation);
+            let known_incarnation = known.server.incarnation;
+            let incarnation = node.server.incarnation;
             incarnation > known_incarnation
                 || (incarnation == known_incarnation && known.alive && !node.alive)
         });

@@ -18,7 +18,8 @@ impl Coordinators {
         session: SessionId,
         plan: &Plan,
     ) -> Result<v1::TaskQueueView, Error> {
-        let (job, session) = (job.0, session.0);
+        let job = job.0;
+        let session = session.0;
         let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()) };
         let reply = self
             .call("define the task queue", |mut member| {

@@ -56,7 +56,9 @@ impl JobWatch {
     /// meantime, pulls and pushes continue with the last known state.
     pub(crate) async fn follow(self, coordinators: Coordinators) {
         let job = self.current().view.job;
-        let (mut turn, mut attempt, mut first_event_timeout) = (0, 0, FIRST_EVENT_TIMEOUT_MIN);
+        let mut turn = 0;
+        let mut attempt = 0;
+        let mut first_event_timeout = FIRST_EVENT_TIMEOUT_MIN;
         let mut resumes = true;
         loop {
             let started = Instant::now();

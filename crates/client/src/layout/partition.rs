@@ -95,7 +95,8 @@ impl Arrangement {
         // Avoid branching on shard boundaries, which are unpredictable with a few dozen keys per
         // shard.
         let shard_ids = shards_of(keys, self.salt, self.shards);
-        let (mut starts, mut arranged) = (vec![0; self.shards as usize + 1], true);
+        let mut starts = vec![0; self.shards as usize + 1];
+        let mut arranged = true;
         for (shard_ids, keys) in shard_ids.windows(2).zip(keys.windows(2)) {
             arranged &= shard_ids[0] + u32::from(keys[0] >= keys[1]) <= shard_ids[1];
         }
@@ -113,7 +114,8 @@ impl Arrangement {
     /// Like `starts`, for many keys: searches for the end of each shard, then validates its keys in
     /// bulk.
     fn starts_of_many(self, keys: &[u64]) -> Option<Vec<u32>> {
-        let (mut starts, mut rest) = (Vec::with_capacity(self.shards as usize + 1), keys);
+        let mut starts = Vec::with_capacity(self.shards as usize + 1);
+        let mut rest = keys;
         starts.push(0);
         for shard in 0..self.shards {
             let here = |key: &&u64| self.shard_index(**key) == shard;
@@ -162,7 +164,8 @@ fn scatter<T: Copy>(
         let next = &mut starts[class(item)];
         to[std::mem::replace(next, *next + 1) as usize] = key;
     };
-    let (keys, items) = (keys.as_chunks::<UNROLLED>(), items.as_chunks::<UNROLLED>());
+    let keys = keys.as_chunks::<UNROLLED>();
+    let items = items.as_chunks::<UNROLLED>();
     for (keys, items) in keys.0.iter().zip(items.0) {
         for at in 0..UNROLLED {
             scatter(keys[at], items[at]);
@@ -238,7 +241,8 @@ impl Partition {
         let ascending = || keys.windows(2).all(|pair| pair[0] < pair[1]);
         let order = if ascending() {
             // A stable counting sort keeps each shard's keys in ascending order.
-            let (mut order, mut cursors) = (vec![0; keys.len()], starts[1..].to_vec());
+            let mut order = vec![0; keys.len()];
+            let mut cursors = starts[1..].to_vec();
             for (position, &shard_id) in (0u32..).zip(&shard_ids) {
                 let cursor = &mut cursors[shard_id as usize];
                 order[*cursor as usize] = position;
@@ -334,7 +338,8 @@ mod tests {
             let keys: Vec<u64> = (0..30_000).map(spread).collect();
             for shards in [1, 64] {
                 let arrangement = Arrangement { salt: 5, shards };
-                let (mut arranged, mut expected) = (keys.clone(), keys.clone());
+                let mut arranged = keys.clone();
+                let mut expected = keys.clone();
                 arrangement.arrange(&mut arranged);
                 expected.sort_unstable_by_key(|&key| (arrangement.shard_index(key), key));
                 expected.dedup();

@@ -133,7 +133,8 @@ impl Plan {
         // Generate the work in message order, so that sorting it later is cheap.
         for shard in (0..view.spec.shards).map(ShardId) {
             for (at, table) in plan.tables.iter().enumerate() {
-                let (mut start, count) = (0, table.partition.on(shard).len());
+                let mut start = 0;
+                let count = table.partition.on(shard).len();
                 while start < count {
                     let end = (start + table.rows_max).min(count);
                     let reply_bytes = (end - start) * table.format.row_bytes(table.dim);
@@ -252,7 +253,8 @@ impl Plan {
         }
         let mut no_dense = DenseCache::new(Vec::new(), 0);
         let dense = dense.unwrap_or(&mut no_dense);
-        let (mut rows, mut blocks) = (pulled.rows.iter(), pulled.dense.iter());
+        let mut rows = pulled.rows.iter();
+        let mut blocks = pulled.dense.iter();
         for work in &part.work {
             match &work.target {
                 Target::Rows { table, start, end } => {

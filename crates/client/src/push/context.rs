@@ -21,7 +21,8 @@ pub struct PullPosition {
 impl PullPosition {
     /// Returns the read position that a push reports to `shard`.
     pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
-        let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);
+        let lsn = self.lsns.get(&shard)?.0;
+        let clock = *self.clocks.get(&shard)?;
         Some(v1::Read { lsn, clock })
     }
 }

@@ -176,7 +176,9 @@ impl<'a> Encoder<'a> {
         bytes: usize,
         buffers: &mut BufferPool,
     ) -> Vec<OutPart> {
-        let (mut shards, mut sum, mut copied) = (Vec::new(), 0, 0);
+        let mut shards = Vec::new();
+        let mut sum = 0;
+        let mut copied = 0;
         while let Some(shard) = left.clone().next().map(ShardId) {
             let size = self.sizes[shard.0 as usize];
             if sum > 0 && sum + size.total > bytes {
@@ -386,7 +388,9 @@ mod tests {
                 std::mem::swap(&mut batch.dense, &mut batch.values);
             }
             let encoder = Encoder::new(&batch, &job, &Layouts::default()).unwrap();
-            let (mut left, mut buffers, mut parts) = (encoder.shards(), BufferPool::default(), Vec::new());
+            let mut left = encoder.shards();
+            let mut buffers = BufferPool::default();
+            let mut parts = Vec::new();
             while !left.is_empty() {
                 parts.extend(encoder.parts(&mut left, group_bytes, &mut buffers));
             }

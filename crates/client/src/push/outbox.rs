@@ -335,7 +335,8 @@ impl Outbox {
         for (push, to, shard, sequence) in chosen {
             let queue = &self.shards[shard.0 as usize];
             let part = &queue.parts[(sequence - queue.acknowledged - 1) as usize];
-            let (rollback_epoch, generation) = (queue.rollback_epoch, queue.generation);
+            let rollback_epoch = queue.rollback_epoch;
+            let generation = queue.generation;
             let sent = Sent { shard, rollback_epoch, sequence, generation };
             let read = self.pushes.get(&push).and_then(|pending| pending.read.as_ref());
             let wire = v1::PushPart {
@@ -365,7 +366,8 @@ impl Outbox {
     /// that stream.
     fn start_request(&mut self, push: PushId, to: (ServerRef, u32)) -> OutRequest {
         let (server, lane) = to;
-        let (next_request, next_stream) = (&mut self.next_request, &mut self.next_stream);
+        let next_request = &mut self.next_request;
+        let next_stream = &mut self.next_stream;
         let stream = self.streams.entry(to).or_insert_with(|| {
             *next_stream += 1;
             PushStream { id: StreamId(*next_stream - 1), waiting: VecDeque::new() }

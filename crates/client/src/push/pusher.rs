@@ -129,7 +129,8 @@ impl Pusher {
     ) {
         let mut ended = self.ended.subscribe();
         self.changes.mark_changed();
-        let (mut input_batch, mut event_batch) = (Vec::new(), Vec::new());
+        let mut input_batch = Vec::new();
+        let mut event_batch = Vec::new();
         let mut stall_checks = interval(STALL_CHECK_INTERVAL);
         stall_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut oldest = None;

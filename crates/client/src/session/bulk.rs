@@ -60,7 +60,8 @@ impl Session {
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
-        let (session, servers) = (self.clone(), HashMap::new());
+        let session = self.clone();
+        let servers = HashMap::new();
         Scan { session, variable, shard: 0, cursor: 0, count: None, servers }
     }
 
@@ -70,10 +71,12 @@ impl Session {
     /// # Errors
     /// Fails if the session has ended, or a shard does not respond within the session's deadline.
     pub async fn count_rows(&self, table: &Variable) -> Result<RowCount, Error> {
-        let (storage, shards) = (table.spec.storage(), self.state().view.spec.shards);
+        let storage = table.spec.storage();
+        let shards = self.state().view.spec.shards;
         let budget = table.spec.row_layout().and_then(|it| storage.shard_rows_max(it, shards));
         let mut scan = Scan { count: Some(storage.into()), ..self.scan(table.id) };
-        let (mut total, mut expired) = (RowCount::default(), 0);
+        let mut total = RowCount::default();
+        let mut expired = 0;
         while scan.shard < shards {
             let v1::ScanResponse { count, next, .. } = scan.advance().await?;
             let outdated = || Error::invalid("table", "a server cannot count rows; upgrade it");
@@ -179,7 +182,8 @@ impl Scan {
     }
 
     async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
-        let (started, deadline) = (Instant::now(), self.session.deadline());
+        let started = Instant::now();
+        let deadline = self.session.deadline();
         loop {
             if let Some(ended) = self.session.ended() {
                 return Err(ended);

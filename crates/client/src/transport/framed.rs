@@ -220,7 +220,8 @@ mod tests {
             };
             tokio::join!(swallow, respond)
         });
-        let (pulls, hello) = (PullConnection::default(), Hello { session: 1, lane: 0 });
+        let pulls = PullConnection::default();
+        let hello = Hello { session: 1, lane: 0 };
         let pull = || pulls.pull(&address, hello, v1::PullRequest::default());
         let error = pull().await.expect_err("the first connection is unresponsive");
         assert_eq!(error.code(), tonic::Code::Unavailable);

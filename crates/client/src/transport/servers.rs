@@ -129,7 +129,8 @@ impl Servers {
         }
         let connected = match self.transport {
             Transport::Framed => {
-                let (address, session) = (address.to_owned(), self.session);
+                let address = address.to_owned();
+                let session = self.session;
                 let pulls = Default::default();
                 Server::Framed(Arc::new(Framed { address, session, pulls }))
             }

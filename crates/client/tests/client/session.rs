@@ -121,7 +121,8 @@ async fn pull_batches_tables_and_fetches_only_changed_blocks() {
     };
     session.push(&batch).await.unwrap().await.unwrap().applied().unwrap();
     cluster.state.lock().pulls = 0;
-    let (mut of_a, mut of_b) = (vec![0.0; 12_000], vec![0.0; 6000]);
+    let mut of_a = vec![0.0; 12_000];
+    let mut of_b = vec![0.0; 6000];
     let mut tables = [
         TableRows { variable: a, keys: &keys, values: &mut of_a },
         TableRows { variable: b, keys: &keys, values: &mut of_b },
@@ -386,7 +387,8 @@ async fn apply(
     let rows =
         rows.map(|(variable, keys, all)| RowGradients { variable, keys, gradients: all.into() });
     let dense = dense.map(|(variable, floats)| DenseTensor { variable, floats: floats.into() });
-    let (rows, dense) = (Vec::from_iter(rows), Vec::from_iter(dense));
+    let rows = Vec::from_iter(rows);
+    let dense = Vec::from_iter(dense);
     let batch = PushBatch { clock, rows, dense, ..Default::default() };
     session.push(&batch).await?.await?.applied().map(drop)
 }
@@ -394,7 +396,8 @@ async fn apply(
 #[tokio::test]
 async fn sessions_read_their_writes_and_share_initial_values() {
     let cluster = Cluster::start(1, 2).await;
-    let (session, other) = (open(&cluster).await, open(&cluster).await);
+    let session = open(&cluster).await;
+    let other = open(&cluster).await;
     let items = define(&session, table("items", 2)).await;
     apply(&session, 0, Some((items, &[3, 4], &[1.0, 2.0, 3.0, 4.0])), None).await.unwrap();
     apply(&session, 0, Some((items, &[4], &[0.5, 0.5])), None).await.unwrap();

@@ -134,7 +134,8 @@ impl<'a> Plan<'a> {
     }
 
     fn add_backup(&mut self, shard: usize) {
-        let (assigned, count) = (&self.assigned[shard], self.order.len());
+        let assigned = &self.assigned[shard];
+        let count = self.order.len();
         let primary = assigned[0];
         let free = (0..count).filter(|at| self.quota[*at] > 0 && !assigned.contains(at));
         let best = free.min_by_key(|&at| {

@@ -218,7 +218,8 @@ pub fn evacuate(
         let last = tried.get(&(shards[shard].job, shards[shard].shard)).copied();
         match planner.best_destination(shard, from, last) {
             Ok(to) => {
-                let (from, to) = (servers[from].server, servers[to].server);
+                let from = servers[from].server;
+                let to = servers[to].server;
                 let step = planner.step(shard, Change::Move(Move { from, to }), from);
                 planner.apply(&step);
                 plan.steps.push(step);
@@ -318,10 +319,8 @@ impl<'a> Planner<'a> {
             let load = |work, idle| Load { work: share(work, all_work, idle), memory };
             (load(work(shard), 1.0), load(applied, BACKUP_WORK))
         };
-        let (cores, capacities) = (
-            fair_shares_of(servers, |one| one.cores.into()),
-            fair_shares_of(servers, |one| one.capacity),
-        );
+        let cores = fair_shares_of(servers, |one| one.cores.into());
+        let capacities = fair_shares_of(servers, |one| one.capacity);
         let mut planner = Planner {
             shares: shards.iter().map(|shard| work(shard) / all_work.max(1.0)).collect(),
             weights: shards.iter().map(weight).collect(),
@@ -435,7 +434,8 @@ impl<'a> Planner<'a> {
     /// overloads the destination.
     fn gain(&self, from: usize, to: usize, weight: Load) -> f64 {
         let cost = |at: usize, sign: f64| {
-            let (load, part) = (self.loads[at], self.fair_shares[at]);
+            let load = self.loads[at];
+            let part = self.fair_shares[at];
             load.cost(part) - load.plus(weight, sign).cost(part)
         };
         let then = self.loads[to].plus(weight, 1.0).relative_to(self.fair_shares[to]);
@@ -498,7 +498,8 @@ impl<'a> Planner<'a> {
                 (self.replicas[step.shard][0], self.at(to), more)
             }
             Change::Move(Move { from, to }) => {
-                let (from, to) = (self.at(from), self.at(to));
+                let from = self.at(from);
+                let to = self.at(to);
                 self.headrooms[to].take(self.shards[step.shard].bytes);
                 let replica = usize::from(self.replicas[step.shard][0] != from);
                 (from, to, self.weight(step.shard, replica))

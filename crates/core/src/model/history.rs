@@ -156,7 +156,8 @@ impl Variable {
     /// Returns true if the schedule has brought the learning rate down to 0 at `now`.
     #[must_use]
     pub fn has_decayed(&self, now: ScheduleTime) -> bool {
-        let (optimizer, time) = (self.spec.optimizer, now.since(self.history.schedule_start));
+        let optimizer = self.spec.optimizer;
+        let time = now.since(self.history.schedule_start);
         let rate = |time: ScheduleTime| optimizer.learning_rate(time).abs();
         // The start of a very long warm-up is also close to 0.
         let rising =
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn declared_storage_keeps_the_changes_of_an_operator() {
-        let (mut item, default) = (variable(cosine(1.0)), Storage::default());
+        let mut item = variable(cosine(1.0));
+        let default = Storage::default();
         item.set_storage(Storage { max_rows: Some(5), ..default });
         item.declare_storage(Storage { admit_after: 2, ..default });
         assert_eq!(item.spec.storage(), Storage { admit_after: 2, max_rows: Some(5), ..default });

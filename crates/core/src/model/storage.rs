@@ -500,7 +500,8 @@ mod tests {
     #[test]
     fn rows_and_counters_stay_within_a_byte_budget() {
         let settings = [BF16, ("admit_after", "2"), ("max_bytes", "8MB")];
-        let (storage, layout) = (storage(&settings), layout(&settings, 32, OptimizerKind::Adagrad));
+        let storage = storage(&settings);
+        let layout = layout(&settings, 32, OptimizerKind::Adagrad);
         assert_eq!((layout.row_bytes(), storage.counter_bytes(layout)), (24 + 128, 1_000_000));
         assert_eq!(storage.shard_rows_max(layout, 10), Some(7_000_000 / 16 * 15 / 160 / 10));
         assert_eq!(Storage::default().shard_rows_max(layout, 10), None);
@@ -509,7 +510,8 @@ mod tests {
     #[test]
     fn updates_below_the_precision_add_up() {
         let layout = layout(&[BF16], 63, OptimizerKind::Sgd);
-        let (mut values, mut words) = ([1.0; 63], [0.0; 32]);
+        let mut values = [1.0; 63];
+        let mut words = [0.0; 32];
         for step in 0..4000 {
             values.iter_mut().for_each(|value| *value += 0.0005);
             layout.encode_stochastically(&values, &mut words, mix64(step) as u32);
@@ -527,7 +529,8 @@ mod tests {
         ) {
             let dim = values.len() - 2;
             let layout = layout(&[BF16, ("eviction", "lfu")], dim, OptimizerKind::RowwiseAdagrad);
-            let (mut words, mut rounded) = (vec![f32::NAN; layout.words()], values.clone());
+            let mut words = vec![f32::NAN; layout.words()];
+            let mut rounded = values.clone();
             layout.encode_stochastically(&values, &mut words, seed);
             layout.decode(&words, &mut rounded);
             prop_assert_eq!(&rounded[dim..], &values[dim..]);

@@ -70,7 +70,8 @@ impl Lineage {
         if !self.contains(lsn) {
             return None;
         }
-        let (mut records, mut end) = (0, self.last);
+        let mut records = 0;
+        let mut end = self.last;
         for &(epoch, previous) in self.starts.iter().rev() {
             if epoch == lsn.epoch() {
                 return Some(records + end.count() - lsn.count());
@@ -129,7 +130,8 @@ mod tests {
         }
         let starts = lineage.starts().to_vec();
         assert_eq!(Lineage::restore(starts, at(3, 2)), Some(lineage));
-        let (first, third) = ((PrimaryEpoch(1), Lsn::ZERO), (PrimaryEpoch(3), at(1, 2)));
+        let first = (PrimaryEpoch(1), Lsn::ZERO);
+        let third = (PrimaryEpoch(3), at(1, 2));
         for (starts, last) in [
             (vec![], at(1, 1)),
             (vec![first], Lsn::ZERO),

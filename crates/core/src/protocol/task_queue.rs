@@ -185,7 +185,8 @@ impl Plan {
     pub fn differences(&self, now: &Plan) -> Vec<String> {
         let mut differences = Vec::new();
         if (&self.data, self.tasks) != (&now.data, now.tasks) {
-            let (was, is) = (self.tasks, now.tasks);
+            let was = self.tasks;
+            let is = now.tasks;
             differences.push(format!(
                 "the training data has different files or rows (was {was} tasks, now {is})"
             ));
@@ -499,7 +500,8 @@ impl TaskQueue {
         check_range("next", next.into(), 0, plan.tasks.into())?;
         let out = workers.values().flat_map(|leases| leases.started.iter().chain(&leases.ahead));
         let mut seen = returned.clone();
-        let (mut count, mut last) = (returned.len(), returned.last().copied());
+        let mut count = returned.len();
+        let mut last = returned.last().copied();
         for &position in out {
             count += 1;
             last = last.max(Some(position));

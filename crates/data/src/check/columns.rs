@@ -67,7 +67,8 @@ impl Dataset for UnitWeights {
         if !self.lacking.contains(&task.file) {
             return self.weighted.open(task);
         }
-        let (field, file) = (self.field.clone(), task.file.clone());
+        let field = self.field.clone();
+        let file = task.file.clone();
         Ok(Box::new(self.unweighted.open(task)?.map(move |chunk| {
             let chunk = chunk?;
             let ones: ArrayRef = Arc::new(Float32Array::from_value(1.0, chunk.batch.num_rows()));

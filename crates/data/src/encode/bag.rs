@@ -25,7 +25,8 @@ pub(super) struct Bag<'a> {
 impl Bag<'_> {
     /// Appends all `rows` of the column.
     pub(super) fn append(&self, rows: usize, out: &mut Keys) -> Result<(), RowFault> {
-        let (salt, scratch) = (self.salt, &mut Scratch::default());
+        let salt = self.salt;
+        let scratch = &mut Scratch::default();
         let has_own_weights = self.values.is_vector() || self.values.map().is_some();
         if has_own_weights && (self.weights.is_some() || self.separator.is_some()) {
             let fault = "a map or vector has its own keys and weights; remove `weights` and \
@@ -33,7 +34,8 @@ impl Bag<'_> {
             return Err((0, fault.into()));
         }
         if let Some(separator) = self.separator {
-            let (mut items, mut weights) = (Vec::new(), Vec::new());
+            let mut items = Vec::new();
+            let mut weights = Vec::new();
             each_row(rows, out, |i, out| {
                 let Some(text) = self.values.bytes(i)? else { return Ok(()) };
                 split(text, separator, &mut items);
@@ -50,7 +52,8 @@ impl Bag<'_> {
         } else if let Some((range, items)) = self.values.list() {
             each_row(rows, out, |i, out| {
                 let range = range(i);
-                let (mut first_weight, mut weights) = (0, items);
+                let mut first_weight = 0;
+                let mut weights = items;
                 if let Some((_, column)) = &self.weights {
                     let (theirs, list) = column.list().ok_or("expected a list of weights")?;
                     same_count(range.len(), theirs(i).len())?;
@@ -103,7 +106,8 @@ impl Bag<'_> {
         out: &mut Keys,
         mut item: impl FnMut(usize) -> Item,
     ) -> Result<(), Fault> {
-        let (start, backward) = (out.keys.len(), self.keep == Keep::Last);
+        let start = out.keys.len();
+        let backward = self.keep == Keep::Last;
         while out.keys.len() - start < self.keys_max
             && let Some(at) = if backward { range.next_back() } else { range.next() }
         {

@@ -159,9 +159,13 @@ impl Moment {
     /// Parses an ISO 8601 date, timestamp or time of day. Without a zone, it is in UTC.
     fn parse(text: &[u8]) -> Option<Self> {
         let has_date = text.get(4) == Some(&b'-');
-        let (mut rest, mut seconds, mut nanos) = (Cursor(text), 0, 0);
+        let mut rest = Cursor(text);
+        let mut seconds = 0;
+        let mut nanos = 0;
         if has_date {
-            let (year, month, day) = (rest.fixed(4)?, rest.after(b"-")?, rest.after(b"-")?);
+            let year = rest.fixed(4)?;
+            let month = rest.after(b"-")?;
+            let day = rest.after(b"-")?;
             let date = NaiveDate::from_ymd_opt(year as i32, month as u32, day as u32)?;
             seconds = i64::from(date.to_epoch_days()) * DAY_S;
             if !rest.skip(b"T ") {
@@ -172,7 +176,8 @@ impl Moment {
                 });
             }
         }
-        let (hour, minute) = (rest.fixed(2)?, rest.after(b":")?);
+        let hour = rest.fixed(2)?;
+        let minute = rest.after(b":")?;
         // Without a date or seconds, `16:10` may as well be a ratio.
         let has_seconds = !has_date || rest.0.starts_with(b":");
         let second = if has_seconds { rest.after(b":")? } else { 0 };

@@ -281,7 +281,8 @@ impl<'a> Column<'a> {
         out: &mut Keys,
         mut key: impl FnMut(usize) -> Result<Option<u64>, Fault>,
     ) -> Result<(), RowFault> {
-        let (mut end, first_row) = (out.keys.len(), out.offsets.len());
+        let mut end = out.keys.len();
+        let first_row = out.offsets.len();
         u32::try_from(end + self.rows).expect("the number of keys in a batch fits in u32");
         out.keys.resize(end + self.rows, 0);
         out.offsets.resize(first_row + self.rows, 0);

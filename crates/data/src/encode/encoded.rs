@@ -178,10 +178,12 @@ impl Encoded {
 
     /// Appends a row of a batch that has the same schema.
     pub(crate) fn push(&mut self, row: Row) {
-        let (mut words, float) = (&row.words[..], |word: &u64| f32::from_bits(*word as u32));
+        let mut words = &row.words[..];
+        let float = |word: &u64| f32::from_bits(*word as u32);
         let mut take = |count: u64| words.split_off(..count as usize).expect("`unbatch` wrote it");
         for feature in &mut self.features {
-            let (before, counts) = (feature.keys.len(), take(1)[0]);
+            let before = feature.keys.len();
+            let counts = take(1)[0];
             match take(counts & u64::from(u32::MAX)) {
                 [] => {}
                 [key] => feature.keys.push(*key),

@@ -90,7 +90,8 @@ impl Sampler {
     /// Maps `u` through the inverse CDF of the continuous power law and truncates the result to a
     /// rank.
     fn rank(&self, u: f64) -> u64 {
-        let (n, s) = (self.shape.ids_per_field as f64 + 1.0, self.shape.exponent);
+        let n = self.shape.ids_per_field as f64 + 1.0;
+        let s = self.shape.exponent;
         let x = if (s - 1.0).abs() < 1e-9 {
             n.powf(u)
         } else {

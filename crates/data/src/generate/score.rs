@@ -40,7 +40,9 @@ impl Score {
     /// Returns the scores, or `None` unless both classes have been seen.
     #[must_use]
     pub fn ceiling(&self) -> Option<Ceiling> {
-        let (mut negatives, mut positives, mut ordered) = (0, 0, 0.0);
+        let mut negatives = 0;
+        let mut positives = 0;
+        let mut ordered = 0.0;
         for [negative, positive] in &self.bins {
             ordered += *positive as f64 * (negatives as f64 + *negative as f64 / 2.0);
             negatives += negative;

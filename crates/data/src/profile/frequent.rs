@@ -97,7 +97,8 @@ mod tests {
             // Small values are frequent, and large ones are rare.
             let random = (0..5000).map(|i| mix64(mix64(seed) ^ i));
             let values: Vec<u64> = random.map(|x| x >> (63 - x % bits)).collect();
-            let (mut merged, mut truth) = (Frequent::default(), BTreeMap::new());
+            let mut merged = Frequent::default();
+            let mut truth = BTreeMap::new();
             for values in values.chunks(part) {
                 let mut sketch = Frequent::default();
                 values.iter().for_each(|value| sketch.insert(*value, || value.to_string()));

@@ -61,7 +61,8 @@ impl Scan {
         let start = || Scanned { statistics: empty.clone(), rows: 0, complete: true };
         let stopped = AtomicBool::new(false);
         let read = |task: &Task| -> Result<Scanned<S>> {
-            let (task, mut part) = (Arc::new(task.clone()), start());
+            let task = Arc::new(task.clone());
+            let mut part = start();
             for chunk in data.open(&task)? {
                 let chunk = chunk?;
                 let rows = (chunk.rows.len() as u64).min(task_rows_max - part.rows);
@@ -78,7 +79,8 @@ impl Scan {
         std::thread::scope(|scope| {
             let spawn = |first| {
                 let (sender, receiver) = mpsc::sync_channel(1);
-                let (mut own, read) = (tasks.iter().skip(first).step_by(threads), &read);
+                let mut own = tasks.iter().skip(first).step_by(threads);
+                let read = &read;
                 scope.spawn(move || own.all(|(_, task)| sender.send(read(task)).is_ok()));
                 receiver
             };

@@ -61,7 +61,8 @@ impl Profile {
     /// # Errors
     /// Fails if a label is unknown or unusable, or if none can be guessed.
     pub fn suggest(&self, labels: &[String], base: &Spec) -> Result<Suggestion> {
-        let (mut body, mut notes) = (String::new(), Vec::new());
+        let mut body = String::new();
+        let mut notes = Vec::new();
         let mut labels = labels.iter().map(|name| self.label(name)).collect::<Result<Vec<_>>>()?;
         if labels.is_empty() {
             let label = self.guess_label()?;
@@ -241,8 +242,10 @@ fn obstacle(column: &ColumnProfile, absent_from: Option<&String>) -> Option<Stri
 
 /// Chooses the section of a column with one value per row.
 fn single(column: &ColumnProfile) -> Section {
-    let (values, kind) = (&column.values, column.values.kind());
-    let (present, distinct) = (values.present(), values.distinct_count());
+    let values = &column.values;
+    let kind = column.values.kind();
+    let present = values.present();
+    let distinct = values.distinct_count();
     let (min, max) = values.numbers.range().unwrap_or_default();
     let is_unique = distinct > CATEGORIES_MAX && distinct * 20 >= present * 19;
     let is_whole = matches!(kind, Kind::Integer | Kind::Float) && values.fractions == 0;
@@ -303,7 +306,8 @@ fn standardize(numbers: &Quantiles) -> Section {
         let (mean, std) = numbers.moments(transform);
         (mean, std, (transform(max) - mean).max(mean - transform(min)) / std)
     };
-    let (raw, log) = (describe(|x| x), describe(|x| x.abs().ln_1p().copysign(x)));
+    let raw = describe(|x| x);
+    let log = describe(|x| x.abs().ln_1p().copysign(x));
     let use_log = !raw.1.is_finite() || (raw.2 > OUTLIER_STDS && log.2 < raw.2);
     let (mean, std, _) = if use_log { log } else { raw };
     let std = if std > 0.0 { std } else { 1.0 };

@@ -90,7 +90,8 @@ fn inaccessible(url: &str, error: &StoreError) -> Error {
 /// Returns the error's message and its root cause on one line.
 fn describe(error: &dyn std::error::Error) -> String {
     let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
-    let (text, root) = (error.to_string(), root.to_string());
+    let text = error.to_string();
+    let root = root.to_string();
     let text = if text.contains(&root) { text } else { format!("{text}: {root}") };
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -222,10 +223,11 @@ impl Remote {
     /// Starts requests for the blocks of `range` that are not in the cache. Returns the request
     /// that holds the first block, and that request's offset.
     pub(crate) fn prefetch(&self, range: Range<u64>) -> Option<(Download, u64)> {
-        let (first, end) =
-            (range.start / BLOCK_BYTES * BLOCK_BYTES, range.end.min(self.object.size));
+        let first = range.start / BLOCK_BYTES * BLOCK_BYTES;
+        let end = range.end.min(self.object.size);
         let block = |offset| (self.name.clone(), offset);
-        let (mut blocks, mut start) = (self.blocks.lock(), first);
+        let mut blocks = self.blocks.lock();
+        let mut start = first;
         while start < end {
             let offsets = (start..end.min(start + REQUEST_BYTES_MAX)).step_by(BLOCK_BYTES as usize);
             let missing =
@@ -262,7 +264,8 @@ impl Remote {
 
     async fn fetch(self, range: Range<u64>) -> std::result::Result<Bytes, String> {
         let _permit = self.requests.acquire().await;
-        let (started, mut warned) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut warned = false;
         loop {
             let error = match self.fetch_once(range.clone()).await {
                 Ok(Some(bytes)) => return Ok(bytes),
@@ -275,7 +278,8 @@ impl Remote {
                 | StoreError::Unauthenticated { .. } => REFUSAL_TIMEOUT,
                 _ => OUTAGE_TIMEOUT,
             };
-            let (cause, seconds) = (describe(&error), timeout.as_secs());
+            let cause = describe(&error);
+            let seconds = timeout.as_secs();
             if started.elapsed() >= timeout {
                 return Err(format!(
                     "reading failed for {seconds} s ({cause}); check that the store is running and \

@@ -33,7 +33,8 @@ impl Layout {
         spec: &FileSpec,
         labels: &[String],
     ) -> Result<(Self, Vec<String>)> {
-        let (mut records, mut first) = (Records::new(lines, dialect.clone(), None), Vec::new());
+        let mut records = Records::new(lines, dialect.clone(), None);
+        let mut first = Vec::new();
         let mut listed = spec.columns.expand()?;
         let has_header = spec.header.unwrap_or(listed.is_empty());
         if !has_header && listed.is_empty() {
@@ -112,7 +113,8 @@ pub(crate) fn open(
         targets[column_index(name, names, &task.file)?] = Some(target);
     }
     let fields = Vec::from_iter(wanted.iter().map(|&it| Field::new(it, DataType::Binary, false)));
-    let (schema, task) = (Arc::new(arrow_schema::Schema::new(fields)), task.clone());
+    let schema = Arc::new(arrow_schema::Schema::new(fields));
+    let task = task.clone();
     let mut sizes = vec![0; wanted.len()];
     Ok(task::reader(move || {
         let mut columns =

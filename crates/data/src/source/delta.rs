@@ -133,8 +133,8 @@ impl Table {
         let snapshot = builder.build(engine.as_ref())?;
         let configuration = snapshot.table_configuration();
         let fields: ArrowSchema = snapshot.schema().as_ref().try_into_arrow()?;
-        let (columns, mapping) =
-            (nested::flatten(fields.fields()), configuration.column_mapping_mode());
+        let columns = nested::flatten(fields.fields());
+        let mapping = configuration.column_mapping_mode();
         let schema = TableSchema { fields: fields.fields, columns, mapping };
         // The log keys partition values by physical name.
         let is_partition = |column: &&Flat| {
@@ -153,7 +153,8 @@ impl Table {
                     let found = values.find(|(name, _)| name.eq_ignore_ascii_case(key));
                     found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty())
                 };
-                let (path, size) = (file_path(path, &file.path), file.size.try_into()?);
+                let path = file_path(path, &file.path);
+                let size = file.size.try_into()?;
                 files.push(LiveFile {
                     object: Object { path, size, ..Object::default() },
                     partitions: partitions.iter().map(|it| (it.0.clone(), value(&it.1))).collect(),
@@ -162,7 +163,8 @@ impl Table {
             }
         }
         files.sort_by(|a, b| a.object.path.cmp(&b.object.path));
-        let (version, schema) = (snapshot.version(), Arc::new(schema));
+        let version = snapshot.version();
+        let schema = Arc::new(schema);
         Ok(Self { path: path.into(), version, schema, files, url, engine })
     }
 

@@ -167,7 +167,8 @@ impl Records {
         loop {
             let row = self.lines.number + 1;
             let Some(line) = self.lines.peek()? else { return Ok(None) };
-            let (length, text) = (line.len(), without_terminator(line));
+            let length = line.len();
+            let text = without_terminator(line);
             if text.is_empty() && self.width != Some(1) {
                 self.lines.consume(length, 1);
                 continue;
@@ -177,7 +178,8 @@ impl Records {
                 break;
             };
             // Most lines need no parser.
-            let (mut start, mut count) = (0, 0);
+            let mut start = 0;
+            let mut count = 0;
             for_each_match(text, delimiter, |end| {
                 take(count, &text[start..end]);
                 (start, count) = (end + 1, count + 1);
@@ -202,7 +204,8 @@ impl Records {
     /// Parses the next record into `fields` in the first way that makes it valid: on one line, on
     /// several lines, or without quoting. Returns its numbers of bytes and of lines.
     fn parse(&mut self) -> Result<(usize, u64)> {
-        let (escapes, width) = (self.dialect.escapes, self.width);
+        let escapes = self.dialect.escapes;
+        let width = self.width;
         let line = self.lines.peek()?.unwrap_or_default();
         let mut fault = Malformed::Unterminated;
         for (attempt, &escape) in escapes.iter().enumerate() {

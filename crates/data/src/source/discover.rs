@@ -92,7 +92,8 @@ impl Finder {
     /// Adds the files of a file, folder, table or pattern.
     pub(crate) fn add(&mut self, text: &str) -> Result<()> {
         let selector = Selector::parse(text)?;
-        let (path, before) = (selector.path, self.found.len());
+        let path = selector.path;
+        let before = self.found.len();
         self.excluded = 0;
         let is_pattern = path.contains(['*', '?', '[']) && !std::path::Path::new(path).exists();
         let roots = match is_pattern {
@@ -235,7 +236,8 @@ impl Finder {
                 return Err(Error::file(path, reason));
             }
         };
-        let (name, folder) = (file_name(&object.path), parent(&object.path).unwrap_or_default());
+        let name = file_name(&object.path);
+        let folder = parent(&object.path).unwrap_or_default();
         let format = FileName::new(name).format;
         if is_marker(name) {
             return Ok(None);
@@ -263,7 +265,8 @@ impl Finder {
 
     /// Decides whether an entry of a folder is read, and records why if it is not.
     fn admit(&mut self, entry: &Entry) -> bool {
-        let (path, name) = (entry.path(), file_name(entry.path()));
+        let path = entry.path();
+        let name = file_name(entry.path());
         let parsed = FileName::new(name);
         let why = match entry {
             Entry::Folder(_) if name == "_temporary" => Skipped::Temporary,
@@ -342,8 +345,8 @@ impl Finder {
             }
         };
         let wanted = storage::canonical(path);
-        let (first, prefix) =
-            (table.files.partition_point(|it| it.object.path < wanted), join(&wanted, ""));
+        let first = table.files.partition_point(|it| it.object.path < wanted);
+        let prefix = join(&wanted, "");
         // A shallow clone has files outside of its folder.
         let live = if wanted == root {
             Vec::from_iter(&table.files)

@@ -161,7 +161,8 @@ impl Listing {
         found.retain(|file| file.object.size > 0);
         let all = HashSet::<String>::from_iter(found.iter().map(|it| it.object.path.clone()));
         found.retain(|file| {
-            let (path, name) = (&file.object.path, storage::file_name(&file.object.path));
+            let path = &file.object.path;
+            let name = storage::file_name(&file.object.path);
             let plain = &path[..path.len() - name.len() + FileName::new(name).plain.len()];
             let is_copy = plain != path && all.contains(plain);
             if is_copy {
@@ -194,7 +195,8 @@ impl Listing {
         let summary = Summary::new(&files, finder);
         tracing::info!("reading {}: {summary}", describe(&paths));
         summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let (spec, footers) = (spec.clone(), LruCache::new(CACHED_FOOTERS).into());
+        let spec = spec.clone();
+        let footers = LruCache::new(CACHED_FOOTERS).into();
         Ok(Self {
             paths,
             spec,
@@ -262,8 +264,8 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { files, rows, bytes, .. } = self;
-        let (plural, about) =
-            (if *files == 1 { "" } else { "s" }, if self.exact { "" } else { "about " });
+        let plural = if *files == 1 { "" } else { "s" };
+        let about = if self.exact { "" } else { "about " };
         write!(f, "{files} file{plural}, {about}{rows} rows, {bytes} bytes")?;
         self.tables.iter().try_for_each(|(_, version)| write!(f, ", Delta version {version}"))
     }
@@ -271,7 +273,8 @@ impl fmt::Display for Summary {
 
 impl Files {
     fn new(listing: Listing, wanted: Option<Arc<[String]>>) -> Self {
-        let (mut rows, mut bytes) = (0_u64, 0);
+        let mut rows = 0_u64;
+        let mut bytes = 0;
         for file in &listing.files {
             match file.content {
                 Content::Parquet { .. } => rows = rows.saturating_add(file.rows),
@@ -337,7 +340,8 @@ impl Files {
             _ if file.columns.is_empty() && file.exact => return Ok(Vec::new()),
             _ if file.compression.is_some() => return Ok(vec![Task::whole(file.path())]),
             Content::Delimited { layout, multiline: true } if ends.len() > 1 => {
-                let (handle, all) = (self.listing.storage.open(&file.found.object)?, 0..u64::MAX);
+                let handle = self.listing.storage.open(&file.found.object)?;
+                let all = 0..u64::MAX;
                 survey::align(layout.records(file.lines(&handle, all.clone())?, &all)?, &mut ends)?;
                 ends.dedup();
             }
@@ -352,7 +356,8 @@ impl Files {
     fn columns<'a>(&'a self, file: &'a DataFile) -> Result<(Vec<&'a str>, Vec<Constant<'a>>)> {
         let all = self.wanted.is_none().then(|| names(file));
         let wanted = self.wanted.iter().flat_map(|it| it.iter().map(String::as_str));
-        let (mut stored, mut constant) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut constant = Vec::new();
         for name in wanted.chain(all.into_iter().flatten()) {
             let is_stored = file.columns.iter().any(|it| it == name);
             match file.found.partitions.iter().find(|(partition, _)| partition == name) {
@@ -415,7 +420,9 @@ impl Files {
             return Ok(());
         }
         // The ranges depend on the footer, which may have to be downloaded first.
-        let (files, task, runtime) = (self.clone(), task.clone(), remote.runtime.clone());
+        let files = self.clone();
+        let task = task.clone();
+        let runtime = remote.runtime.clone();
         runtime.spawn_blocking(move || {
             let (stored, _) = files.columns(&files.listing.files[index])?;
             files.scan(&task, index, &handle, &stored).map(|scan| scan.prefetch(&handle))
@@ -512,7 +519,8 @@ fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> B
         let values = StringArray::from(vec![value; CHUNK_ROWS_MAX]);
         (Arc::new(Field::new(name, DataType::Utf8, true)), Arc::new(values) as ArrayRef)
     };
-    let (file, constants) = (task.file.clone(), Vec::from_iter(constants.iter().map(constant)));
+    let file = task.file.clone();
+    let constants = Vec::from_iter(constants.iter().map(constant));
     Box::new(reader.map(move |chunk| {
         let Chunk { batch, rows } = chunk?;
         let (schema, mut arrays, count) = batch.into_parts();

@@ -196,7 +196,8 @@ impl Parser<'_> {
         if let Some((_, orders)) = OPERATORS.iter().find(|(operator, _)| self.eat(operator)) {
             return compare(self, orders);
         }
-        let (is, negated) = (self.eat("is"), self.eat("not"));
+        let is = self.eat("is");
+        let negated = self.eat("not");
         let filter = if is {
             self.require("null").map(|()| Filter::IsNull(column.clone()))?
         } else if self.eat("between") {

@@ -78,7 +78,8 @@ fn widen_type(a: &DataType, b: &DataType) -> Option<DataType> {
                 Decimal128(precision, scale) => Some((precision.cast_signed() - scale, scale)),
                 _ => of.is_integer().then_some((20, 0)),
             };
-            let (a, b) = (digits(a)?, digits(b)?);
+            let a = digits(a)?;
+            let b = digits(b)?;
             let precision = u8::try_from(a.0.max(b.0) + a.1.max(b.1)).ok();
             Decimal128(precision.filter(|it| *it <= 38)?, a.1.max(b.1))
         }
@@ -116,7 +117,8 @@ pub(crate) fn convert(
         ) => {
             let list = array.as_list::<i32>();
             let items = convert(item, list.values(), to.data_type())?;
-            let (offsets, nulls) = (list.offsets().clone(), list.nulls().cloned());
+            let offsets = list.offsets().clone();
+            let nulls = list.nulls().cloned();
             Arc::new(ListArray::try_new(to.clone(), offsets, items, nulls)?)
         }
         (DataType::Struct(stored), DataType::Struct(fields)) => {

@@ -20,15 +20,18 @@ use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, 
 pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
     if let Some(&name) = wanted.iter().find(|name| !is_column(name)) {
         let present = ["label", "qid", "index", "index.value", "f<field>", "f<field>.value"];
-        let (file, present) = (task.file.clone(), present.map(String::from).to_vec());
+        let file = task.file.clone();
+        let present = present.map(String::from).to_vec();
         return Err(Error::MissingColumn { file, column: name.into(), present, hint: None });
     }
     let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
     let needs_label = wanted.contains(&"label");
     let mut columns = Columns { lists: lists.collect(), needs_label, ..Columns::default() };
-    let (task, wanted) = (task.clone(), Vec::from_iter(wanted.iter().map(|&name| name.to_owned())));
+    let task = task.clone();
+    let wanted = Vec::from_iter(wanted.iter().map(|&name| name.to_owned()));
     Ok(task::reader(move || {
-        let (mut rows, end) = (Vec::new(), lines.position + CHUNK_BYTES_MAX as u64);
+        let mut rows = Vec::new();
+        let end = lines.position + CHUNK_BYTES_MAX as u64;
         while rows.len() < CHUNK_ROWS_MAX && lines.position < end {
             let row = lines.number + 1;
             let Some(line) = lines.next()?.map(without_comment) else { break };

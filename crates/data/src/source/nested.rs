@@ -48,7 +48,8 @@ pub(crate) fn find(fields: &Fields, name: &str) -> Option<Flat> {
     let start =
         |index: usize| fields[..index].iter().map(|it| leaves(it.data_type())).sum::<usize>();
     if let Some((index, field)) = fields.find(name) {
-        let (path, leaves) = (vec![field.clone()], start(index)..start(index + 1));
+        let path = vec![field.clone()];
+        let leaves = start(index)..start(index + 1);
         return Some(Flat { name: name.into(), path, leaves });
     }
     fields.iter().enumerate().find_map(|(index, field)| {
@@ -70,7 +71,8 @@ pub fn select_columns<'a>(
     names: impl IntoIterator<Item = &'a str>,
 ) -> crate::Result<RecordBatch> {
     let all = flatten(batch.schema_ref().fields());
-    let (mut fields, mut columns) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut columns = Vec::new();
     for name in names {
         let found = all.iter().find(|it| it.name == name);
         let found = found.and_then(|it| Some((it, batch.column_by_name(it.path[0].name())?)));
@@ -145,7 +147,8 @@ pub(crate) fn extract(
         let list = cast(array, &DataType::List(item.clone()))?;
         let list = list.as_list::<i32>();
         let (item, items) = extract(item, list.values(), path)?;
-        let (offsets, nulls) = (list.offsets().clone(), list.nulls().cloned());
+        let offsets = list.offsets().clone();
+        let nulls = list.nulls().cloned();
         let list = ListArray::try_new(item.into(), offsets, items, nulls)?;
         return Ok((Field::new("", list.data_type().clone(), true), Arc::new(list)));
     }

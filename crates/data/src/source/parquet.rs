@@ -193,7 +193,8 @@ fn declared_types(file: &ArrowReaderMetadata) -> Option<Vec<Option<Declared>>> {
 
 /// Returns one task per row group, splitting groups that have more than `rows_max` rows.
 pub(crate) fn tasks(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Task> {
-    let (mut tasks, mut first) = (Vec::new(), 0);
+    let mut tasks = Vec::new();
+    let mut first = 0;
     for (group, &rows) in (0..).zip(groups) {
         tasks.extend(task::split(rows, rows_max).filter_map(|Range { start, end }| {
             let live = end - start - within(&file.deleted, first + start..first + end).len() as u64;
@@ -267,7 +268,8 @@ impl Scan {
         let metadata = self.footer.metadata.metadata();
         let (group, rows) = self.part.clone().unwrap_or((0, 0..u64::MAX));
         let Some(chunks) = metadata.row_groups().get(group) else { return };
-        let (index, mut ranges) = (metadata.page_index_for_row_group(group), Vec::new());
+        let index = metadata.page_index_for_row_group(group);
+        let mut ranges = Vec::new();
         for (leaf, chunk) in self.leaves().filter_map(|it| Some((it, chunks.columns().get(it)?))) {
             let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
             let end = start.saturating_add(chunk.compressed_size());
@@ -300,12 +302,14 @@ impl Scan {
         if matches!(handle, Handle::Remote(_)) {
             self.prefetch(&handle);
         }
-        let (path, mut rows) = (file.object.path.clone(), self.rows.clone());
+        let path = file.object.path.clone();
+        let mut rows = self.rows.clone();
         let leaves = Vec::from_iter(self.leaves());
         let before = parked
             .lock()
             .take_if(|it| (&it.file, it.row, &it.leaves) == (&path, rows.start, &leaves));
-        let (in_order, continued) = (before.is_some(), before.and_then(|it| it.decoder));
+        let in_order = before.is_some();
+        let continued = before.and_then(|it| it.decoder);
         let mut decoder =
             Some(continued.map_or_else(|| self.decoder(&path, handle, in_order), Ok)?);
         let deleted = within(&file.deleted, rows.clone()).to_vec();
@@ -325,8 +329,9 @@ impl Scan {
                     return Ok(Some(chunk));
                 }
             }
-            let (file, leaves, decoder) =
-                (path.clone(), leaves.clone(), decoder.take().filter(|_| in_order));
+            let file = path.clone();
+            let leaves = leaves.clone();
+            let decoder = decoder.take().filter(|_| in_order);
             *parked.lock() =
                 (!ends_group).then_some(TaskEnd { file, row: rows.end, leaves, decoder });
             Ok(None)

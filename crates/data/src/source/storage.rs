@@ -51,7 +51,8 @@ impl Entry {
         match fs::metadata(&path) {
             Ok(found) if found.is_dir() => Self::Folder(path),
             Ok(found) if found.is_file() => {
-                let (size, modified) = (found.len(), found.modified().ok());
+                let size = found.len();
+                let modified = found.modified().ok();
                 Self::File(Object { path, size, modified, e_tag: None })
             }
             _ => Self::Special(path),

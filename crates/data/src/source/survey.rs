@@ -66,7 +66,8 @@ pub(crate) struct Expected<'a> {
 impl Survey<'_> {
     /// Returns `None` for a file of an unknown format that was found in a folder.
     pub(crate) fn examine(&self, found: &Found) -> Result<Option<DataFile>> {
-        let (path, size) = (found.object.path.as_str(), found.object.size);
+        let path = found.object.path.as_str();
+        let size = found.object.size;
         let handle = self.storage.open(&found.object).map_err(|error| match found.table {
             Some(_) => Error::file(
                 path,
@@ -78,7 +79,8 @@ impl Survey<'_> {
         let ends = [0..size.min(FINGERPRINT_BYTES), size.saturating_sub(FINGERPRINT_BYTES)..size];
         ends.iter().for_each(|range| handle.prefetch(range.clone()));
         let [head, tail] = ends.map(|it| handle.read(it).map_err(|error| Error::file(path, error)));
-        let (head, tail) = (head?, tail?);
+        let head = head?;
+        let tail = tail?;
         let name = FileName::new(file_name(path));
         // Parquet is recognized by its content.
         let declared = self.spec.format.filter(|format| {
@@ -141,7 +143,8 @@ impl Survey<'_> {
         formats.into_iter().zip([self.spec.delimiter.clone(), None]).find_map(
             |(format, delimiter)| {
                 let format = format.filter(|it| matches!(it, Format::Csv | Format::Tsv))?;
-                let (columns, header) = (Columns::default(), Some(true));
+                let columns = Columns::default();
+                let header = Some(true);
                 let spec = FileSpec { columns, header, delimiter, ..self.spec.clone() };
                 let dialect = Dialect::new(&spec, format, file.path());
                 let (_, first) =
@@ -175,7 +178,8 @@ impl Survey<'_> {
             csv::Layout::read(self.sample(file, handle)?, dialect, spec, labels)?;
         let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
         // The reader reports a malformed row when it gets there.
-        let (mut rows, mut outcome) = (0, Ok(Some(0)));
+        let mut rows = 0;
+        let mut outcome = Ok(Some(0));
         while matches!(outcome, Ok(Some(_))) && records.lines.position < self.sample_bytes {
             outcome = records.next(|_, _| {});
             rows += u64::from(!matches!(outcome, Ok(None)));
@@ -193,7 +197,8 @@ impl Survey<'_> {
 
     fn libfm(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
         const NAMING_ROWS: u64 = 1000;
-        let (mut lines, mut rows) = (self.sample(file, handle)?, 0);
+        let mut lines = self.sample(file, handle)?;
+        let mut rows = 0;
         let mut columns = BTreeSet::new();
         while lines.position < self.sample_bytes
             && let Some(line) = lines.next()?.map(libfm::without_comment)

@@ -51,7 +51,8 @@ fn task_is_finished_once_after_its_last_row() {
         for rows in [1, 10, 1000, 3000] {
             let batches =
                 read_batches(&dir, BatchOptions { batch_size: rows, shuffle_rows, seed: 3 });
-            let (mut finished, mut rows_of) = (Vec::new(), HashMap::new());
+            let mut finished = Vec::new();
+            let mut rows_of = HashMap::new();
             for batch in &batches {
                 for origin in &batch.origins {
                     assert!(!finished.contains(&origin.task), "a row of a finished task");

@@ -11,7 +11,8 @@ const SHAPE: Shape = Shape { fields: 26, dense: 13, ids_per_field: 1000, exponen
 
 #[test]
 fn row_is_a_pure_function_of_seed_and_index() {
-    let (mut one, mut two) = (Row::default(), Row::default());
+    let mut one = Row::default();
+    let mut two = Row::default();
     Sampler::new(SHAPE).row(1234, &mut one);
     let sampler = Sampler::new(SHAPE);
     sampler.row(1233, &mut two);

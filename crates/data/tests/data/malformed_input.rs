@@ -103,7 +103,8 @@ fn empty_dictionary_column_is_all_missing() {
 
 #[test]
 fn schema_that_expands_without_bound_is_rejected() {
-    let (long, names) = ("c".repeat(10_000), "{column}".repeat(10_000));
+    let long = "c".repeat(10_000);
+    let names = "{column}".repeat(10_000);
     for text in [
         "[[number]]\ncolumns = 'c1..c999'\nlength = 16384".to_owned(),
         format!("[file]\ncolumns = '{long}1..{long}99999'"),
@@ -120,7 +121,8 @@ fn schema_that_expands_without_bound_is_rejected() {
 
 #[test]
 fn empty_delimiter_is_rejected_without_a_schema() {
-    let (dir, delimiter) = (TestDir::new(), Some(String::new()));
+    let dir = TestDir::new();
+    let delimiter = Some(String::new());
     let spec = FileSpec { delimiter, ..FileSpec::default() };
     let opened = open_all_columns(&[dir.file("x.csv", "a,b\n1,2\n")], &spec);
     assert!(crate::message(opened).contains("must not be empty"));

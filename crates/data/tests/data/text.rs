@@ -52,7 +52,8 @@ fn byte_ranges_cover_each_line_exactly_once() {
 #[test]
 fn tasks_are_sorted_by_file_and_offset() {
     let dir = TestDir::new();
-    let (b, a) = (dir.file("b.csv", "a\n1\n"), dir.file("a.csv", "a\n1\n2\n3\n"));
+    let b = dir.file("b.csv", "a\n1\n");
+    let a = dir.file("a.csv", "a\n1\n2\n3\n");
     dir.file("_SUCCESS", "");
     let schema = schema("[[number]]\ncolumn = \"a\"");
     let directory = dir.name("");

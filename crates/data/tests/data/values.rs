@@ -273,7 +273,8 @@ fn maps(rows: &[&[(&str, Option<f64>)]]) -> ArrayRef {
 fn sparse_and_dense_vectors_are_the_same_bag_and_numbers() {
     let inputs = format!("missing = ['0', '1']\n{KEY}{NUMBER}length = 4");
     let batch = encode(&inputs, &spark_vectors()).unwrap();
-    let (offsets, weights) = (vec![0, 2, 4, 4], vec![2.0, 3.0, 2.0, 3.0]);
+    let offsets = vec![0, 2, 4, 4];
+    let weights = vec![2.0, 3.0, 2.0, 3.0];
     assert_eq!(batch.features, [Keys { offsets, keys: keys(&["1", "3", "1", "3"]), weights }]);
     assert_eq!(batch.numbers, [[0.0, 2.0, 0.0, 3.0], [0.0, 2.0, 0.0, 3.0], [-9.0; 4]].concat());
     assert_eq!(bag(&format!("{KEY}raw = true"), &spark_vectors().slice(1, 2)).keys, [1, 3]);
@@ -299,7 +300,8 @@ fn last_keys_are_kept_in_order_with_their_weights() {
     let last = format!("{KEY}max_len = 2\nkeep = 'last'\n");
     let csv = "x,w\na|b||c|,1|2|3|4|5\nd,6\n";
     let split = text("a.csv", csv, &format!("{last}separator = '|'\nweights = 'w'")).unwrap();
-    let (offsets, weights) = (vec![0, 2, 3], vec![2.0, 4.0, 6.0]);
+    let offsets = vec![0, 2, 3];
+    let weights = vec![2.0, 4.0, 6.0];
     let expected = Keys { offsets, keys: keys(&["b", "c", "d"]), weights };
     assert_eq!(split.features[0], expected);
     let first = [("a", Some(1.0)), ("b", Some(2.0)), ("c", Some(4.0)), ("z", None)];

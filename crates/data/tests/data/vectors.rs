@@ -36,10 +36,12 @@ fn files(path: String) -> VectorFiles {
 }
 
 fn read(files: &VectorFiles) -> Result<(Vec<u64>, Vec<f32>)> {
-    let (salt, id_columns) = (Some(Salt::new("item")), vec!["item".into()]);
+    let salt = Some(Salt::new("item"));
+    let id_columns = vec!["item".into()];
     let target = VectorTarget { salt, id_columns, width: 2, ..VectorTarget::default() };
     files.check(&target, |_| {})?;
-    let (mut keys, mut values) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut values = Vec::new();
     files.for_each(&target, |rows| {
         keys.extend(rows.keys);
         values.extend(rows.values);

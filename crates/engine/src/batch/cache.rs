@@ -65,7 +65,8 @@ impl RowCache {
             return (self.batch.1.clone(), Vec::new());
         }
         let index = self.index.get_or_init(|| self.rows.keys.iter().copied().zip(0..).collect());
-        let (mut missing, mut places) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut places = Vec::new();
         let position = |(place, &key): (usize, &u64)| match index.get(&key) {
             _ if key == PADDING_KEY || Some(key) == padding => Self::PADDING,
             Some(&position) => position,

@@ -60,7 +60,8 @@ impl PreparedBatch {
                 JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
             })
             .collect();
-        let (layout, read) = (layout.clone(), started..SystemTime::now());
+        let layout = layout.clone();
+        let read = started..SystemTime::now();
         Self { layout, encoded, epoch: 0, last_rows, progress: 0.0, keys, bags, read }
     }
 }

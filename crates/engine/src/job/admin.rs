@@ -50,7 +50,8 @@ impl Job {
         if self.consistency() == *consistency {
             return Ok(());
         }
-        let (coordinators, session) = (self.cluster().coordinators(), self.session());
+        let coordinators = self.cluster().coordinators();
+        let session = self.session();
         self.cluster().block_on_interruptible(async {
             coordinators.set_consistency(session.job(), consistency).await?;
             let version = coordinators.job(&self.job_name()).await?.version;
@@ -65,7 +66,8 @@ impl Job {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn other_workers(&self) -> Result<Vec<String>> {
-        let (name, own) = (self.job_name(), self.session().id().0);
+        let name = self.job_name();
+        let own = self.session().id().0;
         let status = self.cluster().coordinators().brief_status(&name, true);
         let sessions = self.cluster().block_on_interruptible(status)?.unwrap_or_default().sessions;
         let others = sessions.into_iter().filter(|it| it.session != own);

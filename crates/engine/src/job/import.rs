@@ -120,7 +120,8 @@ impl Job {
     /// Returns the number of rows that a table may hold, or `None` if it has no budget.
     pub(super) fn row_budget(&self, table: &str) -> Option<u64> {
         let state = self.session().state();
-        let (spec, shards) = (&state.variable_named(table)?.spec, state.view.spec.shards);
+        let spec = &state.variable_named(table)?.spec;
+        let shards = state.view.spec.shards;
         Some(spec.storage().shard_rows_max(spec.row_layout()?, shards)? * u64::from(shards))
     }
 
@@ -186,7 +187,8 @@ impl Import {
         let periodic =
             self.job.schedule()?.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
         let Some(schedule) = periodic else { return Ok(None) };
-        let (cluster, job) = (self.job.cluster(), self.job.session().job());
+        let cluster = self.job.cluster();
+        let job = self.job.session().job();
         Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &schedule.uri))??))
     }
 
@@ -200,7 +202,9 @@ impl Import {
     pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
         let content =
             Content::Columns { first: self.columns.start, count: self.columns.len() as u32 };
-        let (mut keys, mut values, mut read) = (Vec::new(), Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        let mut read = 0;
         self.files.for_each(&self.target, |rows| {
             read += rows.keys.len() as u64;
             keys.extend(rows.keys);

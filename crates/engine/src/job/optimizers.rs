@@ -110,7 +110,8 @@ impl Optimizers {
     /// Explains why a step at `now` would not change the model, and how to fix that. Returns `None`
     /// if it would.
     pub(crate) fn why_idle(&self, view: &JobView, now: ScheduleTime) -> Option<String> {
-        let (trained, job) = (self.trained(view), &view.spec.name);
+        let trained = self.trained(view);
+        let job = &view.spec.name;
         let unfrozen = Vec::from_iter(trained.iter().filter(|one| !one.spec.optimizer.frozen));
         if trained.is_empty() || !unfrozen.iter().all(|variable| variable.has_decayed(now)) {
             return None;
@@ -170,7 +171,8 @@ impl Optimizers {
         let queue = status.task_queue.clone().unwrap_or_default();
         let stopped = queue.validation.as_ref().is_some_and(|validation| validation.stopped);
         let known = queue.plan.and_then(|known| Plan::try_from(known).ok());
-        let (mut now, mut epochs) = (ScheduleTime::from(queue.clock), plan.epochs);
+        let mut now = ScheduleTime::from(queue.clock);
+        let mut epochs = plan.epochs;
         let known = known.filter(|known| known.differences(plan).is_empty());
         let is_new_data = known.is_none();
         if let Some(known) = known {

@@ -246,13 +246,16 @@ pub(super) async fn wait_until_loaded(
     name: &str,
 ) -> Result<Option<LoadFailure>, Error> {
     let started = Instant::now();
-    let (mut logged, mut reported) = (started, BTreeSet::new());
+    let mut logged = started;
+    let mut reported = BTreeSet::new();
     // The highest number of loaded shards so far, and when it was reached.
-    let (mut max_loaded, mut last_progress) = (0, logged);
+    let mut max_loaded = 0;
+    let mut last_progress = logged;
     loop {
         let Some(job) = status(coordinators, name).await? else { return Ok(None) };
         let Some((uri, checkpoint)) = restored_from(&job) else { return Ok(None) };
-        let (loaded, shards) = (job.loaded_shards, shard_count(&job));
+        let loaded = job.loaded_shards;
+        let shards = shard_count(&job);
         if loaded == shards || is_lost(&job) {
             return Ok(None);
         }
@@ -296,7 +299,9 @@ pub(crate) async fn start_over(
     worker: usize,
 ) -> Result<(), Error> {
     let started = Instant::now();
-    let (mut logged, mut is_alive, mut done_before) = (false, false, None);
+    let mut logged = false;
+    let mut is_alive = false;
+    let mut done_before = None;
     loop {
         let job = coordinators.brief_status(name, true).await?;
         let last = match (&job, worker) {

@@ -380,7 +380,8 @@ impl Tasks {
     fn request(&self, leave: bool) -> (v1::AdvanceTaskQueueRequest, bool) {
         let mut state = self.state();
         let parked = state.hold.is_parked() && !state.leases.has_unreported();
-        let (idle, step_us) = (state.leases.is_idle() || parked, state.step_us);
+        let idle = state.leases.is_idle() || parked;
+        let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
         (request, idle)

@@ -65,7 +65,8 @@ impl JobBuilder {
         temporary.checkpoint = cluster.block_on(coordinators.restore_job(&request))??.checkpoint;
         let loaded = resume::wait_until_loaded(coordinators, &name);
         if let Some(failure) = cluster.block_on_interruptible(loaded)? {
-            let (checkpoint, problem) = (&temporary.checkpoint, failure.problem);
+            let checkpoint = &temporary.checkpoint;
+            let problem = failure.problem;
             return Err(Error::usage(match failure.damaged {
                 true => format!("checkpoint {checkpoint} is damaged: {problem}; name an older one"),
                 false => format!("cannot load checkpoint {checkpoint}: {problem}"),

@@ -27,7 +27,8 @@ pub(crate) fn unversioned(id: &str) -> &str {
 impl Paths {
     /// Returns the value of [`TRAINING_DATA`], unless it would be too long.
     fn to_label(&self) -> Option<Vec<String>> {
-        let (files, directory) = (self.opened()?, std::env::current_dir().ok()?);
+        let files = self.opened()?;
+        let directory = std::env::current_dir().ok()?;
         let mut tables = files.summary().tables.clone();
         tables.retain(|(_, version)| files.versions().contains(version));
         let paths = self.texts().iter().map(|text| permanent_path(text, &directory, &tables));

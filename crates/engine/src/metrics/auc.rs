@@ -83,7 +83,9 @@ impl Scored {
 
 fn area(samples: &mut [Scored]) -> Option<f64> {
     samples.sort_unstable_by(Scored::order);
-    let (mut positive, mut negative, mut area) = (0.0, 0.0, 0.0);
+    let mut positive = 0.0;
+    let mut negative = 0.0;
+    let mut area = 0.0;
     for tied in samples.chunk_by(|a, b| a.score == b.score) {
         let weight_of = |positive| {
             tied.iter().filter(|s| s.positive == positive).map(|s| f64::from(s.weight)).sum::<f64>()

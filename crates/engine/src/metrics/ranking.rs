@@ -72,7 +72,9 @@ impl Ranking {
         self.at
             .iter()
             .map(|(k, [hit_rate, ndcg, recall])| {
-                let (hit_rate, ndcg, recall) = (hit_rate.value()?, ndcg.value()?, recall.value()?);
+                let hit_rate = hit_rate.value()?;
+                let ndcg = ndcg.value()?;
+                let recall = recall.value()?;
                 Some(RankingAt { k: *k, hit_rate, ndcg, recall })
             })
             .collect()
@@ -110,7 +112,9 @@ mod tests {
         let value = ranking.value().unwrap();
         let Coverage { covered, reasons, .. } = ranking.coverage();
         assert_eq!((covered, reasons), (2, [("no_relevant_item", 1)].into()));
-        let (second, third, fourth) = (1.0, 1.0 / 3f64.log2(), 0.5);
+        let second = 1.0;
+        let third = 1.0 / 3f64.log2();
+        let fourth = 0.5;
         assert_eq!(
             value[0],
             RankingAt {

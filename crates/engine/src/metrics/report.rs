@@ -120,7 +120,8 @@ impl Accumulator {
     fn add(&mut self, batch: &Encoded, label: usize, logits: &[f32]) -> Result<()> {
         let width = batch.labels.len() / batch.rows().max(1);
         for i in 0..batch.rows() {
-            let (logit, target) = (logits[i * width + label], batch.labels[i * width + label]);
+            let logit = logits[i * width + label];
+            let target = batch.labels[i * width + label];
             if !logit.is_finite() {
                 let rows = batch.describe_rows();
                 return Err(Error::usage(format!(

@@ -170,7 +170,8 @@ impl TableHandle {
     /// Use it with [`Step::lookup`](crate::Step::lookup). Pass an integer as its decimal digits.
     #[must_use]
     pub fn key(&self, value: impl AsRef<[u8]>) -> u64 {
-        let (salt, value) = (Salt::new(self.name()), value.as_ref());
+        let salt = Salt::new(self.name());
+        let value = value.as_ref();
         // A value that a loop skips or rejects has no trained row, so any key will do.
         salt.encode(value).ok().flatten().unwrap_or_else(|| salt.key(value))
     }

@@ -463,7 +463,8 @@ mod tests {
 
     #[test]
     fn other_metric_other_data_or_import_forgets_the_best_score() {
-        let (mut state, metrics) = (State::default(), json!({"auc": 0.5, "logloss": 0.6}));
+        let mut state = State::default();
+        let metrics = json!({"auc": 0.5, "logloss": 0.6});
         assert!(state.observe(&options(), &metrics, observed()).unwrap().improved);
         let options = Validation { monitor: "logloss".parse().ok(), ..options() };
         assert!(state.observe(&options, &metrics, observed()).unwrap().improved);

@@ -114,7 +114,8 @@ impl Evaluation {
     /// # Errors
     /// Fails only if the data was [checked](EvaluateBuilder::checks) as training data.
     pub fn report(&self) -> Result<Report> {
-        let (mut report, losses) = (self.scorer.report(), self.steps.context.losses.lock());
+        let mut report = self.scorer.report();
+        let losses = self.steps.context.losses.lock();
         report.warnings = self.steps.data.warnings()?;
         let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
         report.warnings.extend(loss);

@@ -38,7 +38,8 @@ struct Moments {
 impl Moments {
     fn add(&mut self, batch: &Encoded, label: usize, width: usize) {
         for (row, labels) in batch.labels.chunks(width).enumerate() {
-            let (y, weight) = (f64::from(labels[label]), batch.weights.get(row));
+            let y = f64::from(labels[label]);
+            let weight = batch.weights.get(row);
             if !y.is_nan() {
                 let weight = weight.map_or(1.0, |&weight| f64::from(weight));
                 self.weight += weight;
@@ -59,7 +60,8 @@ impl Moments {
         if self.weight <= 0.0 {
             return (0.0, 0.0);
         }
-        let (mean, squares) = (self.sum / self.weight, self.squares / self.weight);
+        let mean = self.sum / self.weight;
+        let squares = self.squares / self.weight;
         let Some([positive, negative]) = classes.map(|it| it.map(f64::from)) else {
             return (squares, (squares - mean * mean).max(0.0));
         };
@@ -135,7 +137,8 @@ impl LossCheck {
             own.add(batch, at, self.labels.len());
             own.training_baselines(label).0
         });
-        let (rows, zero) = (batch.rows() as f64, zero.sum::<f64>());
+        let rows = batch.rows() as f64;
+        let zero = zero.sum::<f64>();
         let (loss, gradient_norm) = loss.map_or((0.0, gradient_norm), |loss| (loss, 0.0));
         let step = Sums {
             rows,
@@ -171,7 +174,8 @@ impl LossCheck {
         {
             return None;
         }
-        let (loss, norm) = (recent.loss / recent.rows, recent.gradient_norm / recent.rows);
+        let loss = recent.loss / recent.rows;
+        let norm = recent.gradient_norm / recent.rows;
         let label_scale = (self.total.zero / self.total.rows).sqrt().max(1.0);
         if let Some(large) = large.filter(|_| norm > GRADIENT_NORM_MIN * label_scale) {
             return Some(format!(
@@ -232,7 +236,8 @@ fn describe(loss: f64, constant: f64, large: Option<&LargeValues>, otherwise: &s
         Some(large) => large.advice.clone(),
         None => otherwise.into(),
     };
-    let (loss, constant) = (show(loss), show(constant));
+    let loss = show(loss);
+    let constant = show(constant);
     format!("the loss of {loss} is far above that of a constant prediction ({constant}): {cause}")
 }
 
@@ -257,7 +262,8 @@ mod tests {
         std::fs::write(&file, format!("y\n{}", rows.concat())).unwrap();
         let schema = Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}")).unwrap();
         let data = downpour_data::open(&[file.path().to_str().unwrap()], &schema).unwrap();
-        let (tasks, encoder) = (data.tasks().unwrap(), Encoder::new(schema.clone()));
+        let tasks = data.tasks().unwrap();
+        let encoder = Encoder::new(schema.clone());
         let options = BatchOptions { batch_size: 100, shuffle_rows: 0, seed: 0 };
         let batch = Batches::new(std::sync::Arc::new(data), encoder, tasks, options).next();
         (schema, batch.unwrap().unwrap())

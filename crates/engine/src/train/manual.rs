@@ -149,7 +149,8 @@ impl ManualLoop {
             let waiting = span.child("wait");
             this.start_step().await?;
             drop(waiting);
-            let (dense, traceparent) = (Some(&mut this.dense), span.traceparent());
+            let dense = Some(&mut this.dense);
+            let traceparent = span.traceparent();
             this.pulled = Arc::new(pull(&this.context.session, &[], dense, &traceparent).await?.1);
             Ok(())
         })

@@ -378,9 +378,11 @@ impl MetricsLogger {
         let StalenessMeans { updates, records, clocks, clocks_max, .. } = self.staleness;
         let mean = |mean: Mean| mean.value().unwrap_or_default();
         let clocks_max = clocks_max.unwrap_or_default();
-        let (predicted, depth) = (mean(self.predicted), mean(self.depth));
+        let predicted = mean(self.predicted);
+        let depth = mean(self.depth);
         let steps = (mean(updates) - predicted).max(0.0);
-        let (records, clocks) = (mean(records), mean(clocks));
+        let records = mean(records);
+        let clocks = mean(clocks);
         Staleness { steps, predicted, depth, records, clocks, clocks_max }
     }
 

@@ -229,7 +229,8 @@ impl TrainPipeline {
     async fn drive(mut self, clocks: &mut Clock) -> Result<Vec<PushStats>> {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
         let mut scheduler = Scheduler::new(self.depth, self.in_order, step_barriers, self.clock);
-        let (mut pulls, mut pushes) = (FuturesOrdered::new(), FuturesUnordered::new());
+        let mut pulls = FuturesOrdered::new();
+        let mut pushes = FuturesUnordered::new();
         let mut lookups = FuturesUnordered::new();
         let mut finished = Vec::new();
         let mut busy: Option<WorkGuard> = None;
@@ -423,7 +424,8 @@ impl PushStats {
     ) -> Self {
         let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
         let rejected = outcome.rejections.iter().map(|(_, rejection)| *rejection).find(full);
-        let (staleness, stale_clocks) = (staleness(pulled, outcome), outcome.stale_clocks);
+        let staleness = staleness(pulled, outcome);
+        let stale_clocks = outcome.stale_clocks;
         Self { staleness, stale_clocks, ahead, in_round, rejected }
     }
 }
@@ -453,11 +455,14 @@ async fn load(
     }
     let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
     let tables = prepared.layout.tables.iter().zip(prepared.keys.iter().map(Vec::as_slice));
-    let (tables, traceparent) = (Vec::from_iter(tables), span.traceparent());
+    let tables = Vec::from_iter(tables);
+    let traceparent = span.traceparent();
     let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), &traceparent).await)?;
-    let (pulled, since) = (Arc::new(pulled), Instant::now());
+    let pulled = Arc::new(pulled);
+    let since = Instant::now();
     let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round, span };
-    let (latency, finished) = (since - batch_read, Vec::new());
+    let latency = since - batch_read;
+    let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
         prepared,
@@ -482,7 +487,8 @@ async fn acknowledged(
     let OpenStep { pulled, number, batch, since, ahead, round, span } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
-    let (stats, late) = (PushStats::new(&pulled, &outcome, ahead, round.is_some()), outcome.late());
+    let stats = PushStats::new(&pulled, &outcome, ahead, round.is_some());
+    let late = outcome.late();
     _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
     let elapsed = since.elapsed();
     Ok(AckedStep { number, batch, elapsed, stats, round, late, span, in_flight })

@@ -127,7 +127,8 @@ impl UpdatePredictor {
         values: &mut [f32],
     ) {
         let Some(variable) = view.variable(id) else { return };
-        let (spec, tables) = (&variable.spec, self.tables);
+        let spec = &variable.spec;
+        let tables = self.tables;
         if !spec.optimizer.is_trainable() {
             return;
         }
@@ -155,7 +156,8 @@ impl UpdatePredictor {
             let shadow = self.variables.get_mut(id).filter(|shadow| shadow.matches(optimizer))?;
             Some((*id, shadow.apply(optimizer, scalars, keys, gradient)?))
         });
-        let (receipt, changes) = (push.receipt.clone(), changes.collect());
+        let receipt = push.receipt.clone();
+        let changes = changes.collect();
         self.pending.push(PendingPush { receipt, changes, missed: Vec::new() });
     }
 }
@@ -229,7 +231,8 @@ impl Shadow {
 
     /// Returns the slot of each tracked row among the `floats` values of `keys`.
     fn find(&self, keys: Option<&[u64]>, floats: usize) -> Vec<Option<u32>> {
-        let (stride, prefetcher) = (self.stride(), Prefetcher::best());
+        let stride = self.stride();
+        let prefetcher = Prefetcher::best();
         let slots = (0..floats.div_ceil(self.dim)).map(|position| {
             let slot = *self.index.get(&key_at(keys, position))?;
             if keys.is_some() {
@@ -246,7 +249,8 @@ impl Shadow {
         if self.slots.len() >= self.rows_max {
             return None;
         }
-        let (slot, start) = (self.slots.len() as u32, self.rows.len());
+        let slot = self.slots.len() as u32;
+        let start = self.rows.len();
         let shard = shard_of(key, self.salt, self.shards).0;
         self.index.insert(key, slot);
         self.slots.push(Slot { shard, step: 0, position: 0 });
@@ -263,7 +267,8 @@ impl Shadow {
         values: &mut [f32],
         pending: impl Iterator<Item = (&'a Changes, &'a [bool])>,
     ) {
-        let (dim, stride) = (self.dim, self.stride());
+        let dim = self.dim;
+        let stride = self.stride();
         self.steps += 1;
         let mut slots = self.find(keys, values.len());
         for (position, (slot, row)) in slots.iter_mut().zip(values.chunks(dim)).enumerate() {
@@ -287,7 +292,8 @@ impl Shadow {
         {
             let Some(slot) = slot else { continue };
             let (pulled, rest) = self.rows[*slot as usize * stride..].split_at_mut(dim);
-            let (pulled, was_missing) = (&mut pulled[..row.len()], &mut rest[..row.len()]);
+            let pulled = &mut pulled[..row.len()];
+            let was_missing = &mut rest[..row.len()];
             if samples < GAIN_SAMPLES {
                 samples += self.gain.observe([row, pulled], [was_missing, missing]);
             }
@@ -306,7 +312,8 @@ impl Shadow {
         keys: Option<&[u64]>,
         gradient: &[f32],
     ) -> Option<Changes> {
-        let (dim, stride) = (self.dim, self.stride());
+        let dim = self.dim;
+        let stride = self.stride();
         let floats = match (keys, self.dense_floats) {
             (Some(keys), None) => keys.len() * dim,
             (None, Some(floats)) => floats,
@@ -324,7 +331,8 @@ impl Shadow {
             let Some(slot) = slot else { continue };
             let (pulled, rest) = self.rows[slot as usize * stride..].split_at_mut(dim);
             let (missing, state) = rest.split_at_mut(dim);
-            let (len, start) = (gradient.len(), changes.values.len());
+            let len = gradient.len();
+            let start = changes.values.len();
             let before = pulled[..len].iter().zip(&*missing);
             changes.values.extend(before.map(|(pulled, missing)| pulled + gain * missing));
             let change = &mut changes.values[start..];

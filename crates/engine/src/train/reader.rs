@@ -56,7 +56,8 @@ pub(crate) fn start(
     progress: EpochProgress,
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
-    let (dataset, progress) = (check.dataset().clone(), progress.into());
+    let dataset = check.dataset().clone();
+    let progress = progress.into();
     let started = Cell::new(SystemTime::now());
     let reader = Reader { dataset, check, warnings, layout, read_options, send, progress, started };
     let read = move || {
@@ -128,7 +129,9 @@ impl Reader {
             let order = shared.plan().order(epoch);
             let (sender, first) = std::sync::mpsc::channel();
             _ = sender.send(position);
-            let (leases, list, dataset) = (shared.clone(), tasks.clone(), self.dataset.clone());
+            let leases = shared.clone();
+            let list = tasks.clone();
+            let dataset = self.dataset.clone();
             let leased = std::iter::from_fn(move || {
                 let position = first.try_recv().ok().or_else(|| leases.next_of(epoch))?;
                 let task = |position| &list[order.task(position) as usize];

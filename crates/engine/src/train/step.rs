@@ -183,7 +183,8 @@ impl Context {
     /// weights with those pushes added.
     fn refresh(&self, loaded: &mut LoadedBatch) -> BTreeMap<VariableId, Vec<f32>> {
         let Some(predictor) = &self.predictor else { return BTreeMap::new() };
-        let (mut predictor, state) = (predictor.lock(), self.session.state());
+        let mut predictor = predictor.lock();
+        let state = self.session.state();
         let LoadedBatch { clock, prepared, rows, dense, pulled, started, .. } = loaded;
         let missed = predictor.start_step(&state.view, pulled, *started);
         self.metrics.lock().predicted(missed);
@@ -268,7 +269,8 @@ impl Step {
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             let (reply, response) = oneshot::channel();
-            let (keys, traceparent) = (keys.to_vec(), self.guard.span.traceparent());
+            let keys = keys.to_vec();
+            let traceparent = self.guard.span.traceparent();
             let command = Command::Lookup { table: table.clone(), keys, traceparent, reply };
             let loop_ended =
                 || Error::usage("the loop of this step has ended; `Steps::next` returns the cause");
@@ -287,7 +289,8 @@ impl Step {
     }
 
     fn source(&self) -> GradientSource<'_> {
-        let (clock, samples) = (self.clock(), self.batch.rows() as u64);
+        let clock = self.clock();
+        let samples = self.batch.rows() as u64;
         GradientSource { clock, progress: self.progress, samples, batch: &self.batch }
     }
 

@@ -100,7 +100,8 @@ impl Validator {
         (out, appends): (Option<&Path>, bool),
     ) -> Result<Self> {
         let log = out.filter(|_| options.is_some()).map(|dir| {
-            let (path, mut file) = (dir.join("evaluations.jsonl"), File::options());
+            let path = dir.join("evaluations.jsonl");
+            let mut file = File::options();
             let file = file.create(true).write(true).append(appends).truncate(!appends).open(&path);
             file.map_err(|error| Error::write(&path, error)).map(|file| (path, file))
         });

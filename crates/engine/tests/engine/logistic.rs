@@ -104,7 +104,8 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> TestResult {
 
 #[test]
 fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
-    let (processes, dir) = (start_cluster()?, tempfile::tempdir()?);
+    let processes = start_cluster()?;
+    let dir = tempfile::tempdir()?;
     let file = dir.path().join("train.csv");
     std::fs::write(&file, "user,click\n1,1\n")?;
     let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
@@ -124,7 +125,8 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
     let features = Features::new().one("user", &users).label("click");
     let builder = job.train(Paths::new([file.display().to_string()]), features).out(dir.path());
     let mut steps = builder.epochs(9).dynamic_sharding().validation(validation).start()?;
-    let (gains, mut validated) = ([1.0, 2.0, f64::NAN, 0.0, 0.0], Vec::new());
+    let gains = [1.0, 2.0, f64::NAN, 0.0, 0.0];
+    let mut validated = Vec::new();
     while let Some(event) = steps.next_event()? {
         match event {
             Event::Step(step) => step.push(0.0, Vec::new(), vec![(sum, vec![-1.0])])?,

@@ -233,7 +233,8 @@ struct Exporter {
 
 impl Exporter {
     fn new(settings: &Settings) -> anyhow::Result<Self> {
-        let (mut clients, mut errors) = (Vec::new(), Vec::new());
+        let mut clients = Vec::new();
+        let mut errors = Vec::new();
         for &protocol in &settings.protocols {
             match settings.client(protocol) {
                 Ok(client) => clients.push((protocol, client)),

@@ -49,7 +49,8 @@ impl Data {
 
     fn read(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
         let files = Arc::new(downpour_data::open(paths, model.schema())?);
-        let (encoder, all) = (Encoder::new(model.schema().clone()), files.tasks()?);
+        let encoder = Encoder::new(model.schema().clone());
+        let all = files.tasks()?;
         let count = all.len().min(READ_TASKS_MAX);
         let tasks = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
         // Tasks can differ in size, so each contributes the same fraction of its rows.
@@ -59,10 +60,13 @@ impl Data {
             Some(own) => (own * READ_ROWS_MAX).div_ceil(rows),
             None => READ_ROWS_MAX / count as u64,
         };
-        let (read, mut drawn, mut sample) = (rows.min(READ_ROWS_MAX), 0, Vec::new());
+        let read = rows.min(READ_ROWS_MAX);
+        let mut drawn = 0;
+        let mut sample = Vec::new();
         for (done, task) in (0..).zip(prefetching(files.clone(), tasks)) {
             options.advance("sampled", done, count as u64, "tasks")?;
-            let (mut left, task) = (limit(&task), Arc::new(task));
+            let mut left = limit(&task);
+            let task = Arc::new(task);
             for chunk in files.open(&task)? {
                 let Chunk { batch, rows } = chunk?;
                 let mut draw = |_| {
@@ -92,8 +96,10 @@ impl Data {
         model: &Predictor,
         options: &Options,
     ) -> Result<BTreeMap<String, Vec<u16>>> {
-        let (encoder, tasks) = (Encoder::new(model.schema().clone()), self.files.tasks()?);
-        let (total, uses) = (tasks.len() as u64, model.shared.feed.lookups());
+        let encoder = Encoder::new(model.schema().clone());
+        let tasks = self.files.tasks()?;
+        let total = tasks.len() as u64;
+        let uses = model.shared.feed.lookups();
         let mut counts = BTreeMap::<_, Vec<u16>>::new();
         for (done, task) in (0..).zip(prefetching(self.files.clone(), tasks).map(Arc::new)) {
             options.advance("counted the keys of", done, total, "tasks")?;
@@ -149,7 +155,8 @@ impl Data {
             tally
         };
         let (scores, novel_scores) = scores.split_at(self.sample.len());
-        let (sample, novel) = (count(&self.sample, scores), count(&novel, novel_scores));
+        let sample = count(&self.sample, scores);
+        let novel = count(&novel, novel_scores);
         Ok((profile.with_counts(sample, novel, &lookups), change))
     }
 }

@@ -76,7 +76,8 @@ impl Search<'_> {
         let pairs = |user: u32| &self.excluded[first_pair(user)..first_pair(user + 1)];
         let mut best = Vec::from_iter(users.clone().map(|it| (BinaryHeap::new(), pairs(it))));
         for (index, items) in self.items.chunks(ITEM_BLOCK * self.dim).enumerate() {
-            let (first, count) = ((index * ITEM_BLOCK) as u32, items.len() / self.dim);
+            let first = (index * ITEM_BLOCK) as u32;
+            let count = items.len() / self.dim;
             multiply(vectors, items, self.dim, scores);
             for ((heap, excluded), scores) in best.iter_mut().zip(scores.chunks_mut(count)) {
                 let here = excluded.partition_point(|pair| pair.1 - first < count as u32);
@@ -124,9 +125,13 @@ fn split(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>>
 /// Writes the dot products of all rows of `a` and `b` to the start of `out`, with a row for each
 /// row of `a`.
 fn multiply(a: &[f32], b: &[f32], dim: usize, out: &mut [f32]) {
-    let (rows, columns) = (a.len() / dim, b.len() / dim);
-    let (out, stride) = (out[..rows * columns].as_mut_ptr(), dim.cast_signed());
-    let (a, b, width) = (a.as_ptr(), b.as_ptr(), columns.cast_signed());
+    let rows = a.len() / dim;
+    let columns = b.len() / dim;
+    let out = out[..rows * columns].as_mut_ptr();
+    let stride = dim.cast_signed();
+    let a = a.as_ptr();
+    let b = b.as_ptr();
+    let width = columns.cast_signed();
     // SAFETY: The shapes and strides stay within the three slices, and `out` aliases neither input.
     unsafe {
         matrixmultiply::sgemm(

@@ -41,7 +41,8 @@ fn search_matches_brute_force_with_ties_and_exclusions() {
 
 #[test]
 fn equal_items_tie_in_every_position_of_a_block() {
-    let (users, item) = (probe("user", &[5, 19], false), probe("item", &[19], false));
+    let users = probe("user", &[5, 19], false);
+    let item = probe("item", &[19], false);
     let search =
         Search { users: &users, items: &item.repeat(1030), dim: 19, excluded: &[], k: 1030 };
     assert!(search.run(0..5, NonZeroUsize::MIN).iter().all(|it| it.item + 1 == it.rank));
@@ -77,8 +78,8 @@ async fn model(directory: &std::path::Path, second: &str) -> Predictor {
     };
     let mut job = TinyJob::new(&directory.join("checkpoints"));
     job.save(testing::ROWS, 0.1, false).await;
-    let (path, options) =
-        (directory.join("model"), Options { graph: Some(graph), ..Options::default() });
+    let path = directory.join("model");
+    let options = Options { graph: Some(graph), ..Options::default() };
     job.export(&path, options).await.expect("the export succeeds");
     Predictor::load(&path.to_string_lossy()).expect("the export loads")
 }

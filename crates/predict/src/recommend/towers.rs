@@ -53,7 +53,9 @@ impl<'a> Towers<'a> {
                 return Err(Error::model(format!("model {:?}", model.job()), problem));
             }
         };
-        let (schema, mut names, mut columns) = (model.schema(), BTreeSet::new(), Vec::new());
+        let schema = model.schema();
+        let mut names = BTreeSet::new();
+        let mut columns = Vec::new();
         for input in &model.shared.graph.inputs {
             match &input.source {
                 onnx::Source::Rows { parts } => {
@@ -101,7 +103,8 @@ impl<'a> Towers<'a> {
     }
 
     pub(super) fn id_column(&self, side: usize) -> Result<&'a str> {
-        let (name, columns) = (SIDES[side], self.model.columns());
+        let name = SIDES[side];
+        let columns = self.model.columns();
         let keys =
             columns.iter().filter(|it| it.kind == ColumnKind::Key).map(|it| it.name.as_str());
         let is_named = |column: &&str| {
@@ -190,7 +193,8 @@ impl<'a> Towers<'a> {
         }
         let vectors = own.values.swap_remove(self.outputs[side]);
         if let Some(at) = vectors.iter().position(|x| !x.is_finite()) {
-            let (file, row) = (rows.task.file.clone(), rows.chunk.rows[at / self.dim()]);
+            let file = rows.task.file.clone();
+            let row = rows.chunk.rows[at / self.dim()];
             let reason = format!("the model's `{}` vector is not finite", SIDES[side]);
             return Err(downpour_data::Error::Row { file, row, reason }.into());
         }
@@ -256,7 +260,8 @@ impl<'a> Towers<'a> {
     }
 
     fn depends_on_other(&self, side: usize) -> Error {
-        let (name, other) = (SIDES[side], SIDES[1 - side]);
+        let name = SIDES[side];
+        let other = SIDES[1 - side];
         self.inseparable(&format!("the {name} vector depends on the {other}'s columns"))
     }
 

@@ -106,7 +106,8 @@ impl Command {
                 (dir, None)
             }
             Command::Issue { role, name, jobs, args: Args { dir, valid } } => {
-                let (authority, target) = (Authority::open(&dir)?, dir.join(&name));
+                let authority = Authority::open(&dir)?;
+                let target = dir.join(&name);
                 ensure!(
                     !target.exists(),
                     "{} already exists; use another --name",

@@ -156,7 +156,8 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
 
 impl Args {
     fn predict(&self, format: Format) -> anyhow::Result<Summary> {
-        let (start, destination) = (Instant::now(), self.common.destination()?);
+        let start = Instant::now();
+        let destination = self.common.destination()?;
         let model = Predictor::load(&self.common.model)?;
         let outputs = self.outputs(&model)?;
         let empty = model.report(&model.tally());
@@ -165,7 +166,8 @@ impl Args {
                            has none; export the model again with --data";
             bail!(Exit::Usage(problem.into()));
         }
-        let (inputs, keep) = (Vec::from_iter(model.schema().columns()), distinct(&self.keep));
+        let inputs = Vec::from_iter(model.schema().columns());
+        let keep = distinct(&self.keep);
         let file = self.common.file_spec(&model)?;
         let data = Unlabeled::open(&self.data, model.schema(), &file, &inputs, &keep)?;
         destination.check_is_none_of(data.files())?;
@@ -256,7 +258,8 @@ fn score(
     let (add_job, jobs) = mpsc::channel::<(_, mpsc::SyncSender<_>)>();
     let jobs = Mutex::new(jobs);
     let work = || {
-        let (mut tally, next) = (model.tally(), || jobs.lock().recv().ok());
+        let mut tally = model.tally();
+        let next = || jobs.lock().recv().ok();
         while let Some((rows, reply)) = next() {
             _ = reply.send(score_chunk(rows, &mut tally));
         }

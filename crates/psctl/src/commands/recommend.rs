@@ -108,7 +108,8 @@ impl Args {
     }
 
     fn recommend(&self, format: Format) -> anyhow::Result<Summary> {
-        let (start, destination) = (Instant::now(), self.common.destination()?);
+        let start = Instant::now();
+        let destination = self.common.destination()?;
         let model = Predictor::load(&self.common.model)?;
         let found = self.read(&model, format)?;
         let Recommender { users, items, warnings, files, .. } = &found;
@@ -127,7 +128,8 @@ impl Args {
         }
         let columns = fields.iter().map(|field| field.name().clone()).collect();
         let mut sink = Sink::new(destination, fields)?;
-        let (k, threads) = (self.k.get().min(items.ids.len()), self.common.threads());
+        let k = self.k.get().min(items.ids.len());
+        let threads = self.common.threads();
         let step = (MATCHES_PER_THREAD / k.max(1)).clamp(1, USERS_PER_THREAD) * threads.get();
         let bar = Progress::new(format);
         let mut rows = 0;

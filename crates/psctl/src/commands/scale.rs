@@ -141,7 +141,8 @@ impl Command {
         set_admission(&coordinators, &change.start, Admission::Open).await?;
         // Wait for moves that an interrupted command started.
         plan::wait_settled(&coordinators, args.wait, format).await?;
-        let (mut moves, mut moved) = (change.plan.steps.len(), change.plan.bytes);
+        let mut moves = change.plan.steps.len();
+        let mut moved = change.plan.bytes;
         if change.drain.is_empty() && !change.is_empty() {
             // Plan again from current measurements, now that the new servers have registered.
             let plan = rebalance(&coordinators, args.wait, format).await?;

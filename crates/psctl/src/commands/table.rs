@@ -150,6 +150,8 @@ fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
     }
     let frozen = job.optimizer(&table)?.frozen;
     job.finish()?;
-    let (rows, dim, first_column) = (import.rows, import.columns.len(), import.columns.start);
+    let rows = import.rows;
+    let dim = import.columns.len();
+    let first_column = import.columns.start;
     Ok(Imported { job: name, table, rows, dim, first_column, frozen, dry_run })
 }

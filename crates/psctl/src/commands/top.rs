@@ -109,10 +109,10 @@ impl Top {
         // Skip dead servers: their last reported load has moved to other servers.
         let sum = |of: fn(&Node) -> f64| total(nodes.iter().filter(|node| node.alive).map(of));
         let alive = nodes.iter().filter(|node| node.alive).count();
-        let (push_rows_per_s, pull_rows_per_s) =
-            (sum(|node| node.rows_per_s), sum(|node| node.pull_rows_per_s));
-        let (pushed_bytes_per_s, pulled_bytes_per_s) =
-            (sum(|node| node.load.pushed_bytes_per_s), sum(|node| node.load.pulled_bytes_per_s));
+        let push_rows_per_s = sum(|node| node.rows_per_s);
+        let pull_rows_per_s = sum(|node| node.pull_rows_per_s);
+        let pushed_bytes_per_s = sum(|node| node.load.pushed_bytes_per_s);
+        let pulled_bytes_per_s = sum(|node| node.load.pulled_bytes_per_s);
         let share = |part: f64| if every > 0.0 { part / every } else { 0.0 };
         let mut servers: Vec<Server> = nodes
             .into_iter()
@@ -270,8 +270,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         return Err(Exit::Usage("--every must be greater than 0".into()).into());
     }
     let coordinators = args.connection.coordinators()?;
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut screen = None;
     let mut ticker = tokio::time::interval(args.every);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

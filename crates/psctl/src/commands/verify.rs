@@ -131,7 +131,8 @@ async fn push_and_count(
         })
     };
     let clients: Vec<_> = joined.into_iter().map(push).collect();
-    let (mut probes, mut stopped_early) = (Vec::new(), 0);
+    let mut probes = Vec::new();
+    let mut stopped_early = 0;
     for client in clients {
         let (probe, early) = client.await.context("a client panicked")??;
         probes.push(probe);

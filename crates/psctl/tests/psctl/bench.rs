@@ -104,12 +104,14 @@ fn training_is_timed_from_first_start_to_last_end() {
 
 #[test]
 fn failed_data_generation_invalidates_the_marker() {
-    let (bin, data) = (binaries(""), tempfile::tempdir().expect("directory"));
+    let bin = binaries("");
+    let data = tempfile::tempdir().expect("directory");
     let complete = data.path().join("e_complete");
     std::fs::write(&complete, "other data").expect("write");
     // Put a directory at a data file's path, so that writing it fails.
     std::fs::create_dir(data.path().join("e_test_y.f32")).expect("directory");
-    let (bin, data) = (bin.path().display(), data.path().display());
+    let bin = bin.path().display();
+    let data = data.path().display();
     let line = format!("bench train --local --batches 22 --bin-dir {bin} --data {data}");
     let output = run(&line);
     let error = String::from_utf8_lossy(&output.stderr);

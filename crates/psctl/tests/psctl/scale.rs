@@ -135,7 +135,8 @@ fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
     let mut local = Local::start(2, &dir);
     let coordinators = local.coordinators();
     let job = downpour_probe::job("probe", 8, 2);
-    let (stop, pushed) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let pushed = AtomicU64::new(0);
 
     let tally = thread::scope(|scope| {
         let pushing = scope.spawn(|| {
@@ -375,7 +376,8 @@ fn cluster_stops_if_a_member_coordinator_exits() {
 #[test]
 fn failed_server_start_and_killed_cluster_are_reported() {
     let root = tempfile::tempdir().expect("directory");
-    let (bin, dir) = (root.path().join("bin"), root.path().join("cluster"));
+    let bin = root.path().join("bin");
+    let dir = root.path().join("cluster");
     std::fs::create_dir(&bin).expect("directory");
     for name in ["downpour-coordinator", "downpour-ps"] {
         let real = Path::new(env!("CARGO_BIN_EXE_psctl")).with_file_name(name);

@@ -63,7 +63,8 @@ fn lists<'a>(
     at: usize,
     values: &mut Vec<Value<'a>>,
 ) -> Result<ArrayRef, ArrowError> {
-    let (mut lengths, mut weights) = (Vec::new(), Vec::new());
+    let mut lengths = Vec::new();
+    let mut weights = Vec::new();
     for request in requests {
         let Column { values: tensor, weights: first_weight, .. } = &request.columns[at];
         let start = values.len();

@@ -51,7 +51,8 @@ const NAMES: [(&str, Datatype); 14] = [
 impl Datatype {
     pub(crate) fn parse(name: &str) -> Result<Self> {
         NAMES.iter().find(|it| it.0 == name).map(|it| it.1).ok_or_else(|| {
-            let (name, names) = (quote(name), NAMES.map(|it| it.0).join(", "));
+            let name = quote(name);
+            let names = NAMES.map(|it| it.0).join(", ");
             Error::invalid(format!("{name} is not a datatype; use one of {names}"))
         })
     }

@@ -33,7 +33,8 @@ async fn versions_change_under_load_without_a_failure() {
     assert_eq!(server.get("/v2/health/ready").status, 200);
 
     let done = Arc::new(AtomicBool::new(false));
-    let (mut client, stop) = (Client::new(&server.address), done.clone());
+    let mut client = Client::new(&server.address);
+    let stop = done.clone();
     let load = std::thread::spawn(move || {
         let next = || (!stop.load(Ordering::Relaxed)).then(|| client.infer(&user("ada")));
         Vec::from_iter(std::iter::from_fn(next))

@@ -23,7 +23,8 @@ pub(crate) fn typed() -> ModelInferRequest {
         contents: Some(contents),
         ..Default::default()
     };
-    let (tags, none) = (["a", "b", "b", ""].map(Bytes::from).into(), Contents::default);
+    let tags = ["a", "b", "b", ""].map(Bytes::from).into();
+    let none = Contents::default;
     let inputs = vec![
         tensor("user", "UINT64", &[2], Contents { uint64_contents: vec![ID, ID - 1], ..none() }),
         tensor("tags", "BYTES", &[2, 2], Contents { bytes_contents: tags, ..none() }),

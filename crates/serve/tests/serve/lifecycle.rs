@@ -61,7 +61,8 @@ async fn full_queue_gets_429_and_shutdown_drains_it() {
 #[test]
 fn memory_of_waiting_requests_is_bounded() {
     let server = Server::start(&format!("{WAIT} --queue-bytes=3000 --request-bytes-max=3000"));
-    let (mut first, long) = (Client::new(&server.address), user(&"a".repeat(2000)));
+    let mut first = Client::new(&server.address);
+    let long = user(&"a".repeat(2000));
     first.send_infer(&long);
     server.wait_for("queue_requests", 1.0);
     server.infer(&long).assert_error(429, &["--queue-bytes"]);

@@ -69,7 +69,8 @@ impl Server {
 
     /// Returns the value of a series, whose name is given without `downpour_serve_`.
     pub(crate) fn metric(&self, series: &str) -> Option<f64> {
-        let (text, prefix) = (self.get("/metrics").text(), format!("downpour_serve_{series} "));
+        let text = self.get("/metrics").text();
+        let prefix = format!("downpour_serve_{series} ");
         text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
     }
 

@@ -34,7 +34,8 @@ pub fn reset(one: IpAddr, other: IpAddr) {
 }
 
 fn resets(inner: &net::TcpStream) -> io::Result<u64> {
-    let (one, other) = (inner.local_addr()?.ip(), inner.peer_addr()?.ip());
+    let one = inner.local_addr()?.ip();
+    let other = inner.peer_addr()?.ip();
     let resets = RESETS.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(resets.get(&(one.min(other), one.max(other))).copied().unwrap_or(0))
 }
@@ -58,7 +59,8 @@ impl TcpStream {
         let now = Instant::now();
         let keepalive = Box::pin(sleep_until(now + KEEPALIVE_INTERVAL));
         let resets = resets(&inner).unwrap_or(0);
-        let (raw, received) = (BytesMut::new(), BytesMut::new());
+        let raw = BytesMut::new();
+        let received = BytesMut::new();
         TcpStream { inner, resets, raw, received, last_received: now, keepalive }
     }
 

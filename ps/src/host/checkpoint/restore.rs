@@ -42,7 +42,8 @@ struct OutOfMemory;
 /// Returns the checkpoint that `me` must load the shard from, if it is the primary of the epoch in
 /// which the job was restored or the shard rolled back.
 pub(crate) fn restore_spec(view: &JobView, shard: ShardId, me: ServerRef) -> Option<RestoreSpec> {
-    let (restore_spec, route) = (view.requests.restore_of(shard)?, view.route(shard)?);
+    let restore_spec = view.requests.restore_of(shard)?;
+    let route = view.route(shard)?;
     (route.epoch == restore_spec.epoch && route.primary == Some(me)).then_some(restore_spec)
 }
 
@@ -53,7 +54,8 @@ pub(crate) fn start(
     view: &Arc<JobView>,
     restore_spec: RestoreSpec,
 ) {
-    let (owner, view) = (Arc::clone(server), Arc::clone(view));
+    let owner = Arc::clone(server);
+    let view = Arc::clone(view);
     let span = server.span(WorkKind::Promotion, key, "load shard");
     server.spawn("restore", async move {
         let location = owner.loads.for_location(&restore_spec.uri);

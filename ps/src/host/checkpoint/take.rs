@@ -67,7 +67,8 @@ type Part = (ShardKey, PrimaryEpoch, String);
 /// Saves checkpoints until the incarnation ends. Each (job, location) pair runs independently, so a
 /// slow job or stalled store does not delay others.
 pub(crate) async fn run(server: Arc<ServerState>) {
-    let (mut saving, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut saving = FuturesUnordered::new();
+    let mut busy = BTreeSet::new();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -244,16 +245,21 @@ async fn store(
     epoch: PrimaryEpoch,
     span: &Span,
 ) -> anyhow::Result<ShardEntry> {
-    let (shard, job) = (hosted.key.shard, &view.spec);
+    let shard = hosted.key.shard;
+    let job = &view.spec;
     let name = CheckpointName::new(spec.checkpoint.as_str())?;
     let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
     let owner = ShardIdentity { job: job.name.clone(), shard, shards: job.shards, seed: job.seed };
     crate::host::eviction::finish(server, hosted).await;
     let read_span = span.child("read snapshot");
     let guard = SnapshotGuard::new(hosted, epoch, newer_than)?;
-    let (snapshot, barrier, counted) = (guard.1, spec.barrier, Arc::clone(hosted));
+    let snapshot = guard.1;
+    let barrier = spec.barrier;
+    let counted = Arc::clone(hosted);
     let read_batch = |writer: ShardWriter| {
-        let (hosted, server, name) = (Arc::clone(hosted), Arc::clone(server), name.clone());
+        let hosted = Arc::clone(hosted);
+        let server = Arc::clone(server);
+        let name = name.clone();
         let reading = threads::blocking(move || {
             let stopped =
                 || server.token.is_cancelled() || has_ended(&server, hosted.key.job, name.as_str());
@@ -371,7 +377,8 @@ fn read(
     pace: impl Fn(Duration, usize),
     stopped: impl Fn() -> bool,
 ) -> anyhow::Result<Batch> {
-    let (mut extents, mut chunks) = (Vec::new(), 0);
+    let mut extents = Vec::new();
+    let mut chunks = 0;
     while chunks < BATCH_CHUNKS || extents.is_empty() {
         if stopped() {
             bail!("the server is stopping or the checkpoint has ended");
@@ -434,7 +441,8 @@ mod tests {
         let view = checkpoint_view(directory.path(), 1, &[1]);
         server.on_view(view.clone());
         let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
-        let (catalog, span) = (catalog(spec).await, Span::default());
+        let catalog = catalog(spec).await;
+        let span = Span::default();
         let stored = store(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span).await;
         assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
@@ -538,7 +546,8 @@ mod tests {
             stored(directory.path(), 1).await;
             server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
-        let (catalog, span) = (catalog(spec).await, Span::default());
+        let catalog = catalog(spec).await;
+        let span = Span::default();
         let (saved, ()) = tokio::join!(
             save(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span),
             replaced
@@ -554,7 +563,8 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let before = checkpoint_view(directory.path(), 1, &[1]);
         let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
-        let (catalog, span) = (catalog(spec).await, Span::default());
+        let catalog = catalog(spec).await;
+        let span = Span::default();
         let saved = save(&server, &hosted, &before, (spec, &catalog), PrimaryEpoch(1), &span).await;
         assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
         assert_eq!(directory.path().read_dir().expect("readable").count(), 0);

@@ -32,7 +32,8 @@ pub(crate) fn start(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     if hosted.promoting.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(server), Arc::clone(hosted));
+    let owner = Arc::clone(server);
+    let hosted = Arc::clone(hosted);
     server.spawn("promote", async move {
         loop {
             let span = owner.span(WorkKind::Promotion, hosted.key, "promote");

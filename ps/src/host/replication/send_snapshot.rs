@@ -53,7 +53,8 @@ pub(crate) fn transfer(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     if hosted.transferring.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    let owner = Arc::clone(host);
+    let hosted = Arc::clone(hosted);
     host.spawn("send snapshot", async move {
         loop {
             transfer_while_needed(&owner, &hosted).await;
@@ -83,7 +84,9 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         };
         let turn = host.process.pacer.take_turn(is_exempt).await;
         let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
-        let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
+        let job = hosted.key.job;
+        let shard = hosted.key.shard;
+        let server = transfer.server;
         let set = (transfer.epoch, transfer.set_version);
         let attempts = *hosted.transfer_attempts.lock().for_set(set);
         if attempts >= ATTEMPTS_MAX {
@@ -142,7 +145,8 @@ async fn send(
     let sending = async {
         let closed = |_| Status::unavailable("the stream was closed");
         timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
-        let (mut total_bytes, mut schedule) = (0, Schedule::default());
+        let mut total_bytes = 0;
+        let mut schedule = Schedule::default();
         loop {
             hosted.sent_bytes.store(total_bytes as u64, Ordering::Relaxed);
             let started = Instant::now();
@@ -202,7 +206,8 @@ pub(crate) fn propose(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     if hosted.proposing.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    let owner = Arc::clone(host);
+    let hosted = Arc::clone(hosted);
     host.spawn("add replica", async move {
         loop {
             propose_while_due(&owner, &hosted).await;
@@ -218,7 +223,9 @@ pub(crate) fn propose(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
 async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     loop {
         let Some(proposal) = host.with(hosted, Shard::proposal) else { return };
-        let (job, shard, server) = (hosted.key.job, hosted.key.shard, proposal.server);
+        let job = hosted.key.job;
+        let shard = hosted.key.shard;
+        let server = proposal.server;
         let request = v1::ChangeInSyncRequest {
             job: job.0,
             shard: shard.0,

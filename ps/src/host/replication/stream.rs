@@ -94,7 +94,8 @@ impl ReplicationStream {
     }
 
     fn new(peer: ServerRef) -> Self {
-        let (gone, headroom) = (AtomicBool::new(false), AtomicU64::new(u64::MAX));
+        let gone = AtomicBool::new(false);
+        let headroom = AtomicU64::new(u64::MAX);
         ReplicationStream { peer, dirty: Mutex::default(), wake: Notify::new(), gone, headroom }
     }
 

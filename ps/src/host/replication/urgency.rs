@@ -59,7 +59,8 @@ fn required_rate(host: &ServerState, key: ShardKey) -> Option<f64> {
     let draining = source(host, host.view(key.job)?.route(key.shard)?)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok()?;
     let left = Duration::from_millis(draining.drain_deadline_ms?).saturating_sub(now);
-    let (mut bytes, mut running) = (0, 0);
+    let mut bytes = 0;
+    let mut running = 0;
     for view in host.views() {
         for (shard, route) in (0..).map(ShardId).zip(&view.shards) {
             if route.primary == Some(host.me)
@@ -97,7 +98,8 @@ mod tests {
         host.on_view(moving.clone());
         let with = |admission, drain_deadline_ms| {
             let (name, address, zone) = Default::default();
-            let (server, alive) = (server(1), true);
+            let server = server(1);
+            let alive = true;
             let node =
                 NodeView { name, server, address, zone, alive, admission, drain_deadline_ms };
             host.peers.on_node(node);

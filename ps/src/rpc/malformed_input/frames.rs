@@ -195,7 +195,8 @@ proptest! {
                     _ => framed(Kind::Replicate, 1, &some_replication()),
                 };
                 // Leave the length intact, or the server would wait for more bytes.
-                let (start, len) = (4, bytes.len());
+                let start = 4;
+                let len = bytes.len();
                 for (at, byte) in changes {
                     bytes[start + at % (len - start)] = byte;
                 }

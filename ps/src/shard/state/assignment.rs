@@ -33,8 +33,10 @@ impl VariableState {
         assignment: &v1::Assignment,
         finite: FiniteCheck,
     ) -> Result<(), RejectionReason> {
-        let (keys, values) = (Keys::trusted(&assignment.keys), &assignment.values);
-        let (first_column, has_state) = (assignment.first_column, assignment.steps.is_some());
+        let keys = Keys::trusted(&assignment.keys);
+        let values = &assignment.values;
+        let first_column = assignment.first_column;
+        let has_state = assignment.steps.is_some();
         let fits = match &self.parameters {
             Parameters::Table(table) => {
                 let width = values.len() / FLOAT_BYTES / keys.len().max(1);
@@ -59,7 +61,8 @@ impl VariableState {
 
     /// Applies a validated assignment.
     pub(super) fn assign(&mut self, assignment: &v1::Assignment, lsn: Lsn) {
-        let (keys, values) = (Keys::trusted(&assignment.keys), &assignment.values);
+        let keys = Keys::trusted(&assignment.keys);
+        let values = &assignment.values;
         match &mut self.parameters {
             Parameters::Table(table) => {
                 table.assign(keys, assignment.first_column as usize, values, lsn);

@@ -36,7 +36,8 @@ impl ShardState {
         let state =
             self.variable_mut(variable.id).filter(|state| is_revision(&state.variable, variable));
         let state = state.ok_or(ApplyError::Mismatch(lsn))?;
-        let (optimizer, resets) = (variable.spec.optimizer, state.variable.is_reset_by(variable));
+        let optimizer = variable.spec.optimizer;
+        let resets = state.variable.is_reset_by(variable);
         let runs = variable.history.finished_runs;
         let rewritten = match &mut state.parameters {
             Parameters::Table(table) => {

@@ -127,7 +127,8 @@ impl ShardState {
         }
         let mut rejected_keys: Option<RejectedNewKeys> = None;
         push.updates.retain_mut(|update| {
-            let (variable, admission) = (update.variable, admission(&update.change));
+            let variable = update.variable;
+            let admission = admission(&update.change);
             let (Some(table), Some((keys, gradients))) =
                 (self.table(variable), update.change.rows_mut())
             else {

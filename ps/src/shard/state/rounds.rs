@@ -80,7 +80,8 @@ impl ShardState {
     /// Removes the contributions to rounds that have ended from a push, and returns the rejection
     /// to record.
     pub(super) fn drop_late(&self, push: &mut Push) -> Option<Rejection> {
-        let (session, last) = (push.session, self.clock_table.last_round().number);
+        let session = push.session;
+        let last = self.clock_table.last_round().number;
         let mut late = None;
         push.updates.retain(|update| {
             let Change::Contribution { round, .. } = update.change else { return true };

@@ -141,7 +141,8 @@ fn key_of_another_shard_is_neither_read_nor_written() {
     let variable = halving().variables.remove(0).variable;
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 2, seed: 1 });
     log(&mut state, Body::Define(Box::new(variable)));
-    let (id, partition) = (VariableId(1), state.variables[0].partition);
+    let id = VariableId(1);
+    let partition = state.variables[0].partition;
     let own = (0..).find(|&key| partition.contains(key)).expect("half of the keys are local");
     let stray = (own..).find(|&key| !partition.contains(key)).expect("half of the keys are remote");
     let raw = |keys: &[u64]| keys.iter().flat_map(|key| key.to_le_bytes()).collect::<Vec<_>>();
@@ -167,7 +168,8 @@ fn key_of_another_shard_is_neither_read_nor_written() {
         resolved.rejection.is_some() && resolved.updates.is_empty(),
         "a primary rejects the push"
     );
-    let (previous, body) = (state.last(), Body::Push(push(2, &[own, stray])));
+    let previous = state.last();
+    let body = Body::Push(push(2, &[own, stray]));
     let record = Record { lsn: previous.next_in(PrimaryEpoch(1)), previous, body };
     assert_eq!(
         state.apply(&record),
@@ -201,7 +203,8 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 Body::Define(Box::new(Variable { id, spec, history: Default::default() })),
             );
         }
-        let (mut out, session) = (BytesMut::new(), SessionId(1));
+        let mut out = BytesMut::new();
+        let session = SessionId(1);
         // The key strides are chosen so that first all keys are new, then some, then none.
         for (stride, part) in [2, 3, 3, 2]
             .into_iter()

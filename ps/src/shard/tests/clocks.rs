@@ -41,7 +41,8 @@ fn pair(shard: u32, consistency: &Consistency) -> [Shard; 2] {
 fn fail_over([old, new]: [Shard; 2]) -> [Shard; 2] {
     let epoch = new.epoch().0 + 1;
     let view = changed(&old.view, |view| {
-        let (primary, set_version) = (new.me.node.0, view.shards[0].set_version + 1);
+        let primary = new.me.node.0;
+        let set_version = view.shards[0].set_version + 1;
         let both = route(epoch, set_version, primary, &[1, 2]);
         view.version += 1;
         view.shards = vec![both.clone(), both];
@@ -602,7 +603,9 @@ fn rolled_back_shard_0_does_not_wait_for_departed_session() {
         let alone = route(3, 2, 2, &[2]);
         view.version += 1;
         view.shards = vec![alone.clone(), alone];
-        let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
+        let uri = "file:///x".into();
+        let job = "job".into();
+        let checkpoint = "a".into();
         let shards = [(ShardId(0), PrimaryEpoch(3))].into();
         view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     });
@@ -655,7 +658,8 @@ fn only_shard_0_primary_reports_the_decided_round() {
 #[test]
 fn ticket_of_a_stale_push_reports_its_staleness() {
     let mut pair = pair(0, &Consistency::default());
-    let (id, key) = (pair[0].view.variables[0].id, key_on(0, "counts", 3));
+    let id = pair[0].view.variables[0].id;
+    let key = key_on(0, "counts", 3);
     let read = ReadVersion { lsn: pair[0].last(), clock: pair[0].state().clock() };
     ticket(push(&mut pair[0], Push { clock: 3, ..counting(1, &[key]) }));
     let slow = push_of(SessionId(9), 1, vec![rows(id, 1, &[key], 1.0)]);

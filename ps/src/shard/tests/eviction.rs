@@ -52,7 +52,8 @@ fn settle(shard: &mut Shard, seconds: u64) {
 /// Loads the changes since the loader's last snapshot. Returns false if it got a full one instead.
 fn save(shard: &mut Shard, loader: &mut Loader, mut meanwhile: impl FnMut(&mut Shard)) -> bool {
     let snapshot = shard.open_snapshot(loader.at()).expect("the shard is serving");
-    let (expected, mut is_incremental) = (shard.state().digest(), true);
+    let expected = shard.state().digest();
+    let mut is_incremental = true;
     loop {
         let chunk = shard.read_snapshot(snapshot, 512).expect("the snapshot is open");
         if matches!(&chunk, Chunk::Metadata(metadata) if metadata.newer_than == 0) {
@@ -231,7 +232,8 @@ fn record_that_evicts_a_missing_row_is_rejected() {
     set(&mut primary, COUNTS, "max_rows=2");
     touch(&mut primary, 0..2);
     replicate(&mut primary, &mut backup);
-    let (before, previous) = (encoded(&backup), backup.last());
+    let before = encoded(&backup);
+    let previous = backup.last();
     let body = Body::Evict(downpour_proto::v1::Evict { variable: 1, keys: raw_keys(&[1, 2]) });
     let record = crate::storage::record::Record { lsn: Lsn(previous.0 + 1), previous, body };
     assert!(backup.state.apply(&record).is_err());

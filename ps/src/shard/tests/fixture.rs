@@ -175,7 +175,8 @@ pub(crate) fn assignment(
     values: &[f32],
     (first_column, steps): (u32, Option<u64>),
 ) -> Update {
-    let (keys, values) = (raw_keys(keys), raw_floats(values.iter().copied()));
+    let keys = raw_keys(keys);
+    let values = raw_floats(values.iter().copied());
     let assignment = downpour_proto::v1::Assignment { keys, values, first_column, steps };
     update(variable, Change::Assignment(assignment))
 }

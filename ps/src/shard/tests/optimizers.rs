@@ -15,7 +15,8 @@ fn rule(kind: OptimizerKind) -> impl Fn(OptimizerSpec) -> OptimizerSpec {
 }
 
 fn weights(shard: &Shard, key: u64) -> Vec<f32> {
-    let (mut out, keys) = (bytes::BytesMut::new(), raw_keys(&[key]));
+    let mut out = bytes::BytesMut::new();
+    let keys = raw_keys(&[key]);
     shard.state().pull_rows(&[(EMBEDDING, Keys::trusted(&keys))], &mut out).expect("a table");
     downpour_core::model::tensor_bytes::floats(&out).collect()
 }

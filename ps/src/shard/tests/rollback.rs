@@ -28,7 +28,9 @@ pub(super) fn snapshot_state(shard: &mut Shard) -> ShardState {
 /// Returns a view in which shard 0 is rolled back to a checkpoint and starts on `node` in epoch 3.
 fn rolled_back_to(node: u32) -> Arc<JobView> {
     changed(&view(2, route(3, 2, node, &[node])), |view| {
-        let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
+        let uri = "file:///x".into();
+        let job = "job".into();
+        let checkpoint = "a".into();
         let shards = [(ShardId(0), PrimaryEpoch(3))].into();
         view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     })
@@ -70,7 +72,8 @@ fn sequence_numbers_from_before_a_rollback_are_invalid() {
         "the epoch's first record marks the rollback"
     );
 
-    let (epoch, rollback_epoch) = (PrimaryEpoch(3), PrimaryEpoch(3));
+    let epoch = PrimaryEpoch(3);
+    let rollback_epoch = PrimaryEpoch(3);
     let stale = PushContext { epoch, view_version: 1, rollback_epoch: PrimaryEpoch(0), read: None };
     for sequence in [1, 3, 5] {
         let outcome = shard.push(stale, counting(sequence, &[5]), Contact::Leased, u64::MAX);

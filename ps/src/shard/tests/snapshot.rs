@@ -313,7 +313,8 @@ fn counters_at_their_maximum_do_not_overflow() {
     });
     let mut state = state.expect("the snapshot is valid");
     assert_eq!(state.resolve(counting(1, &[1]), u64::MAX).0.updates[0].step, u64::MAX);
-    let (last, body) = (state.last(), crate::storage::record::Body::RolledBack);
+    let last = state.last();
+    let body = crate::storage::record::Body::RolledBack;
     let record = crate::storage::record::Record { lsn: last, previous: last, body };
     assert!(state.apply(&record).is_err());
 }

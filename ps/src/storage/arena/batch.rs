@@ -67,7 +67,8 @@ impl<A: ArenaRef, const N: usize> Batch<A, N> {
         floats: usize,
         absent: impl Fn(usize),
     ) {
-        let (locate, stride) = (self.arena.locator(), self.arena.stride());
+        let locate = self.arena.locator();
+        let stride = self.arena.stride();
         let prefetcher = Prefetcher::best();
         // Rows start at multiples of this many words, so each such aligned group is within one
         // cache line.
@@ -100,7 +101,8 @@ impl<A: ArenaRef, const N: usize> Batch<A, N> {
         rows: &mut [u32],
         find: impl Fn(&Arena, u64) -> Option<u32>,
     ) -> bool {
-        let (arena, mut all) = (&*self.arena, true);
+        let arena = &*self.arena;
+        let mut all = true;
         for (at, (start, key)) in self.starts[..self.len].iter_mut().zip(keys.iter()).enumerate() {
             // SAFETY: a row starts with its header, and the arena cannot change while it is
             // borrowed here.
@@ -136,7 +138,9 @@ impl<const N: usize> Batch<&mut Arena, N> {
     pub(crate) fn change<T>(&mut self, lsn: Lsn, change: impl FnOnce(&mut [&mut [f32]]) -> T) -> T {
         // Initializing the array with empty slices would take longer than updating ten rows.
         let mut rows = [const { MaybeUninit::<&mut [f32]>::uninit() }; N];
-        let (rows, width, mut before) = (&mut rows[..self.len], self.arena.width, None);
+        let rows = &mut rows[..self.len];
+        let width = self.arena.width;
+        let mut before = None;
         for (floats, start) in rows.iter_mut().zip(&self.starts) {
             let start = start.expect("every updated row exists");
             // SAFETY: the arena is borrowed mutably, and no header reference outlives its
@@ -161,7 +165,9 @@ impl Arena {
     #[inline(always)]
     fn locator(&self) -> impl Fn(u32) -> Option<NonNull<u32>> {
         // Copy the fields so that they stay in registers while addresses are stored.
-        let (slabs, offset_bits, stride) = (&self.slabs[..], self.offset_bits, self.stride());
+        let slabs = &self.slabs[..];
+        let offset_bits = self.offset_bits;
+        let stride = self.stride();
         move |row| {
             let (slab, offset) = super::split(row, offset_bits);
             let rows = slabs.get(slab).filter(|rows| offset < rows.len)?;

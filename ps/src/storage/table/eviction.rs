@@ -335,7 +335,8 @@ impl Table {
             let problem = "does not fit the shard's history or the previous snapshot";
             return Err(Invalid::new("metadata.variables.table", problem));
         }
-        let (life, evicted) = (&mut *self.lifecycle, Lsn(evicted_lsn));
+        let life = &mut *self.lifecycle;
+        let evicted = Lsn(evicted_lsn);
         (life.marks, life.evicted) = (marks, evicted);
         life.local = Local { forgotten: evicted, expected: (rows, removed), ..Local::default() };
         Ok(())

@@ -116,7 +116,9 @@ fn lookup_hints(wanted: &[(&Table, u64)], rows: &mut [u32]) {
 
 /// Partitions the positions into those that have a row and those that do not.
 fn found_and_new(rows: &[u32]) -> (Vec<usize>, Vec<usize>) {
-    let (mut found, mut new, mut count) = (vec![0; rows.len()], vec![0; rows.len()], 0);
+    let mut found = vec![0; rows.len()];
+    let mut new = vec![0; rows.len()];
+    let mut count = 0;
     for (at, &row) in rows.iter().enumerate() {
         // Store into both lists and count in one, because the CPU cannot predict which keys are
         // new.
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn hints_are_limited_to_what_fits_in_the_cache() {
-        let (table, raw) = (table(10), raw_keys(0..50));
+        let table = table(10);
+        let raw = raw_keys(0..50);
         let keys = Keys::trusted(&raw);
         let mut hints = RowHints::compute(std::iter::repeat_n((&table, keys), 1_000), Access::Pull);
         let hinted = (0..1_000).filter(|_| hints.take(keys).is_some()).count();
@@ -179,8 +182,10 @@ mod tests {
             rows in vec(prop_oneof![0..60u32, Just(NONE), any::<u32>()], 2 * HINTED_KEYS_MAX),
         ) {
             let keys = Vec::from_iter(keys);
-            let (mut misled, mut plain) = (table(50), table(50));
-            let (mut hints, mut out) = (RowHints { rows, ..RowHints::default() }, BytesMut::new());
+            let mut misled = table(50);
+            let mut plain = table(50);
+            let mut hints = RowHints { rows, ..RowHints::default() };
+            let mut out = BytesMut::new();
             misled.pull(Keys::trusted(&raw_keys(keys.clone())), &mut hints, &mut out);
             prop_assert_eq!(Vec::from_iter(floats(&out)), pulled(&plain, &keys));
             push_with_hints(&mut misled, &keys, &mut hints, 2);

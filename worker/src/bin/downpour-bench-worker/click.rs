@@ -117,7 +117,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     }
     let mut steps = train.start()?;
 
-    let (mut samples, mut started) = (0, None);
+    let mut samples = 0;
+    let mut started = None;
     while let Some(step) = steps.next()? {
         parent.ensure_alive()?;
         if started.is_none() && samples == WARM_UP * BATCH_SIZE {
@@ -196,7 +197,8 @@ impl Model {
             Ok(root.var_copy(name, &Tensor::f_from_slice(values)?.f_view(shape)?))
         };
         let layers = [(FIELDS as i64 * DIM + NUMBERS as i64, 256), (256, 128), (128, 1)];
-        let (mut weights, mut biases) = (Vec::new(), Vec::new());
+        let mut weights = Vec::new();
+        let mut biases = Vec::new();
         for (layer, (input, output)) in layers.into_iter().enumerate() {
             weights.push(take(&format!("w{layer}"), &[input, output])?);
             biases.push(take(&format!("b{layer}"), &[output])?);
@@ -221,7 +223,8 @@ impl Model {
                 vec![Tensor::f_stack(&part(0), 1)?, Tensor::f_stack(&part(1), 1)?]
             }
         };
-        let (vectors, linear) = (parts[0].f_flatten(1, 2)?, parts[1].f_flatten(1, 2)?);
+        let vectors = parts[0].f_flatten(1, 2)?;
+        let linear = parts[1].f_flatten(1, 2)?;
 
         let sums = vectors.f_view([-1, FIELDS as i64, DIM])?;
         let sums = sums.f_sum_dim_intlist(1, false, Kind::Float)?;

@@ -194,8 +194,8 @@ fn init(options: &Options) -> anyhow::Result<()> {
     setup.job.save()?;
     setup.job.schedule_checkpoints()?;
     setup.job.finish()?;
-    let (job, tables) =
-        (options::required(&options.job, "--job")?, Vec::from_iter(setup.tables.into_keys()));
+    let job = options::required(&options.job, "--job")?;
+    let tables = Vec::from_iter(setup.tables.into_keys());
     Ok(writeln!(std::io::stderr(), "job {job:?} is ready; its tables are: {}", tables.join(", "))?)
 }
 

@@ -165,7 +165,8 @@ impl Setup {
         let job = open(&cluster, name, options, purpose, checked.as_ref())
             .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
-        let (given, options) = (options, &options.with_stored(&stored));
+        let given = options;
+        let options = &options.with_stored(&stored);
         let local = match checked {
             Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
                 local
@@ -324,7 +325,8 @@ fn open(
     if options.fresh {
         builder = builder.start_over();
     }
-    let (variables, overlap) = (options.warm_start_variables.clone(), options.warm_start_overlap);
+    let variables = options.warm_start_variables.clone();
+    let overlap = options.warm_start_overlap;
     if options.warm_start.is_some() || variables.is_some() || overlap == Some(true) {
         builder = builder.warm_start(downpour::WarmStart {
             source: required(&options.warm_start, "--warm-start")?.clone(),

@@ -134,7 +134,8 @@ fn memory_estimate_holds_for_20_million_keys() {
     let tasks = files.tasks().unwrap();
     for batch in Batches::new(Arc::new(files), Encoder::new(schema), tasks, options) {
         for (feature, table) in batch.unwrap().features.into_iter().zip(&tables) {
-            let (mut keys, table) = (feature.keys, table.clone());
+            let mut keys = feature.keys;
+            let table = table.clone();
             keys.sort_unstable();
             let gradient = vec![1.0; keys.len() * 4];
             steps.push(0, None, vec![TableGradient { table, keys, gradient }], Vec::new()).unwrap();

@@ -49,7 +49,8 @@ fn multi_task_has_an_objective_per_label() {
     };
     with("", "objective = 'regression'");
     let report = case.ok(&format!("{TRAIN} --schema mixed.toml --epochs 3")).json();
-    let (click, watch) = (&report["labels"]["click"], &report["labels"]["watch"]);
+    let click = &report["labels"]["click"];
+    let watch = &report["labels"]["watch"];
     assert!(click["auc"].as_f64().unwrap() > 0.6, "{report}");
     assert!(watch["rmse"].is_f64() && watch["auc"].is_null(), "{report}");
     assert_contains(watch["coverage"]["auc"]["undefined"].as_str().unwrap(), "regression");

@@ -57,7 +57,8 @@ fn rate_zero_next_day() {
     let day1 = case.ok(&format!("{TRAIN} --train day1.csv"));
     assert_eq!(day1.stderr.matches("data remains").count(), 1, "{}", day1.stderr);
     assert_contains(&day1.stderr, "(5 of 65) did not change the model");
-    let (before, first_auc) = (state(&case, "rate-zero-next-day"), auc(&case));
+    let before = state(&case, "rate-zero-next-day");
+    let first_auc = auc(&case);
     let error = case.refused(&format!("{TRAIN} --train day2.csv --optimizer-dense sgd"));
     assert_contains(&error, "--restart-schedule");
     assert_eq!(state(&case, "rate-zero-next-day"), before);

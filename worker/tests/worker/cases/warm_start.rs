@@ -69,8 +69,8 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
 
     let log = case.ok(&format!("{INIT} --job wide --schema added.toml --hidden 12 --warm-start add-feature --warm-start-overlap"));
     assert_contains(&log.stderr, "the overlapping part of `net/deep.0.weight`");
-    let (old_layer, new_layer) =
-        (&old["net/deep.0.weight"][&0], &rows(&case, "wide")["net/deep.0.weight"][&0]);
+    let old_layer = &old["net/deep.0.weight"][&0];
+    let new_layer = &rows(&case, "wide")["net/deep.0.weight"][&0];
     assert_eq!((&new_layer[14..22], &new_layer[26..28]), (&old_layer[10..18], &old_layer[18..20]));
     case.ok(&format!(
         "{INIT} --job dim8 --schema dim8.toml --warm-start add-feature --warm-start-overlap"

@@ -92,7 +92,8 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         Chunk::Metadata(metadata),
         Chunk::Sessions(v1::SnapshotSessions { sessions: sessions.collect() }),
     ];
-    let (mut lines, mut blocks) = (0, 0);
+    let mut lines = 0;
+    let mut blocks = 0;
     for variable in variables() {
         let id = variable.id.0;
         let salt = variable.spec.routing_salt();
@@ -129,7 +130,8 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
                 for block in mine.rev() {
                     blocks += 1;
                     let floats = floats(block.into(), dense.block_len(block) * (1 + SLOTS));
-                    let (blocks, lsns) = (vec![block], vec![lsn.0]);
+                    let blocks = vec![block];
+                    let lsns = vec![lsn.0];
                     all.push(Chunk::Blocks(v1::SnapshotBlocks {
                         variable: id,
                         blocks,
@@ -158,8 +160,10 @@ pub type Entries = BTreeMap<(u32, u64), (u64, Vec<u8>)>;
 /// Returns the contents of a snapshot in a form that is independent of how it was split into
 /// pieces.
 pub fn normalize(pieces: &[Chunk]) -> (String, Vec<v1::SnapshotSession>, Entries, String) {
-    let (mut metadata, mut sessions, mut lines, mut end) =
-        (String::new(), Vec::new(), BTreeMap::new(), String::new());
+    let mut metadata = String::new();
+    let mut sessions = Vec::new();
+    let mut lines = BTreeMap::new();
+    let mut end = String::new();
     for piece in pieces {
         match piece {
             Chunk::Metadata(one) => metadata = format!("{one:?}"),
@@ -173,7 +177,8 @@ pub fn normalize(pieces: &[Chunk]) -> (String, Vec<v1::SnapshotSession>, Entries
                         .map(|word| u64::from_le_bytes(word.try_into().unwrap()))
                         .collect::<Vec<_>>()
                 };
-                let (keys, lsns) = (words(&rows.keys), words(&rows.lsns));
+                let keys = words(&rows.keys);
+                let lsns = words(&rows.lsns);
                 let width = rows.floats.len() / keys.len();
                 for ((key, lsn), row) in keys.iter().zip(lsns).zip(rows.floats.chunks_exact(width))
                 {

@@ -592,7 +592,8 @@ fn rollback_reports_lost_pushes_and_renumbers_the_rest() {
     assert_eq!(sequences(&probe), [5]);
     let gap = PartResult::Gap(v1::Gap { expected: 3, rollback_epoch: 2 });
     outbox.reply(probe[0].stream, reply(&probe[0], &gap), START).unwrap();
-    let (shard, epoch) = (ShardId(0), PrimaryEpoch(2));
+    let shard = ShardId(0);
+    let epoch = PrimaryEpoch(2);
     let lost = RolledBack { shard, epoch, first: 3, last: 4, clocks: Some((13, 14)) };
     assert_eq!(outbox.take_rolled_back(), [lost]);
     // The old primary's acknowledgment arrives late, when its sequence number refers to another

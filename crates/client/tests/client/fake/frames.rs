@@ -23,7 +23,8 @@ pub(crate) async fn accept(
     grpc: mpsc::Sender<io::Result<Stream>>,
 ) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (server, grpc) = (server.clone(), grpc.clone());
+        let server = server.clone();
+        let grpc = grpc.clone();
         tokio::spawn(async move {
             stream.set_nodelay(true).expect("a socket");
             let mut first = [0];

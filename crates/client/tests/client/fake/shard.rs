@@ -75,7 +75,8 @@ impl Shard for Server {
         requests: Request<Streaming<PushRequest>>,
     ) -> Result<Response<Self::PushStream>, Status> {
         let mut requests = requests.into_inner();
-        let (server, cluster) = (self.server, self.cluster.clone());
+        let server = self.server;
+        let cluster = self.cluster.clone();
         let (replies, stream) = tokio::sync::mpsc::channel(64);
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
@@ -174,7 +175,8 @@ fn handle_part(
             let shard = &mut state.shards[part.shard as usize];
             shard.lsn = shard.lsn.next_in(epoch);
             shard.dedup.record(session, part.sequence, shard.lsn, rejection);
-            let (lsn, rejection) = (shard.lsn.0, rejection.map(Into::into));
+            let lsn = shard.lsn.0;
+            let rejection = rejection.map(Into::into);
             Result::Done(v1::PushOutcome { lsn, rejection, ..Default::default() })
         }
     }

@@ -11,7 +11,9 @@ fn server(node: u32) -> ServerRef {
 }
 
 fn open(node: u32) -> Server {
-    let (server, zone, headroom) = (server(node), String::new(), Headroom::default());
+    let server = server(node);
+    let zone = String::new();
+    let headroom = Headroom::default();
     Server { server, zone, open: true, draining: false, cores: 0, capacity: 0, headroom }
 }
 
@@ -242,7 +244,8 @@ proptest! {
         }
         check_replicas(&now)?;
         // Each plan lowers the objective, until no step remains.
-        let (mut left, mut servers) = (100, after_steps(&servers, &shards, &steps));
+        let mut left = 100;
+        let mut servers = after_steps(&servers, &shards, &steps);
         loop {
             let Plan { steps, .. } = plan(&servers, &now, OPTIONS);
             if steps.is_empty() {

@@ -116,7 +116,8 @@ fn probabilities(rows: &[(u64, Range<usize>)], values: &mut [f64]) {
 /// to about 16 digits.
 #[inline(always)]
 fn quantiles(values: &mut [f64]) {
-    let (mut indices, mut count) = (vec![0u32; values.len()], 0);
+    let mut indices = vec![0u32; values.len()];
+    let mut count = 0;
     for (place, p) in (0..).zip(&*values) {
         // Store unconditionally to avoid a branch. The next iteration overwrites an index that is
         // not in a tail.

@@ -28,7 +28,8 @@ impl Average {
     #[must_use]
     pub fn observed(&self, before: &[f32], after: &[f32]) -> Option<Vec<f32>> {
         let solve = |(&before, &after): (&f32, &f32)| {
-            let (before, after) = (f64::from(before), f64::from(after));
+            let before = f64::from(before);
+            let after = f64::from(after);
             (before + (after - before) / f64::from(self.momentum)) as f32
         };
         (before != after).then(|| before.iter().zip(after).map(solve).collect())
@@ -57,7 +58,8 @@ mod tests {
     #[test]
     fn average_repeats_the_local_update_at_any_learning_rate() {
         let average = Average { momentum: 0.25 };
-        let (before, after) = ([4.0, -8.0], [5.0, -6.0]);
+        let before = [4.0, -8.0];
+        let after = [5.0, -6.0];
         assert_eq!(average.observed(&before, &before), None);
         let observed = average.observed(&before, &after).unwrap();
         assert_eq!(observed, [8.0, 0.0]);

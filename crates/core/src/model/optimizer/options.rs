@@ -87,7 +87,10 @@ impl OptimizerKind {
     /// Returns the optimizer with its default parameters.
     #[must_use]
     pub fn rule(self, learning_rate: f32) -> Rule {
-        let (beta1, beta2, epsilon, initial_accumulator) = (0.9, 0.999, 1e-8, 0.0);
+        let beta1 = 0.9;
+        let beta2 = 0.999;
+        let epsilon = 1e-8;
+        let initial_accumulator = 0.0;
         match self {
             Self::Sgd => Rule::Sgd(Sgd { learning_rate }),
             Self::Momentum | Self::Nesterov => Rule::Momentum(Momentum {
@@ -162,7 +165,8 @@ impl OptimizerOptions {
             LrDecay::Cosine { floor, .. } => (ScheduleKind::Cosine, 0.1, floor),
         };
         let kind = self.lr_schedule.unwrap_or(was);
-        let (step, cosine) = (kind == ScheduleKind::Step, kind == ScheduleKind::Cosine);
+        let step = kind == ScheduleKind::Step;
+        let cosine = kind == ScheduleKind::Cosine;
         for (flag, is_set, is_used, by) in [
             ("--lr-steps", self.lr_steps.is_some(), step || cosine, "step or cosine"),
             ("--lr-factor", self.lr_factor.is_some(), step, "step"),

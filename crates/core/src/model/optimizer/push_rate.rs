@@ -28,7 +28,9 @@ impl PushRate {
     /// Returns the mean of the contributions to a round, or the default if there are none.
     #[must_use]
     pub fn mean(rates: impl Iterator<Item = Self>) -> Self {
-        let (mut scale, mut epoch, mut count) = (0.0, 0.0, 0.0);
+        let mut scale = 0.0;
+        let mut epoch = 0.0;
+        let mut count = 0.0;
         for rate in rates {
             scale += f64::from(rate.scale);
             epoch += f64::from(rate.epoch);

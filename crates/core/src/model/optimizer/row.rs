@@ -117,7 +117,7 @@ pub(super) fn elementwise<const SLOTS: usize>(
         rest = tail;
         slot
     });
-    let (weights, slots) = (weights, &mut slots);
+    let slots = &mut slots;
     let (done, wide) = groups::<WIDE, SLOTS>(optimizer, gradient, 0, weights, slots, bytes);
     if done == dim {
         return wide;
@@ -138,7 +138,9 @@ fn groups<const LANES: usize, const SLOTS: usize>(
     slots: &mut [&mut [f32]; SLOTS],
     bytes: &[u8],
 ) -> (usize, u32) {
-    let (mut at, mut skipped, dim) = (start, 0, weights.len());
+    let mut at = start;
+    let mut skipped = 0;
+    let dim = weights.len();
     let (gradients, _) = bytes.as_chunks::<FLOAT_BYTES>().0[start..dim].as_chunks::<LANES>();
     for (weights, gradients) in
         weights[start..].as_chunks_mut::<LANES>().0.iter_mut().zip(gradients)
@@ -157,7 +159,8 @@ fn groups<const LANES: usize, const SLOTS: usize>(
         let old = *weights;
         let old_slots: [[f32; LANES]; SLOTS] =
             std::array::from_fn(|slot| *chunk_mut(slots[slot], at));
-        let (mut new, mut new_slots) = (old, old_slots);
+        let mut new = old;
+        let mut new_slots = old_slots;
         let mut finite = true;
         for lane in 0..LANES {
             let g = gradient.element(f32::from_le_bytes(gradients[lane]), old[lane]);

@@ -115,7 +115,8 @@ impl Schedule {
     /// Returns the learning rate for the base rate `base`, at `time` since the schedule's start.
     #[must_use]
     pub fn learning_rate(&self, base: f32, time: impl Into<ScheduleTime>) -> f32 {
-        let (base, mut time) = (f64::from(base), time.into());
+        let base = f64::from(base);
+        let mut time = time.into();
         match self.warm_up {
             Length::Steps(steps) if time.clock < steps => {
                 return (base * (time.clock + 1) as f64 / steps as f64) as f32;

@@ -146,7 +146,8 @@ impl OptimizerSpec {
 impl fmt::Display for OptimizerSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plain = OptimizerKind::of(&self.rule).map_or(self.rule, |kind| kind.rule(0.0));
-        let (settings, defaults) = (self.settings(), Self::new(plain).settings());
+        let settings = self.settings();
+        let defaults = Self::new(plain).settings();
         write!(f, "{}({} {}", settings[0].1, settings[1].0, settings[1].1)?;
         for setting @ (name, value) in &settings[2..] {
             if !defaults.contains(setting) || (*name == "nesterov" && value == "true") {

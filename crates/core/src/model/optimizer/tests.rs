@@ -19,7 +19,8 @@ fn adam(learning_rate: f32) -> OptimizerSpec {
 
 /// Returns one spec per kernel, including the variants that a hyperparameter selects.
 fn all(learning_rate: f32) -> Vec<OptimizerSpec> {
-    let (epsilon, initial_accumulator) = (1e-8, 0.1);
+    let epsilon = 1e-8;
+    let initial_accumulator = 0.1;
     let momentum = Momentum { learning_rate, momentum: 0.9, nesterov: false };
     let rms_prop = RmsProp { learning_rate, alpha: 0.99, epsilon, momentum: 0.0 };
     vec![
@@ -204,7 +205,8 @@ fn overflowing_element_keeps_its_weight_and_state() {
         assert_eq!(row.weights[0] == 0.0, rowwise, "the others are updated: {spec:?}");
         let untouched = Row::new(spec, &row.weights);
         for slot in 0..row.state.len() / 4 {
-            let (state, start) = (&row.state[slot * 4..], &untouched.state[slot * 4..]);
+            let state = &row.state[slot * 4..];
+            let start = &untouched.state[slot * 4..];
             assert_eq!(state[1..3], start[1..3], "{spec:?}");
             assert_ne!(state[0], start[0], "{spec:?}");
         }
@@ -242,7 +244,8 @@ fn ftrl_starts_from_initial_weights_and_applies_l1_threshold() {
 #[test]
 fn changing_learning_rate_does_not_move_ftrl_weights() {
     let spec: OptimizerSpec = Ftrl { learning_rate: 0.1, beta: 1.0, l1: 0.01, l2: 0.0 }.into();
-    let (mut weights, mut state) = (vec![0.0f32; 4], vec![0.0f32; 8]);
+    let mut weights = vec![0.0f32; 4];
+    let mut state = vec![0.0f32; 8];
     let mut push = |learning_rate: f32, gradient: [f32; 4]| {
         let scalars = StepScalars { learning_rate, beta1_power: 0.0, beta2_power: 0.0 };
         spec.update(&scalars).apply(&mut weights, &mut state, &bytes(&gradient));
@@ -316,7 +319,8 @@ fn apply_by_definition(
     state: &mut [f32],
     gradient: &[f32],
 ) {
-    let (dim, lr) = (weights.len(), scalars.learning_rate);
+    let dim = weights.len();
+    let lr = scalars.learning_rate;
     let gradient = modified_by_definition(spec, weights, gradient);
     if let Rule::RowwiseAdagrad(_) = spec.rule {
         state[0] += sum_of_squares_by_definition(&gradient) / dim as f32;
@@ -330,7 +334,8 @@ fn apply_by_definition(
         step_size * state[i] / (root + epsilon)
     };
     for i in 0..dim {
-        let (g, w) = (gradient[i], weights[i]);
+        let g = gradient[i];
+        let w = weights[i];
         weights[i] = match spec.rule {
             Rule::Sgd(_) => w - lr * g,
             Rule::Average(Average { momentum }) => (1.0 - momentum) * w + momentum * g,
@@ -360,7 +365,8 @@ fn apply_by_definition(
                 w * retained - adam_step(state, i, g, beta1, beta2, epsilon)
             }
             Rule::Ftrl(Ftrl { beta, l1, l2, .. }) => {
-                let (root, new_root) = (state[dim + i].sqrt(), (state[dim + i] + g * g).sqrt());
+                let root = state[dim + i].sqrt();
+                let new_root = (state[dim + i] + g * g).sqrt();
                 let leader = |z: f32, root: f32| {
                     let beyond = z.abs() - l1;
                     let strength = (beta + root) / lr + l2;

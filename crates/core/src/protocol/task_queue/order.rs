@@ -43,7 +43,8 @@ impl TaskOrder {
 
     fn permute(&self, key: u64, at: u64) -> u64 {
         let mask = (1 << self.half_bits) - 1;
-        let (mut left, mut right) = (at >> self.half_bits, at & mask);
+        let mut left = at >> self.half_bits;
+        let mut right = at & mask;
         for round in 1..=ROUNDS {
             let mixed = mix64(key ^ mix64(right.wrapping_add(round.wrapping_mul(GOLDEN))));
             (left, right) = (right, left ^ (mixed & mask));

@@ -308,12 +308,14 @@ fn each_task_is_in_one_state_in_every_interleaving() {
                 }
             }
             for request in requests {
-                let (mut task_queue, mut truth) = (task_queue.clone(), truth.clone());
+                let mut task_queue = task_queue.clone();
+                let mut truth = truth.clone();
                 truth.advance(&mut task_queue, number, request);
                 queue.push_back((task_queue, truth));
             }
             if truth.ends < 2 {
-                let (mut task_queue, mut truth) = (task_queue.clone(), truth.clone());
+                let mut task_queue = task_queue.clone();
+                let mut truth = truth.clone();
                 truth.end(&mut task_queue, number);
                 queue.push_back((task_queue, truth));
             }
@@ -361,8 +363,8 @@ fn shortcuts_agree_with_scanning_and_applying() {
         let mut queue = TaskQueue::new(plan(6, 3), 1);
         for step in 0..300 {
             let number = 1 + crate::hash::mix64(seed << 16 | step) % 4;
-            let (id, request) =
-                (session(number), random_request(&queue, number, seed << 16 | step));
+            let id = session(number);
+            let request = random_request(&queue, number, seed << 16 | step);
             let before = queue.clone();
             queue.advance(id, &request);
             let now = queue.leases(id).cloned().unwrap_or_default();

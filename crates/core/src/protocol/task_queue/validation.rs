@@ -188,7 +188,8 @@ impl TaskQueue {
     }
 
     fn end_hold(&mut self, ValidationResult { state, best, stop, keep_best }: ValidationResult) {
-        let (validator, is_best) = (self.validation.validator.take(), best.is_some());
+        let validator = self.validation.validator.take();
+        let is_best = best.is_some();
         self.validation.phase += 1;
         self.validation.state = state;
         self.validation.best = best.or_else(|| self.validation.best.take());

@@ -54,7 +54,9 @@ impl Workers {
         change: impl FnOnce(&mut WorkerLeases) -> T,
     ) -> T {
         let leases = Arc::make_mut(self.leases.entry(session).or_default());
-        let (started, ahead, step_us) = (leases.started.len(), leases.ahead.len(), leases.step_us);
+        let started = leases.started.len();
+        let ahead = leases.ahead.len();
+        let step_us = leases.step_us;
         let result = change(leases);
         self.started = self.started + leases.started.len() - started;
         self.ahead = self.ahead + leases.ahead.len() - ahead;

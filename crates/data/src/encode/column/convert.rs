@@ -49,7 +49,8 @@ impl<'a> Column<'a> {
                 Values::Decimal(array.as_fixed_size_binary().iter().map(integer).collect(), 0)
             }
             DataType::Duration(unit) => {
-                let (data, per_second) = (array.to_data(), ticks_per_second(*unit) as f64);
+                let data = array.to_data();
+                let per_second = ticks_per_second(*unit) as f64;
                 let ticks = &data.buffer::<i64>(0)[..array.len()];
                 Values::Float(
                     ticks.iter().map(|it| *it as f64 / per_second).collect(),
@@ -135,7 +136,10 @@ impl<'a> Column<'a> {
             DataType::Struct(fields) if is_vector(fields) => {
                 let part =
                     |at: usize| Column::new(&fields[at], array.as_struct().column(at), &PLAIN);
-                let (kind, size, indices, values) = (part(0)?, part(1)?, part(2)?, part(3)?);
+                let kind = part(0)?;
+                let size = part(1)?;
+                let indices = part(2)?;
+                let values = part(3)?;
                 Values::Vector(Box::new(Vector { kind, size, indices, values }))
             }
             DataType::Struct(fields) => return Err(name_a_field("a struct", field, fields)),
@@ -190,7 +194,8 @@ fn widen<T: ArrowPrimitiveType<Native: Into<W>>, W>(array: &ArrayRef) -> Vec<W> 
 
 /// Converts times that are counted in `unit`.
 fn moments(array: &ArrayRef, unit: TimeUnit, has_date: bool) -> Values<'static> {
-    let (data, rows) = (array.to_data(), array.len());
+    let data = array.to_data();
+    let rows = array.len();
     let ticks: Vec<i64> = match array.data_type() {
         DataType::Time32(_) => data.buffer::<i32>(0)[..rows].iter().map(|x| (*x).into()).collect(),
         _ => data.buffer::<i64>(0)[..rows].to_vec(),

@@ -120,7 +120,8 @@ impl Unlabeled {
         tasks.sort_by_key(|task| self.files.listing.positions.get(&task.file));
         Ok(prefetching(Arc::new(self.files.clone()), tasks).flat_map(move |task| {
             let failed = |error| Box::new(std::iter::once(Err(error))) as _;
-            let (chunks, task) = (self.files.open(&task).unwrap_or_else(failed), Arc::new(task));
+            let chunks = self.files.open(&task).unwrap_or_else(failed);
+            let task = Arc::new(task);
             chunks.map(move |chunk| self.with_kept(&task, chunk?))
         }))
     }
@@ -183,7 +184,8 @@ impl Files {
             if file.found.table.as_ref().is_some_and(|table| table.renames_inside(&field)) {
                 let reason = "it has a struct, and the Delta table uses column mapping; keep the \
                               fields of the struct, such as `user.id`, instead";
-                let (file, column) = (file.path().into(), name.into());
+                let file = file.path().into();
+                let column = name.into();
                 return Err(Error::Column { file, column, reason: reason.into() });
             }
             let field = nested::map_leaves(&field, &mut kept::without_int128);

@@ -127,7 +127,8 @@ impl Tasks {
             return false;
         }
         hold.admitted += 1;
-        let (steps, elapsed) = (hold.admitted - hold.released.0, hold.released.1.elapsed());
+        let steps = hold.admitted - hold.released.0;
+        let elapsed = hold.released.1.elapsed();
         hold.wanted = hold.plan.is_some_and(|plan| plan.every.due(steps, elapsed));
         true
     }

@@ -264,7 +264,8 @@ mod tests {
         started: &[u32],
         ahead: &[u32],
     ) -> v1::AdvanceTaskQueueResponse {
-        let (started, ahead) = (started.to_vec(), ahead.to_vec());
+        let started = started.to_vec();
+        let ahead = ahead.to_vec();
         v1::AdvanceTaskQueueResponse {
             task_queue: Some(view(epoch, pending)),
             started,
@@ -406,7 +407,8 @@ mod tests {
     /// Two workers alternate at being slow. Requests are lost or delayed, and responses are lost.
     #[test]
     fn released_tasks_are_trained_once_despite_lost_messages() {
-        let (mut released, tasks) = (0, 20);
+        let mut released = 0;
+        let tasks = 20;
         for seed in 0..300_u64 {
             let plan = Plan { data: "d".into(), tasks, epochs: 1, seed: 0, shuffled: false };
             let mut task_queue = TaskQueue::new(plan, 7);
@@ -422,7 +424,8 @@ mod tests {
                 }
                 let draw = mix64(seed << 32 | step);
                 let (session, leases) = &mut workers[(draw % 2) as usize];
-                let (action, choice) = (draw >> 8 & 7, (draw >> 16) as usize);
+                let action = draw >> 8 & 7;
+                let choice = (draw >> 16) as usize;
                 match action {
                     0 | 1 => {
                         if let Grant::Task { position, .. } = leases.take() {

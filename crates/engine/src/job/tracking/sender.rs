@@ -388,7 +388,8 @@ mod tests {
         let mut status = JobStatus::default();
         status.labels.insert(MLFLOW_OWNER.key().into(), holder.into());
         for &(session, name) in sessions {
-            let (name, kind) = (name.into(), SessionKind::Worker.into());
+            let name = name.into();
+            let kind = SessionKind::Worker.into();
             status.sessions.push(SessionView { session, name, kind, ..SessionView::default() });
         }
         let workers = Workers { status: &status, name: "b", session: 2 };

@@ -70,7 +70,8 @@ fn prediction_is_exact_for_the_only_worker_of_a_new_job() {
 #[test]
 fn gain_corrects_for_unknown_optimizer_state() {
     // After 10,000 updates, Adagrad's steps are 100 times smaller than with the local state.
-    let (start, optimizer) = (10_000, Adagrad::lr(0.1).into());
+    let start = 10_000;
+    let optimizer = Adagrad::lr(0.1).into();
     let (refreshed, pulled) = errors(optimizer, start, start);
     assert!(refreshed < pulled, "from the first step: {refreshed} of {pulled}");
     let (refreshed, pulled) = errors(optimizer, start, start + 30);
@@ -96,7 +97,9 @@ fn rows_beyond_the_memory_limit_keep_their_pulled_values() {
 fn acknowledgment_decides_which_shards_missed_a_push() {
     let lsns = |counts: [u64; 2]| (0..).map(ShardId).zip(counts.map(Lsn)).collect();
     let pulled = PullPosition { lsns: lsns([5, 5]), ..PullPosition::default() };
-    let (receipt, sent, instant) = (Receipt::default(), Instant::now(), Duration::from_millis(1));
+    let receipt = Receipt::default();
+    let sent = Instant::now();
+    let instant = Duration::from_millis(1);
     assert_eq!(receipt.missed_by(&pulled, sent, 3), [true, true, false], "not sent yet");
     receipt.sent.set(sent + instant).unwrap();
     assert_eq!(receipt.missed_by(&pulled, sent, 2), [true, true], "sent after the pull");

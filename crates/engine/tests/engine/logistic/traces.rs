@@ -71,7 +71,8 @@ impl Trace {
     /// Panics unless the spans form one tree.
     fn new(spans: Vec<Span>) -> Self {
         let path = |span: &Span| {
-            let (mut path, mut parent) = (span.0.name.clone(), &span.0.parent_span_id);
+            let mut path = span.0.name.clone();
+            let mut parent = &span.0.parent_span_id;
             while !parent.is_empty() {
                 let found = spans.iter().find(|other| other.0.span_id == *parent);
                 let Some(Span(found)) = found else { panic!("{path} has no parent") };
@@ -146,9 +147,11 @@ fn collect(
         assert!(processes.stop(DEADLINE).is_empty());
         return Ok(None);
     }
-    let (runtime, receiver) = (tokio::runtime::Runtime::new()?, Receiver::default());
+    let runtime = tokio::runtime::Runtime::new()?;
+    let receiver = Receiver::default();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
-    let (endpoint, shared) = (format!("http://{}", listener.local_addr()?), receiver.clone());
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    let shared = receiver.clone();
     if protocol == "grpc" {
         let service = TraceServiceServer::new(shared);
         runtime.spawn(Server::builder().serve_with_incoming(service, TcpIncoming::from(listener)));
@@ -222,7 +225,8 @@ fn step_is_one_trace_from_worker_to_backup() -> Result {
     let Some(traces) = traces? else { return Ok(()) };
     let mut steps = BTreeSet::new();
     for trace in traces.iter().filter(|trace| trace.root().0.name == "step") {
-        let (root, job) = (trace.root(), trace.root().text("downpour.job"));
+        let root = trace.root();
+        let job = trace.root().text("downpour.job");
         assert!(steps.insert((job, root.int("downpour.step"))));
         assert_eq!((root.text("service.name"), root.instance()), ("downpour-worker", "trainer"));
         assert!(trace.0.values().flatten().all(|span| !span.failed()), "{trace:?}");
@@ -262,7 +266,8 @@ fn operate(processes: &mut LocalCluster, cluster: &Cluster) -> Result {
     job.save_to(&format!("file://{}", processes.subdir("checkpoints")?.display()))?;
     let coordinators = Coordinators::parse(&processes.coordinator_addresses())?;
     let moved = async {
-        let (view, nodes) = (coordinators.job("ctr").await?, coordinators.cluster().await?.nodes);
+        let view = coordinators.job("ctr").await?;
+        let nodes = coordinators.cluster().await?.nodes;
         let route = &view.shards[0];
         let is_free = |node: &&v1::NodeView| route.in_sync.iter().all(|it| it.node.0 != node.node);
         let to = nodes.iter().find(is_free).unwrap();
@@ -313,7 +318,8 @@ fn checkpoint_move_and_failover_are_always_traced() -> Result {
     assert_eq!(checkpoint.one("checkpoint > write manifest").instance(), "coordinator-1");
 
     let moved = named("move").next().unwrap();
-    let (from, to) = (moved.root().text("downpour.from"), moved.root().text("downpour.to"));
+    let from = moved.root().text("downpour.from");
+    let to = moved.root().text("downpour.to");
     assert!(!moved.root().failed());
     for (path, instance) in [
         ("send snapshot", from),

@@ -107,8 +107,9 @@ pub(super) fn run(args: Args, format: Format) -> anyhow::Result<()> {
             run.repeat(cluster)?;
         }
         let report = run.finish(cluster)?;
-        let (name, error, correct) =
-            (report.workload.clone(), report.check_err, report.is_correct());
+        let name = report.workload.clone();
+        let error = report.check_err;
+        let correct = report.is_correct();
         print(format, &ReportWithServers { report, servers: cluster.servers() })?;
         require_correct(&name, error, correct)
     })

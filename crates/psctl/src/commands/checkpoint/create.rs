@@ -100,7 +100,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     };
     if !args.no_wait {
         let bar = Progress::new(format);
-        let (mut reported, mut saved) = (BTreeSet::new(), 0);
+        let mut reported = BTreeSet::new();
+        let mut saved = 0;
         let progress = |saving: &CheckpointProgress| {
             // The count returns to 0 when the checkpoint ends.
             saved = saving.shards.max(saved);

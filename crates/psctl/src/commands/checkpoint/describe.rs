@@ -50,7 +50,8 @@ impl Row for File {
 
     fn cells(&self) -> Vec<String> {
         let after = self.newer_than.clone().unwrap_or_else(|| "-".into());
-        let (rows, size) = (count(self.rows), bytes(self.bytes));
+        let rows = count(self.rows);
+        let size = bytes(self.bytes);
         vec![self.shard.to_string(), self.object.clone(), self.lsn.clone(), after, rows, size]
     }
 }

@@ -91,8 +91,10 @@ async fn wait_until_loaded(
     within: Duration,
     format: Format,
 ) -> anyhow::Result<v1::JobStatus> {
-    let (bar, mut reported) = (Progress::new(format), BTreeSet::new());
-    let (mut most_loaded, mut progressed) = (0, Instant::now());
+    let bar = Progress::new(format);
+    let mut reported = BTreeSet::new();
+    let mut most_loaded = 0;
+    let mut progressed = Instant::now();
     loop {
         let job = status_of(coordinators, id).await?;
         let (loaded, shards) = loaded(&job);

@@ -55,7 +55,11 @@ impl Spread {
     fn new(numbers: &Quantiles) -> Option<Self> {
         let at = |q| numbers.quantile(q);
         let (min, max) = numbers.range()?;
-        let (p1, p25, p50, p75, p99) = (at(0.01)?, at(0.25)?, at(0.5)?, at(0.75)?, at(0.99)?);
+        let p1 = at(0.01)?;
+        let p25 = at(0.25)?;
+        let p50 = at(0.5)?;
+        let p75 = at(0.75)?;
+        let p99 = at(0.99)?;
         Some(Self { min, p1, p25, p50, p75, p99, max })
     }
 
@@ -89,7 +93,8 @@ impl Column {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (name, type_name) = (printable(&self.name), shorten(&self.type_name));
+        let name = printable(&self.name);
+        let type_name = shorten(&self.type_name);
         if self.unsupported.is_some() {
             return vec![name, type_name, "-".into(), "-".into(), "(unsupported)".into()];
         }

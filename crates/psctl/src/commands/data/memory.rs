@@ -124,7 +124,8 @@ impl Options {
         lower_bound: bool,
     ) -> anyhow::Result<Estimate> {
         let optimizer = self.optimizer(self.optimizer_table)?;
-        let (mut tables, mut has_unknown_savings) = (Vec::new(), false);
+        let mut tables = Vec::new();
+        let mut has_unknown_savings = false;
         for ((name, dim), keys) in schema.tables()?.into_iter().zip(keys.values()) {
             let dim = match self.model {
                 Some(Model::Lr) => 1,
@@ -186,7 +187,8 @@ impl Options {
 
     /// Returns the number of dense weights, without the few of normalization layers.
     fn dense_floats(&self, model: Model, schema: &Schema) -> u64 {
-        let (numbers, labels) = (schema.numbers().len() as u64, schema.labels().len() as u64);
+        let numbers = schema.numbers().len() as u64;
+        let labels = schema.labels().len() as u64;
         let embeddings: u64 = schema.features().iter().map(|feature| u64::from(feature.dim)).sum();
         let widths = [&[embeddings + numbers], &self.hidden[..], &[labels]].concat();
         let layers: u64 = widths.windows(2).map(|layer| (layer[0] + 1) * layer[1]).sum();
@@ -210,7 +212,8 @@ fn rows_per_shard(keys: &Distinct, salt: u64, shards: u32) -> Vec<u64> {
     // Route fewer, arbitrary keys. Deviations from the mean grow with the square root of the count.
     let routed = keys.count().min(64 * u64::from(shards));
     (0..routed).for_each(route);
-    let (mean, scale) = (routed as f64 / f64::from(shards), keys.count() as f64 / routed as f64);
+    let mean = routed as f64 / f64::from(shards);
+    let scale = keys.count() as f64 / routed as f64;
     let scaled = |rows: u64| (mean * scale + (rows as f64 - mean) * scale.sqrt()).round() as u64;
     rows.into_iter().map(scaled).collect()
 }
@@ -245,7 +248,8 @@ impl Estimate {
     pub(super) fn text(&self) -> String {
         let tables = self.tables.iter().map(|table| {
             let rows = super::columns::approximate(table.rows, table.rows_exact);
-            let (dim, state) = (table.dim.to_string(), table.state.to_string());
+            let dim = table.dim.to_string();
+            let state = table.state.to_string();
             vec![table.name.clone(), rows, dim, state, bytes(table.bytes)]
         });
         let tables = output::table(&["TABLE", ">ROWS", ">DIM", ">STATE", ">MEMORY"], tables);

@@ -148,7 +148,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         becomes: new.spec.optimizer.to_string(),
         state_reset: old.is_reset_by(new),
     };
-    let (changed, dry_run) = (!changes.is_empty(), args.confirm.dry_run);
+    let changed = !changes.is_empty();
+    let dry_run = args.confirm.dry_run;
     let note = if dry_run { "\n(dry run: nothing was changed)" } else { "" };
     match format {
         Format::Json => {

@@ -35,8 +35,8 @@ fn line<'a>(scores: &Map<String, Value>, name: &'a str, data: &str) -> Option<(&
         let reasons = reasons.iter().map(|(reason, left_out)| {
             format!("{} ({})", count(left_out.as_u64().unwrap_or(0)), reason.replace('_', " "))
         });
-        let (covered, unit) =
-            (count(number("covered")), coverage["unit"].as_str().unwrap_or("rows"));
+        let covered = count(number("covered"));
+        let unit = coverage["unit"].as_str().unwrap_or("rows");
         text +=
             &format!("; covers {covered} {unit}, left out {}", Vec::from_iter(reasons).join(", "));
     }

@@ -33,8 +33,8 @@ impl ProcessManager {
         let Some(dir) = args.local_dir(std::env::var_os("DOWNPOUR_LOCAL")) else {
             let set = StatefulSet::find(args)?;
             let prefix = format!("{}-", args.stateful_set());
-            let (current, target) =
-                (names(&prefix, set.replicas().await?), names(&prefix, args.count));
+            let current = names(&prefix, set.replicas().await?);
+            let target = names(&prefix, args.count);
             // A stopping pod is drained by its preStop hook.
             let desired = DesiredState { current, target, prefix, own_drains: false };
             return Ok((Self::StatefulSet(set), desired, args.connection.coordinators()?));

@@ -98,7 +98,8 @@ impl Row for Listed {
     const TITLES: &'static [&'static str] = &["TABLE", ">DIM", ">ROWS", ">MEMORY", "STORAGE"];
 
     fn cells(&self) -> Vec<String> {
-        let (dim, summary) = (self.dim.to_string(), self.summary.clone());
+        let dim = self.dim.to_string();
+        let summary = self.summary.clone();
         vec![self.name.clone(), dim, count(self.rows), bytes(self.bytes), summary]
     }
 }
@@ -193,7 +194,8 @@ pub(super) async fn set(args: SetArgs, format: Format) -> anyhow::Result<()> {
         };
         let tables = Vec::from_iter(changes.iter().zip(counts).map(describe));
         let removed: u64 = tables.iter().map(|table| table.expired + table.over_budget).sum();
-        let (changed, dry_run) = (!changes.is_empty(), args.confirm.dry_run);
+        let changed = !changes.is_empty();
+        let dry_run = args.confirm.dry_run;
         if !dry_run {
             if removed > 0 && !args.confirm.yes {
                 let question = format!("Remove {} rows from job {}?", count(removed), args.job);
@@ -218,7 +220,8 @@ pub(super) async fn set(args: SetArgs, format: Format) -> anyhow::Result<()> {
 
 impl SetArgs {
     fn change(&self, variable: &mut Variable) -> anyhow::Result<()> {
-        let (name, set) = (&variable.spec.name, &self.settings);
+        let name = &variable.spec.name;
+        let set = &self.settings;
         if !self.tables.iter().any(|one| pattern::matches(one, name)) {
             return Ok(());
         }

@@ -14,7 +14,8 @@ async fn step(
     gradient: f32,
 ) -> Result<(), Error> {
     let round = clock.start_step().await?.round(&session.state().view);
-    let (variable, keys) = (session.state().view.variables[0].id, Vec::from_iter(0..64));
+    let variable = session.state().view.variables[0].id;
+    let keys = Vec::from_iter(0..64);
     let gradients = [gradient; 64];
     let rows = vec![RowGradients { variable, keys: &keys, gradients: (&gradients).into() }];
     let finished = round.as_ref().map(|round| round.number);
@@ -33,7 +34,8 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
     let coordinators = Coordinators::parse(&operator.coordinators).unwrap();
     let job = Job::Create(downpour_probe::job("ctr", 8, 1));
     let open = |name| Session::open(&coordinators, &job, SessionOptions::worker(name));
-    let (healthy, broken) = (open("healthy").await.unwrap(), open("broken").await.unwrap());
+    let healthy = open("healthy").await.unwrap();
+    let broken = open("broken").await.unwrap();
     let plan = Plan { data: "data".into(), tasks: 1, epochs: 1, seed: 0, shuffled: false };
     operator.run_json("job set-consistency ctr sync");
     let mut generation = 0;
@@ -43,7 +45,8 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
         generation = queue.unwrap().generation;
     }
     let lease_task = async |session: &Session| {
-        let (job, session) = (session.job().0, session.id().0);
+        let job = session.job().0;
+        let session = session.id().0;
         let mut request =
             v1::AdvanceTaskQueueRequest { job, session, generation, ..Default::default() };
         (request.sequence, request.started) = (1, 1);
@@ -54,7 +57,8 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
     assert_eq!(lease_task(&broken).await, 1);
 
     let breaking = async {
-        let (mut clock, mut number) = (Clock::new(&broken), 0);
+        let mut clock = Clock::new(&broken);
+        let mut number = 0;
         loop {
             if let Err(error) = step(&broken, &mut clock, number, f32::NAN).await {
                 break broken.explain(error).await;
@@ -64,7 +68,8 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
     };
     // One step in four overflows, and the synchronous rounds go on after the eviction.
     let training = async {
-        let (mut clock, mut after_eviction) = (Clock::new(&healthy), 0);
+        let mut clock = Clock::new(&healthy);
+        let mut after_eviction = 0;
         for number in 0.. {
             let gradient = if number % 4 == 0 { f32::INFINITY } else { 1.0 };
             step(&healthy, &mut clock, number, gradient).await.unwrap();

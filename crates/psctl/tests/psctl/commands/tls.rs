@@ -81,9 +81,11 @@ impl Secured {
 
     /// Sends one frame to the server with the certificate `name`.
     async fn frame(&self, name: &str, kind: Kind, request: &impl Gather) -> Result<(), Status> {
-        let (address, credentials) = (self.address(Role::Server), self.credentials(name));
+        let address = self.address(Role::Server);
+        let credentials = self.credentials(name);
         let stream = Stream::connect(address, Role::Server, Protocol::Frames, credentials).await;
-        let (mut stream, mut segments) = (stream.unwrap(), Segments::default());
+        let mut stream = stream.unwrap();
+        let mut segments = Segments::default();
         segments.raw(&Hello { session: 1, lane: 0 }.to_bytes());
         segments.frame(kind, 1, request);
         stream.write_all_buf(segments.outgoing()).await.unwrap();
@@ -285,7 +287,8 @@ async fn missing_foreign_and_expired_certificates_are_refused() {
     let secured = Secured::start();
     let foreign = tempfile::tempdir().unwrap();
     Authority::init(foreign.path(), YEAR).unwrap();
-    let (foreign, expired) = (foreign.path().join("operator"), secured.dir("old"));
+    let foreign = foreign.path().join("operator");
+    let expired = secured.dir("old");
     secured.issue("old", Role::Operator, &[], SystemTime::now() - Duration::from_secs(60));
     for role in [Role::Coordinator, Role::Server] {
         for (certificate, alert) in [
@@ -311,7 +314,8 @@ async fn missing_foreign_and_expired_certificates_are_refused() {
     let both = [foreign.join("ca.crt"), secured.dir("ca/ca.crt")].map(|ca| fs::read(ca).unwrap());
     fs::write(foreign.join("ca.crt"), both.concat()).unwrap();
     fails(Some(&foreign), "status", "refused the certificate of this process: it was issued by");
-    let (reader, server) = (secured.dir("reader"), secured.address(Role::Server));
+    let reader = secured.dir("reader");
+    let server = secured.address(Role::Server);
     fails(Some(&reader), &format!("status --coordinators {server}"), "not a coordinator");
     fails(Some(&reader), "node cordon ps-0 --yes", "reader:reader may not call Operator/AdmitNode");
 }
@@ -321,7 +325,8 @@ async fn new_ca_takes_over_without_a_restart() {
     let secured = Secured::start();
     let new = tempfile::tempdir().unwrap();
     Authority::init(new.path(), YEAR).unwrap();
-    let (address, old) = (secured.address(Role::Server), secured.credentials("reader"));
+    let address = secured.address(Role::Server);
+    let old = secured.credentials("reader");
     let mut open = Stream::connect(address, Role::Server, Protocol::Frames, old).await.unwrap();
     for role in ["coordinator", "server"] {
         for file in downpour_proto::transport::tls::FILES {
@@ -346,11 +351,14 @@ async fn new_ca_takes_over_without_a_restart() {
 #[tokio::test]
 async fn events_name_the_operator_of_each_action() {
     let secured = Secured::start();
-    let (certs, saved) = (secured.dir(""), secured.dir("../saved"));
-    let (certs, saved) = (certs.display(), saved.display());
+    let certs = secured.dir("");
+    let saved = secured.dir("../saved");
+    let certs = certs.display();
+    let saved = saved.display();
     secured.psctl(None, &format!("certs issue {certs} --role operator --name alice")).unwrap();
     let job = secured.create_job("worker", "ctr").await.unwrap();
-    let (kind, request_id) = (v1::SessionKind::Worker.into(), "1".into());
+    let kind = v1::SessionKind::Worker.into();
+    let request_id = "1".into();
     let open = v1::OpenSessionRequest { job, name: "worker".into(), kind, request_id };
     let v1::OpenSessionResponse { session, .. } =
         secured.call("worker", "Coordinator/OpenSession", open).await.unwrap();

@@ -119,7 +119,8 @@ fn adam_equals_torch() {
 fn momentum_equals_torch() {
     let hash = compare(include_str!("../../../../testdata/optimizer/momentum.json"), |case| {
         let nesterov = case["nesterov"].as_bool().unwrap();
-        let (learning_rate, momentum) = (float(case, "learning_rate"), float(case, "momentum"));
+        let learning_rate = float(case, "learning_rate");
+        let momentum = float(case, "momentum");
         Momentum { learning_rate, momentum, nesterov }.into()
     });
     assert_eq!(hash, 0x9e2b_4903_7701_6bc7, "{hash:#x}");
@@ -168,7 +169,8 @@ fn ftrl_equals_its_paper() {
 #[test]
 fn clipping_and_decay_equal_torch() {
     let hash = compare(include_str!("../../../../testdata/optimizer/modified.json"), |case| {
-        let (learning_rate, epsilon) = (float(case, "learning_rate"), 1e-10);
+        let learning_rate = float(case, "learning_rate");
+        let epsilon = 1e-10;
         let spec: OptimizerSpec = match case["rule"].as_str().unwrap() {
             "sgd" => Sgd { learning_rate }.into(),
             "adagrad" => Adagrad { learning_rate, epsilon, initial_accumulator: 0.0 }.into(),

@@ -13,7 +13,8 @@ type Fixture = (ModelSpec, BTreeMap<String, VariableShape>);
 /// Returns a model with the variables of DeepFM. The schema's `dim` must be 1.
 fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
     let schema = Schema::parse(schema).unwrap();
-    let (numbers, labels) = (schema.numbers().len() as u64, schema.labels().len() as u64);
+    let numbers = schema.numbers().len() as u64;
+    let labels = schema.labels().len() as u64;
     let row = VariableShape::Table(if name == "lr" { 1 } else { 2 });
     let tables = schema.features().iter().map(|it| (it.table.clone(), row.clone()));
     let mut variables = BTreeMap::from_iter(tables);
@@ -44,7 +45,8 @@ fn fresh(plan: &Plan) -> String {
 
 #[test]
 fn weights_of_changed_inputs_and_labels_start_fresh() {
-    let (inputs, outputs) = ("deep.0.weight numbers", "deep.1.bias deep.1.weight numbers");
+    let inputs = "deep.0.weight numbers";
+    let outputs = "deep.1.bias deep.1.weight numbers";
     let current = model("deepfm", SCHEMA, &[3]);
     for ((old, new), expected, reason) in [
         (("'buy'", "'buy'\nloss_weight = 2"), "", ""),
@@ -89,7 +91,8 @@ fn overlap_matches_inputs_and_labels_by_meaning() {
 fn weights_that_may_have_another_meaning_must_be_selected() {
     let all = WarmStart { variables: vec!["*".into()], ..WarmStart::default() };
     let script = |schema: &str| model("script", schema, &[]);
-    let (source, swapped) = (script(SCHEMA), script(&SCHEMA.replace("'a', 'b'", "'b', 'a'")));
+    let source = script(SCHEMA);
+    let swapped = script(&SCHEMA.replace("'a', 'b'", "'b', 'a'"));
     assert_eq!(fresh(&plan(&WarmStart::default(), &source, &source).unwrap()), "");
     let default = plan(&WarmStart::default(), &source, &swapped).unwrap();
     assert_eq!(fresh(&default), "deep.0.bias deep.0.weight numbers");
