@@ -196,7 +196,10 @@ class Cluster:
         keep = _check.integer("keep_checkpoints", keep_checkpoints)
         if isinstance(warm_start_variables, str):
             warm_start_variables = [warm_start_variables]
-        patterns = [_check.instance("warm_start_variables", it, str) for it in warm_start_variables]
+        patterns = [
+            _check.instance("warm_start_variables", pattern, str)
+            for pattern in warm_start_variables
+        ]
         source = None if warm_start is None else _check.path("warm_start", warm_start)
         if consistency is not None:
             _native.check_consistency(_check.instance("consistency", consistency, str))
@@ -212,9 +215,11 @@ class Cluster:
         }
         # Earlier handles remain when a notebook cell runs again. The new one would wait for them.
         with _lock:
-            earlier = [it for it in _workers if (it.name, it.worker) == (name, worker)]
-        earlier = [it for it in earlier if it._is_usable()]
-        here = [it for it in earlier if it._cluster.address == self.address]
+            earlier = [
+                handle for handle in _workers if (handle.name, handle.worker) == (name, worker)
+            ]
+        earlier = [handle for handle in earlier if handle._is_usable()]
+        here = [handle for handle in earlier if handle._cluster.address == self.address]
         for old in earlier:
             if old in here and fresh:
                 old._abort()
@@ -222,7 +227,11 @@ class Cluster:
                 # Otherwise its next checkpoint would replace the newer ones of this cluster.
                 old.close()
                 old._cluster.delete_job(name)
-        same = [it for it in here if it._cluster is self and _workers[it] == (options, timeout)]
+        same = [
+            handle
+            for handle in here
+            if handle._cluster is self and _workers[handle] == (options, timeout)
+        ]
         job = same[0] if same and not fresh else self._open(name, timeout, options, location)
         for old in here:
             if old is not job:

@@ -93,7 +93,9 @@ class AttachedModel:
         #: The `example`, `predict` and `outputs` of the last export that had any.
         self.exported: tuple[Any, ...] | None = None
         self.samples: Counter[int] = Counter()
-        self.embeddings = [it for it in module.modules() if isinstance(it, EmbeddingModule)]
+        self.embeddings = [
+            child for child in module.modules() if isinstance(child, EmbeddingModule)
+        ]
         self.tables: dict[str, TableRows] = {}
         #: The table of each embedding module's parameter, by the parameter's `id`.
         self.table_of: dict[int, TableRows] = {}
@@ -176,8 +178,8 @@ class AttachedModel:
             groups.setdefault(repr(rule), ([], rule))[0].append(variable)
         dense = [
             (
-                [(it.name, it.tensor.shape) for it in group],
-                [floats(it.tensor) for it in group],
+                [(variable.name, variable.tensor.shape) for variable in group],
+                [floats(variable.tensor) for variable in group],
                 rule,
             )
             for group, rule in groups.values()
@@ -245,7 +247,7 @@ class AttachedModel:
 
         Only the values reveal a change through `.data`, but comparing them takes time.
         """
-        changed = [it for it in self.parameters if it.is_changed(by_value)]
+        changed = [parameter for parameter in self.parameters if parameter.is_changed(by_value)]
         for variable in changed:
             variable.version, variable.written = variable.tensor._version, None
         if changed:

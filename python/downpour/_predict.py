@@ -65,11 +65,12 @@ class Model:
         self.job: str = described["job"]
         self.version: str = described["version"]
         self.inputs = tuple(
-            Input(it["name"], it["kind"], it.get("length")) for it in described["inputs"]
+            Input(entry["name"], entry["kind"], entry.get("length"))
+            for entry in described["inputs"]
         )
         self.outputs = tuple(
-            Output(it["name"], it["width"], it.get("optional", False))
-            for it in described["outputs"]
+            Output(entry["name"], entry["width"], entry.get("optional", False))
+            for entry in described["outputs"]
         )
 
     def predict(self, frame: Frame, outputs: str | Sequence[str] | None = None) -> Frame:

@@ -46,4 +46,6 @@ class Storage:
         _native.check_table(("table", 1, ("constant", 0.0, 0.0), self._definition()))
 
     def _definition(self) -> tuple[tuple[str, str], ...]:
-        return tuple((name, str(it)) for name, it in asdict(self).items() if it is not None)
+        return tuple(
+            (name, str(value)) for name, value in asdict(self).items() if value is not None
+        )

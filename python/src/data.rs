@@ -127,7 +127,8 @@ pub(crate) struct Columns {
 
 impl Columns {
     pub(crate) fn new(batch: &Encoded, epoch: u64) -> Self {
-        let weighted = Vec::from_iter(batch.features.iter().map(|it| !it.weights.is_empty()));
+        let weighted =
+            Vec::from_iter(batch.features.iter().map(|feature| !feature.weights.is_empty()));
         let has_weights = weighted.contains(&true);
         let mut values = Vec::new();
         let mut lengths = Vec::new();
@@ -181,7 +182,10 @@ pub(crate) struct Reader {
 
 /// Logs the warnings of a dataset without a job. The target keeps them from being repeated.
 fn warn(check: &DataCheck) -> downpour_engine::Result<()> {
-    check.warnings()?.iter().for_each(|it| tracing::warn!(target: "downpour_data", "{it}"));
+    check
+        .warnings()?
+        .iter()
+        .for_each(|warning| tracing::warn!(target: "downpour_data", "{warning}"));
     Ok(())
 }
 

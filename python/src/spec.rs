@@ -89,7 +89,7 @@ pub(crate) fn check_optimizer(py: Python<'_>, optimizer: Optimizer) -> PyResult<
 /// Raises `UsageError` if the servers would reject the table.
 #[pyfunction]
 pub(crate) fn check_table(py: Python<'_>, table: TableDefinition) -> PyResult<()> {
-    raise(py, table.table().and_then(|it| it.validate(&table.0)))
+    raise(py, table.table().and_then(|spec| spec.validate(&table.0)))
 }
 
 pub(crate) fn consistency(mode: &str) -> Result<Consistency> {

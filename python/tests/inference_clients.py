@@ -16,7 +16,9 @@ from tritonclient.utils import InferenceServerException, np_to_triton_dtype
 
 library, address, model, *certificate = sys.argv[1:]
 certificate = certificate[0] if certificate else None
-columns = {name: np.array(it["data"], it["dtype"]) for name, it in json.load(sys.stdin).items()}
+columns = {
+    name: np.array(column["data"], column["dtype"]) for name, column in json.load(sys.stdin).items()
+}
 results = {}
 
 

@@ -73,4 +73,4 @@ class Experiment:
     def steps(self, metric: str) -> list[int]:
         """Returns the steps of a metric of the only run, in the order in which they were logged."""
         history = self.client.get_metric_history(self.run().info.run_id, metric)
-        return [it.step for it in sorted(history, key=lambda it: it.timestamp)]
+        return [metric.step for metric in sorted(history, key=lambda metric: metric.timestamp)]

@@ -79,7 +79,7 @@ def read_parquet(path):
     file = pq.ParquetFile(path, coerce_int96_timestamp_unit="us")
     uuids = [column.path + "." for column in file.schema if column.logical_type.type == "UUID"]
     read = lambda name: [
-        v for x in file.read([name])[name].chunks for v in decode(x, any(it.startswith(name + ".") for it in uuids))
+        v for x in file.read([name])[name].chunks for v in decode(x, any(prefix.startswith(name + ".") for prefix in uuids))
     ]
     return file.metadata.num_rows, {name: functools.partial(read, name) for name in file.schema_arrow.names}
 
@@ -105,7 +105,7 @@ def read_text(path, is_tsv, options):
     space, end = rf"(?:(?!{delimiter})[ \t])*" if trim else "", rf"(?:(?P<more>{delimiter})|\r?\n|\r?\Z)"
     inside = {'"': r'(?:[^"]|"")*', "\\": r'(?:[^"\\]|\\["\\]|\\(?!["\\]))*'}
     quoted = lambda escape: rf'{space}"(?P<quoted>{inside[escape]})"{space}|(?!{space}")' if escape else ""
-    fields = {it: re.compile(rf"(?:{quoted(it)}(?P<plain>(?:(?!{delimiter}).)*?)){end}") for it in escapes}
+    fields = {escape: re.compile(rf"(?:{quoted(escape)}(?P<plain>(?:(?!{delimiter}).)*?)){end}") for escape in escapes}
     text = path.read_bytes().decode("utf-8-sig", "surrogateescape")
 
     def parse(at, escape):
@@ -125,10 +125,10 @@ def read_text(path, is_tsv, options):
         if len(names) != 1 and text[at] in "\r\n":
             at += 1
             continue
-        valid = [it for escape in escapes if (it := parse(at, escape)) and (not names or len(it[0]) == len(names))]
+        valid = [parsed for escape in escapes if (parsed := parse(at, escape)) and (not names or len(parsed[0]) == len(names))]
         if not valid:
             sys.exit(f"{path}: row {text.count(chr(10), 0, at) + 1} has invalid quotes or the wrong number of fields")
-        row, at = min(valid, key=lambda it: it[1])
+        row, at = min(valid, key=lambda parsed: parsed[1])
         if has_header:
             names, has_header = row if not names or sorted(row) == sorted(names) else names, False
         else:
@@ -156,7 +156,7 @@ def find(path):
         return [path]
     if (path / "_delta_log").exists() or any(path.parent.glob("metadata/*.metadata.json")):
         sys.exit(f"{path} is a Delta or Iceberg table, whose files include deleted rows; write its rows to Parquet")
-    children = [it for it in path.iterdir() if it.name[0] not in "._" or (it.is_dir() and "=" in it.name)]
+    children = [child for child in path.iterdir() if child.name[0] not in "._" or (child.is_dir() and "=" in child.name)]
     return [file for child in children for file in find(child) if file.stat().st_size]
 
 
@@ -178,7 +178,7 @@ def field(v, name):
 def column(name):
     values = []
     for path, _, columns in files:
-        root = max((it for it in columns if (name + ".").startswith(it + ".")), key=len, default=None)
+        root = max((prefix for prefix in columns if (name + ".").startswith(prefix + ".")), key=len, default=None)
         if root is None:
             sys.exit(f"{path} has no column {name!r}")
         values += [v if root == name else field(v, name[len(root) + 1 :]) for v in columns[root]()]

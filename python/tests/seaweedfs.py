@@ -15,7 +15,11 @@ from pyarrow import fs
 PACKAGE = "seaweedfs=4.18"
 CACHE = Path(__file__).resolve().parents[2] / ".cache"
 #: Each server has an HTTP port and a gRPC port.
-PORTS = [f"{it}.port{kind}" for it in ("s3", "master", "volume", "filer") for kind in ("", ".grpc")]
+PORTS = [
+    f"{service}.port{kind}"
+    for service in ("s3", "master", "volume", "filer")
+    for kind in ("", ".grpc")
+]
 
 
 class NotInstalled(Exception):
@@ -47,7 +51,7 @@ class SeaweedFS:
     def __init__(self, directory: Path) -> None:
         with ExitStack() as stack:
             sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in PORTS]
-            ports = [it.getsockname()[1] for it in sockets]
+            ports = [listener.getsockname()[1] for listener in sockets]
         self._directory = directory
         self._command = [
             install(),

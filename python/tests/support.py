@@ -105,7 +105,10 @@ def difference(job: downpour.Job, model: nn.Module, reference: nn.Module) -> flo
     for name, module in reference.named_children():
         if hasattr(module, "table"):
             state[f"{name}.weight"] = torch.from_numpy(job.table(module.table).read(np.arange(IDS)))
-    gaps = [(state[name] - it.cpu()).abs().max() for name, it in reference.state_dict().items()]
+    gaps = [
+        (state[name] - expected.cpu()).abs().max()
+        for name, expected in reference.state_dict().items()
+    ]
     return torch.stack(gaps).max().item()
 
 
@@ -216,5 +219,7 @@ def processes(address: str) -> dict[int, list[str]]:
 
 def server(cluster: downpour.Cluster) -> tuple[int, list[str]]:
     """Returns the PID and the arguments of the only parameter server."""
-    [found] = [it for it in processes(cluster.address).items() if "downpour-ps" in it[1]]
+    [found] = [
+        process for process in processes(cluster.address).items() if "downpour-ps" in process[1]
+    ]
     return found

@@ -23,7 +23,7 @@ def test_data_without_a_positive_row_is_refused(job, tmp_path):
     with pytest.raises(downpour.DataError, match=r'"Yes", "no".*use allow_unlearnable=True$'):
         list(job.loader(data, schema))
     train(model, optimizer, job.loader(data, schema, allow_unlearnable=True))
-    assert ["only one class" in it for it in job.warnings] == [True]
+    assert ["only one class" in warning for warning in job.warnings] == [True]
 
 
 def test_each_warning_is_logged_once(job, tmp_path, caplog):
@@ -38,9 +38,9 @@ def test_each_warning_is_logged_once(job, tmp_path, caplog):
         train(model, optimizer, loader)
         assert 'number "row" is empty' in job.evaluate(tmp_path)["warnings"][0]
         assert job.evaluate(test)["samples"] == 2
-    logged = [it.message for it in caplog.records if it.levelno >= logging.WARNING]
+    logged = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
     for expected in ("notes.docx", '"row" is empty', "no weight column"):
-        assert sum(expected in it for it in logged) == 1, logged
+        assert sum(expected in message for message in logged) == 1, logged
 
 
 def test_large_values_are_named_without_a_reported_loss(job, tmp_path):
@@ -55,7 +55,7 @@ def test_large_values_are_named_without_a_reported_loss(job, tmp_path):
     data = write(tmp_path / "a.csv", [f"1,{900000 - i},{i % 2}" for i in range(32)])
     model = Linear()
     train(model, job.optimizer(model), job.loader(data, SCHEMA, 8))
-    assert ['"row" (from 899969 to 900000)' in it for it in job.warnings] == [True]
+    assert ['"row" (from 899969 to 900000)' in warning for warning in job.warnings] == [True]
     assert "far above that of a constant prediction" in job.evaluate(data)["warnings"][0]
 
 

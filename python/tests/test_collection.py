@@ -49,13 +49,17 @@ def test_jagged_input_is_read_key_major_and_never_written(job, weighted, lengths
     inputs = [values, lengths, weights]
     originals = [tensor.clone() for tensor in inputs]
     bags = list(zip(values.split(lengths.tolist()), weights.split(lengths.tolist()), strict=True))
-    tables = {it.name: torch.tensor(job.table(it.name).read(range(IDS))) for it in CONFIGS}
+    tables = {
+        config.name: torch.tensor(job.table(config.name).read(range(IDS))) for config in CONFIGS
+    }
     parts = []
     for config in CONFIGS:
         table = tables[config.name].requires_grad_()
         for feature in config.feature_names:
             own = bags[keys.index(feature) * size :][:size]
-            parts.append(torch.stack([pool(table[ids], it, config.pooling) for ids, it in own]))
+            parts.append(
+                torch.stack([pool(table[ids], weights, config.pooling) for ids, weights in own])
+            )
 
     output = module(jagged(keys, values, lengths, weights if weighted else None))
     assert output.keys() == ["x@a", "y", "z", "x@c"]
@@ -73,7 +77,9 @@ def test_jagged_input_is_read_key_major_and_never_written(job, weighted, lengths
 def test_weights_are_never_dropped_and_their_mean_is_not_torchrecs(job):
     ones = downpour.init.Constant(1)
     config = EmbeddingBagConfig("t", 1, pooling="mean", init=ones)
-    model = torch.nn.ModuleList(EmbeddingBagCollection([config], it) for it in (True, False))
+    model = torch.nn.ModuleList(
+        EmbeddingBagCollection([config], is_weighted) for is_weighted in (True, False)
+    )
     job.optimizer(model)
     features = jagged(["t"], torch.tensor([1, 2]), torch.tensor([2]), torch.tensor([2.0, 6.0]))
     assert model[0](features).values().item() == 1

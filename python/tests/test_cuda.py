@@ -38,6 +38,6 @@ def test_rows_follow_the_device_of_the_ids(job, tmp_path):
 def test_a_loader_trains_a_model_on_the_gpu(job, tmp_path):
     model, path = Net().cuda(), write_clicks(tmp_path / "clicks.parquet")
     train(model, job.optimizer(model), (batch.to("cuda") for batch in job.loader(path, SCHEMA)))
-    assert stored(job) and job.evaluate(path, predict=lambda it: model(it.to("cuda")))["auc"]
+    assert stored(job) and job.evaluate(path, predict=lambda batch: model(batch.to("cuda")))["auc"]
     with pytest.raises(ValueError, match="offsets"):
         model(torch.tensor([1]).cuda(), torch.tensor([0]))

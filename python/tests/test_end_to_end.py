@@ -45,8 +45,9 @@ arrays = {name: np.array(data, dtype) for name, (dtype, data) in json.load(sys.s
 scores = {}
 for protocol, module in (("HTTP", tritonclient.http), ("gRPC", tritonclient.grpc)):
     inputs = [
-        module.InferInput(name, it.shape, np_to_triton_dtype(it.dtype)).set_data_from_numpy(it)
-        for name, it in arrays.items()
+        module.InferInput(name, array.shape, np_to_triton_dtype(array.dtype))
+        .set_data_from_numpy(array)
+        for name, array in arrays.items()
     ]
     with module.InferenceServerClient(sys.argv[1]) as client:
         scores[protocol] = client.infer("ctr", inputs).as_numpy("click").ravel().tolist()
@@ -85,8 +86,8 @@ def write_rows(path, rows, ids, seed):
     return write_parquet(
         path,
         user=pa.array(with_nulls((2**53 + users).tolist()), pa.int64()),
-        city=with_nulls(f"city {it}" for it in random.integers(0, ids, rows)),
-        tags=with_nulls([f"é{it}" for it in random.integers(0, ids, n % 4)] for n in range(rows)),
+        city=with_nulls(f"city {city}" for city in random.integers(0, ids, rows)),
+        tags=with_nulls([f"é{tag}" for tag in random.integers(0, ids, n % 4)] for n in range(rows)),
         price=with_nulls(random.random(rows).tolist()),
         click=(random.random(rows) < 0.1 + 0.8 * (users % 2)).astype(int),
         id=np.arange(rows),
@@ -135,9 +136,9 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
     # The protocol has no null, so a missing key is the empty string.
     rows = table.to_pydict()
     columns = {
-        "user": ("object", [str(it or "") for it in rows["user"]]),
-        "city": ("object", [it or "" for it in rows["city"]]),
-        "tags": ("object", [[*(it or []), "", "", ""][:3] for it in rows["tags"]]),
+        "user": ("object", [str(user or "") for user in rows["user"]]),
+        "city": ("object", [city or "" for city in rows["city"]]),
+        "tags": ("object", [[*(tags or []), "", "", ""][:3] for tags in rows["tags"]]),
         "price": ("float64", rows["price"]),
     }
     with serve(tmp_path / "log", "--model", export) as [address]:
@@ -145,7 +146,7 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
 
     def in_spark(rows):
         scored = rows.select("id", udf(sql.struct(*columns)).alias("score")).collect()
-        return [it.score for it in sorted(scored)]
+        return [row.score for row in sorted(scored)]
 
     udf, rows = mlflow.pyfunc.spark_udf(spark, uri), spark.read.parquet(str(data))
     # Depending on its version and settings, Spark rounds the IDs of a batch that has a null.
@@ -157,6 +158,8 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
             assert prefers_integers == "false" and EXACT_INTEGERS in str(error)
     scores["Spark, strings"] = in_spark(rows.withColumn("user", rows.user.cast("string")))
 
-    gaps = {way: float(np.abs(np.asarray(it) - expected).max()) for way, it in scores.items()}
+    gaps = {
+        way: float(np.abs(np.asarray(values) - expected).max()) for way, values in scores.items()
+    }
     print(f"largest difference from training: {max(gaps.values()):.1e}; {gaps}")
     assert all(gap < 1e-5 for gap in gaps.values()), gaps

@@ -26,7 +26,7 @@ def features(**changes):
 
 
 @pytest.fixture(scope="module")
-def it(cluster, tmp_path_factory):
+def context(cluster, tmp_path_factory):
     """A job with one module of each kind, which no failed call may damage."""
     modules = {
         "one": Embedding("t", 4),
@@ -48,90 +48,110 @@ def it(cluster, tmp_path_factory):
 
 
 INVALID = [
-    ("input", lambda it: it.one(IDS.float())),
-    ("input", lambda it: it.one(IDS.bool())),
-    ("input", lambda it: it.one(IDS.to("meta"))),
-    ("input", lambda it: it.one(IDS.to_sparse())),
-    ("input", lambda it: it.one(np.array([1.5]))),
-    ("input", lambda it: it.one([1, "a"])),
-    ("input", lambda it: it.one([[1], [2, 3]])),
-    ("input", lambda it: it.one([2**64])),
-    ("input", lambda it: it.one(None)),
-    ("input", lambda it: it.bag(IDS.view(1, 1, 3))),
-    ("offsets", lambda it: it.bag(IDS)),
-    ("offsets", lambda it: it.bag(IDS[None], OFFSETS)),
-    ("offsets", lambda it: it.bag(IDS, OFFSETS.float())),
-    ("offsets", lambda it: it.bag(IDS, OFFSETS[None])),
-    ("offsets", lambda it: it.bag(IDS, OFFSETS.to("meta"))),
-    ("offsets", lambda it: it.bag(IDS, OFFSETS.to_sparse())),
-    ("offsets", lambda it: it.bag(IDS, [[0], [1, 2]])),
-    ("offsets", lambda it: it.bag(IDS, tensor([1, 2]))),
-    ("offsets", lambda it: it.bag(IDS, tensor([0, 2, 1]))),
-    ("offsets", lambda it: it.bag(IDS, tensor([0, 4]))),
-    ("offsets", lambda it: it.bag(IDS, tensor([0, 2**63 - 1, -2]))),
-    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, IDS)),
-    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, torch.ones(2))),
-    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, torch.ones(3, device="meta"))),
-    ("per_sample_weights", lambda it: it.mean(IDS, OFFSETS, torch.ones(3))),
-    ("features", lambda it: it.all(IDS)),
-    ("features", lambda it: it.all({"t": IDS})),
-    ("features", lambda it: it.all(features(keys=["other"]))),
-    ("features", lambda it: it.all(features(keys=["t", "t"]))),
-    ("features.values", lambda it: it.all(features(values=IDS.float()))),
-    ("features.lengths", lambda it: it.all(features(lengths=tensor([1, 1])))),
-    ("features.lengths", lambda it: it.all(features(lengths=tensor([4, -1])))),
-    ("features.lengths", lambda it: it.all(features(lengths=tensor([2**63 - 1] * 2 + [5])))),
-    ("name", lambda it: Embedding(1000, 4)),
-    ("name", lambda it: Embedding("a b", 4)),
-    ("embedding_dim", lambda it: Embedding("t", 0)),
-    ("embedding_dim", lambda it: Embedding("t", 2**20)),
-    ("max_norm", lambda it: Embedding("t", 4, max_norm=1.0)),
-    ("padding_idx", lambda it: Embedding("t", 4, padding_idx=0.5)),
-    ("padding_idx", lambda it: Embedding("t", 4, padding_idx=[])),
-    ("dtype", lambda it: Embedding("t", 4, dtype=torch.long)),
-    ("device", lambda it: Embedding("t", 4, device="gpu")),
-    ("init", lambda it: Embedding("t", 4, init=nn.init.zeros_)),
-    ("std", lambda it: Embedding("t", 4, init=init.Normal(std=-1))),
-    ("mode", lambda it: EmbeddingBag("t", 4, mode="sqrtn")),
-    ("tables", lambda it: EmbeddingBagCollection([])),
-    ("pooling", lambda it: EmbeddingBagCollection([EmbeddingBagConfig("t", 4, pooling="max")])),
-    ("model", lambda it: it.job.optimizer(Net().parameters())),
-    ("model", lambda it: it.job.optimizer(nn.LazyLinear(1))),
-    ("sparse", lambda it: it.job.optimizer(Net(), torch.optim.Adagrad)),
-    ("dense", lambda it: it.job.optimizer(Net(), dense=optim.RowwiseAdagrad())),
-    ("groups", lambda it: it.job.optimizer(Net(), groups=[{"params": "other"}])),
-    ("groups", lambda it: it.job.optimizer(Net(), groups=[{"params": 1}])),
-    ("betas", lambda it: it.job.optimizer(Net(), groups=[{"params": "t", "betas": (0, 0)}])),
-    ("on_nonfinite", lambda it: it.job.optimizer(Net(), on_nonfinite="ignore")),
-    ("loss", lambda it: it.optimizer.step(loss=torch.ones(2))),
-    ("rows", lambda it: it.table.write([1], [[1, 2]])),
-    ("rows", lambda it: it.table.write([1], [[math.nan] * 4])),
-    ("ids", lambda it: it.table.write([1, 1], np.ones((2, 4)))),
-    ("other", lambda it: it.job.table("other")),
-    ("batch_size", lambda it: it.job.loader(it.path, SCHEMA, 0)),
-    ("data", lambda it: it.job.loader([], SCHEMA)),
-    ("schema", lambda it: it.job.loader(it.path, {"keys": []})),
-    ("schema", lambda it: list(it.job.loader(it.path, {"dim": 4, "key": [{"column": "row"}]}))),
-    ("predict", lambda it: it.job.evaluate(it.path, SCHEMA, lambda batch: torch.ones(3))),
-    ("location", lambda it: it.job.save()),
-    ("consistency", lambda it: it.cluster.job("new", consistency="fast")),
-    ("checkpoint_every", lambda it: it.cluster.job("new", checkpoints="x", checkpoint_every="?")),
-    ("name", lambda it: it.cluster.job("a b")),
-    ("address", lambda it: downpour.connect(7)),
-    ("labels", lambda it: metrics.auc([1, 2], [0, 2])),
-    ("labels", lambda it: metrics.auc([1, 2], [0])),
-    ("logits", lambda it: metrics.auc([1, math.nan], [0, 1])),
-    ("cannot be pickled", lambda it: pickle.dumps(it.job)),
-    ("cannot be pickled", lambda it: pickle.dumps(it.cluster)),
-    ("cannot be pickled", lambda it: pickle.dumps(it.optimizer)),
-    ("cannot be pickled", lambda it: pickle.dumps(it.job.loader(it.path, SCHEMA))),
+    ("input", lambda context: context.one(IDS.float())),
+    ("input", lambda context: context.one(IDS.bool())),
+    ("input", lambda context: context.one(IDS.to("meta"))),
+    ("input", lambda context: context.one(IDS.to_sparse())),
+    ("input", lambda context: context.one(np.array([1.5]))),
+    ("input", lambda context: context.one([1, "a"])),
+    ("input", lambda context: context.one([[1], [2, 3]])),
+    ("input", lambda context: context.one([2**64])),
+    ("input", lambda context: context.one(None)),
+    ("input", lambda context: context.bag(IDS.view(1, 1, 3))),
+    ("offsets", lambda context: context.bag(IDS)),
+    ("offsets", lambda context: context.bag(IDS[None], OFFSETS)),
+    ("offsets", lambda context: context.bag(IDS, OFFSETS.float())),
+    ("offsets", lambda context: context.bag(IDS, OFFSETS[None])),
+    ("offsets", lambda context: context.bag(IDS, OFFSETS.to("meta"))),
+    ("offsets", lambda context: context.bag(IDS, OFFSETS.to_sparse())),
+    ("offsets", lambda context: context.bag(IDS, [[0], [1, 2]])),
+    ("offsets", lambda context: context.bag(IDS, tensor([1, 2]))),
+    ("offsets", lambda context: context.bag(IDS, tensor([0, 2, 1]))),
+    ("offsets", lambda context: context.bag(IDS, tensor([0, 4]))),
+    ("offsets", lambda context: context.bag(IDS, tensor([0, 2**63 - 1, -2]))),
+    ("per_sample_weights", lambda context: context.bag(IDS, OFFSETS, IDS)),
+    ("per_sample_weights", lambda context: context.bag(IDS, OFFSETS, torch.ones(2))),
+    ("per_sample_weights", lambda context: context.bag(IDS, OFFSETS, torch.ones(3, device="meta"))),
+    ("per_sample_weights", lambda context: context.mean(IDS, OFFSETS, torch.ones(3))),
+    ("features", lambda context: context.all(IDS)),
+    ("features", lambda context: context.all({"t": IDS})),
+    ("features", lambda context: context.all(features(keys=["other"]))),
+    ("features", lambda context: context.all(features(keys=["t", "t"]))),
+    ("features.values", lambda context: context.all(features(values=IDS.float()))),
+    ("features.lengths", lambda context: context.all(features(lengths=tensor([1, 1])))),
+    ("features.lengths", lambda context: context.all(features(lengths=tensor([4, -1])))),
+    (
+        "features.lengths",
+        lambda context: context.all(features(lengths=tensor([2**63 - 1] * 2 + [5]))),
+    ),
+    ("name", lambda context: Embedding(1000, 4)),
+    ("name", lambda context: Embedding("a b", 4)),
+    ("embedding_dim", lambda context: Embedding("t", 0)),
+    ("embedding_dim", lambda context: Embedding("t", 2**20)),
+    ("max_norm", lambda context: Embedding("t", 4, max_norm=1.0)),
+    ("padding_idx", lambda context: Embedding("t", 4, padding_idx=0.5)),
+    ("padding_idx", lambda context: Embedding("t", 4, padding_idx=[])),
+    ("dtype", lambda context: Embedding("t", 4, dtype=torch.long)),
+    ("device", lambda context: Embedding("t", 4, device="gpu")),
+    ("init", lambda context: Embedding("t", 4, init=nn.init.zeros_)),
+    ("std", lambda context: Embedding("t", 4, init=init.Normal(std=-1))),
+    ("mode", lambda context: EmbeddingBag("t", 4, mode="sqrtn")),
+    ("tables", lambda context: EmbeddingBagCollection([])),
+    (
+        "pooling",
+        lambda context: EmbeddingBagCollection([EmbeddingBagConfig("t", 4, pooling="max")]),
+    ),
+    ("model", lambda context: context.job.optimizer(Net().parameters())),
+    ("model", lambda context: context.job.optimizer(nn.LazyLinear(1))),
+    ("sparse", lambda context: context.job.optimizer(Net(), torch.optim.Adagrad)),
+    ("dense", lambda context: context.job.optimizer(Net(), dense=optim.RowwiseAdagrad())),
+    ("groups", lambda context: context.job.optimizer(Net(), groups=[{"params": "other"}])),
+    ("groups", lambda context: context.job.optimizer(Net(), groups=[{"params": 1}])),
+    (
+        "betas",
+        lambda context: context.job.optimizer(Net(), groups=[{"params": "t", "betas": (0, 0)}]),
+    ),
+    ("on_nonfinite", lambda context: context.job.optimizer(Net(), on_nonfinite="ignore")),
+    ("loss", lambda context: context.optimizer.step(loss=torch.ones(2))),
+    ("rows", lambda context: context.table.write([1], [[1, 2]])),
+    ("rows", lambda context: context.table.write([1], [[math.nan] * 4])),
+    ("ids", lambda context: context.table.write([1, 1], np.ones((2, 4)))),
+    ("other", lambda context: context.job.table("other")),
+    ("batch_size", lambda context: context.job.loader(context.path, SCHEMA, 0)),
+    ("data", lambda context: context.job.loader([], SCHEMA)),
+    ("schema", lambda context: context.job.loader(context.path, {"keys": []})),
+    (
+        "schema",
+        lambda context: list(
+            context.job.loader(context.path, {"dim": 4, "key": [{"column": "row"}]})
+        ),
+    ),
+    (
+        "predict",
+        lambda context: context.job.evaluate(context.path, SCHEMA, lambda batch: torch.ones(3)),
+    ),
+    ("location", lambda context: context.job.save()),
+    ("consistency", lambda context: context.cluster.job("new", consistency="fast")),
+    (
+        "checkpoint_every",
+        lambda context: context.cluster.job("new", checkpoints="x", checkpoint_every="?"),
+    ),
+    ("name", lambda context: context.cluster.job("a b")),
+    ("address", lambda context: downpour.connect(7)),
+    ("labels", lambda context: metrics.auc([1, 2], [0, 2])),
+    ("labels", lambda context: metrics.auc([1, 2], [0])),
+    ("logits", lambda context: metrics.auc([1, math.nan], [0, 1])),
+    ("cannot be pickled", lambda context: pickle.dumps(context.job)),
+    ("cannot be pickled", lambda context: pickle.dumps(context.cluster)),
+    ("cannot be pickled", lambda context: pickle.dumps(context.optimizer)),
+    ("cannot be pickled", lambda context: pickle.dumps(context.job.loader(context.path, SCHEMA))),
 ]
 
 
 @pytest.mark.parametrize(("argument", "call"), INVALID, ids=[name for name, _ in INVALID])
-def test_an_error_names_the_argument(it, argument, call):
+def test_an_error_names_the_argument(context, argument, call):
     with pytest.raises((TypeError, ValueError), match=argument):
-        call(it)
+        call(context)
 
 
 def test_options_that_the_servers_do_not_apply_are_refused_by_name():
@@ -162,36 +182,36 @@ HOSTILE = [None, -1, 0, 2**31 - 1, 2**64, 1e300, math.nan, "", "\0", "\ud800", "
 HOSTILE += [[], [[]], [None], {}, object(), np.array(1), np.empty((0, 0)), torch.ones(2, 2)]
 
 
-def test_no_argument_causes_a_panic_or_an_obscure_exception(it):
+def test_no_argument_causes_a_panic_or_an_obscure_exception(context):
     def loader(**options):
-        return list(it.job.loader(it.path, SCHEMA, train=False, **options))
+        return list(context.job.loader(context.path, SCHEMA, train=False, **options))
 
     def schedule(lr):
-        it.optimizer.param_groups[0]["lr"] = lr
+        context.optimizer.param_groups[0]["lr"] = lr
         try:
-            it.one([1]).sum().mul(0).backward()
-            it.optimizer.step()
+            context.one([1]).sum().mul(0).backward()
+            context.optimizer.step()
         finally:
-            it.optimizer.param_groups[0]["lr"] = 0.05
+            context.optimizer.param_groups[0]["lr"] = 0.05
 
     calls = [
-        it.one,
-        it.bag,
-        it.all,
-        it.table.read,
-        it.job.table,
-        it.cluster.open,
-        it.cluster.delete_job,
+        context.one,
+        context.bag,
+        context.all,
+        context.table.read,
+        context.job.table,
+        context.cluster.open,
+        context.cluster.delete_job,
         downpour.Schema,
         optim.Adam,
         schedule,
-        lambda x: it.bag(IDS, x),
-        lambda x: it.bag([], x),
-        lambda x: it.all(features(keys=x)),
-        lambda x: it.all(features(values=x)),
-        lambda x: it.all(features(lengths=x)),
-        lambda x: it.table.write(x, x),
-        lambda x: it.table.write([1], x),
+        lambda x: context.bag(IDS, x),
+        lambda x: context.bag([], x),
+        lambda x: context.all(features(keys=x)),
+        lambda x: context.all(features(values=x)),
+        lambda x: context.all(features(lengths=x)),
+        lambda x: context.table.write(x, x),
+        lambda x: context.table.write([1], x),
         lambda x: Embedding(x, 4),
         lambda x: Embedding("t", x),
         lambda x: Embedding("t", 4, x),
@@ -201,12 +221,12 @@ def test_no_argument_causes_a_panic_or_an_obscure_exception(it):
         lambda x: downpour.hash_ids("t", x),
         lambda x: downpour.Schema({**SCHEMA, "dim": x}),
         lambda x: list(downpour.Dataset(x, SCHEMA)),
-        lambda x: list(downpour.Dataset(it.path, SCHEMA, x)),
+        lambda x: list(downpour.Dataset(context.path, SCHEMA, x)),
         lambda x: metrics.auc([1, 2], [0, 1], x),
         lambda x: metrics.auc([1, 2], [0, 1], users=x),
         lambda x: loader(batch_size=x),
-        lambda x: setattr(it.job, "consistency", x),
-        lambda x: it.cluster.job("errors", shards=x, worker=1).close(),
+        lambda x: setattr(context.job, "consistency", x),
+        lambda x: context.cluster.job("errors", shards=x, worker=1).close(),
     ]
     unexpected = []
     for index, call in enumerate(calls):
@@ -220,16 +240,16 @@ def test_no_argument_causes_a_panic_or_an_obscure_exception(it):
     assert unexpected == []
 
 
-def test_errors_of_the_engine_name_python_arguments(it):
+def test_errors_of_the_engine_name_python_arguments(context):
     with pytest.raises(downpour.UsageError, match=r"add fresh=True .* omit `warm_start` to"):
-        it.cluster.job("errors", warm_start="other", worker=1)
+        context.cluster.job("errors", warm_start="other", worker=1)
 
 
-def test_logged_messages_name_python_arguments(job, it, tmp_path, caplog):
+def test_logged_messages_name_python_arguments(job, context, tmp_path, caplog):
     job.optimizer(Net())
     validation = downpour.Validation(lambda: {"auc": 0.5}, keep_best=True)
     with caplog.at_level(logging.INFO, "downpour"):
-        next(iter(job.loader(it.path, SCHEMA, validation=validation, log_dir=tmp_path)))
+        next(iter(job.loader(context.path, SCHEMA, validation=validation, log_dir=tmp_path)))
     assert "choose the location with `checkpoints` of cluster.job()" in caplog.text
 
 

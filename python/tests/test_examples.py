@@ -99,10 +99,12 @@ def test_recommend_matches_the_scores_of_all_pairs(run: Run) -> None:
     subprocess.run(command.split(), check=True)
     model, expected = downpour.load("model"), ["user,item,rank"]
     for user, own in seen.items():
-        new = sorted({item for it in seen.values() for item in it} - set(own))
+        new = sorted({item for items in seen.values() for item in items} - set(own))
         scores = model.predict({"user": [user] * len(new), "item": new})["score"]
         expected += [f"{user},{new[at]},{n + 1}" for n, at in enumerate((-scores).argsort()[:3])]
-    assert [it.rpartition(",")[0] for it in Path("top.csv").read_text().splitlines()] == expected
+    assert [
+        line.rpartition(",")[0] for line in Path("top.csv").read_text().splitlines()
+    ] == expected
 
 
 def test_sequence_model_learns(run: Run) -> None:

@@ -149,15 +149,15 @@ def test_raw_rows_score_like_the_live_model(job, data, tmp_path):
     model = Ranker()
     train(job, model, data)
     model.top[2].eval()
-    modes = [it.training for it in model.modules()]
-    state = {name: it.clone() for name, it in model.state_dict().items()}
+    modes = [module.training for module in model.modules()]
+    state = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     exported = job.export(tmp_path / "model")
     assert exported["predictions"] == {"click": "the sigmoid of the model's result"}
-    assert modes == [it.training for it in model.modules()]
+    assert modes == [module.training for module in model.modules()]
     torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
     assert __file__.encode() not in (tmp_path / "model/dense.onnx").read_bytes()
     names = ["rows.item", "rows.item#2", "rows.tables", "rows.tags", "numbers", "keys.seen"]
-    assert [it["name"] for it in network(tmp_path / "model")["inputs"]] == names
+    assert [entry["name"] for entry in network(tmp_path / "model")["inputs"]] == names
     before = score(tmp_path / "model", data, "click")
     assert_close(before, expected())
 
@@ -174,7 +174,7 @@ def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
         columns = [x[:, 0] - 9, 1 / (1 + x[:, 1].exp()), x[:, 2:].softmax(1)[:, 0]]
         return torch.stack([*columns, nn.functional.logsigmoid(x[:, 3]), x[:, 4], x[:, 5]], 1)
 
-    labels = [{"column": "y", "name": it} for it in ("logit", "by_hand", "softmax", "log")]
+    labels = [{"column": "y", "name": name} for name in ("logit", "by_hand", "softmax", "log")]
     labels += [{"column": "y", "name": "declared", "objective": "regression"}, {"column": "count"}]
     schema = {"dim": 4, "key": [{"column": "user"}], "label": labels}
     data = tmp_path / "data.csv"
@@ -189,7 +189,9 @@ def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
     ]:
         job.export(tmp_path / name, predict=lambda batch: model(batch["user"]), outputs=outputs)
         assert [
-            it["name"] for it in network(tmp_path / name)["predictions"] if it["sigmoid"]
+            prediction["name"]
+            for prediction in network(tmp_path / name)["predictions"]
+            if prediction["sigmoid"]
         ] == expected
     # The schema has hashed these IDs, so they are not a raw column.
     job.export(tmp_path / "tensors", batch["user"])
@@ -269,8 +271,8 @@ def test_changed_ids_cannot_be_scored(job, data, tmp_path, caplog):
     modules = {name: Embedding(name, 4) for name in ("user", "item")}
     train(job, Model(forward, tags=EmbeddingBag("tags", 4), **modules), data)
     job.export(tmp_path / "model")
-    parts = {it["name"]: it["parts"][0] for it in network(tmp_path / "model")["inputs"]}
-    assert [it["features"] for it in parts.values()] == [None, None, ["tags"], ["user"]]
+    parts = {entry["name"]: entry["parts"][0] for entry in network(tmp_path / "model")["inputs"]}
+    assert [part["features"] for part in parts.values()] == [None, None, ["tags"], ["user"]]
     assert not parts["rows.tags"]["weighted"]
     assert "the IDs of rows.item#2 do not come unchanged" in caplog.text
     with pytest.raises(downpour.DownpourError, match=r"rows\.item"):
@@ -316,7 +318,10 @@ def test_user_and_item_vectors_make_a_retrieval_model(job, tmp_path):
         return {"user": model["user"](user), "item": model["item"](item)}
 
     job.export(tmp_path / "model", (ids, ids), predict=predict)
-    found = [(it["name"], it["optional"]) for it in network(tmp_path / "model")["predictions"]]
+    found = [
+        (prediction["name"], prediction["optional"])
+        for prediction in network(tmp_path / "model")["predictions"]
+    ]
     assert found == [("score", False), ("user", True), ("item", True)]
     actual = score(tmp_path / "model", {"user": [0, 1, 2], "item": [5, 6, 7]}, "score")
     assert_close(actual, (model["user"](ids) * model["item"](ids + 5)).sum(1))
@@ -354,7 +359,7 @@ REFUSED = {
         "outside of a downpour.nn module",
     ),
     "strings": (
-        lambda m, ids, _: m.item(ids) * torch.tensor([[it == "a"] for it in ids]),
+        lambda m, ids, _: m.item(ids) * torch.tensor([[key == "a"] for key in ids]),
         (["a", "b"], IDS),
         "outside of a downpour.nn module",
     ),

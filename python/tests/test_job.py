@@ -96,14 +96,14 @@ def test_a_warm_start_refuses_a_damaged_export(cluster, job, tmp_path):
 def test_rows_go_in_and_out_as_numpy_arrays(job):
     module = downpour.nn.Embedding("t", 2)
     optimizer, table = job.optimizer(module, Adagrad(1.0)), job.table("t")
-    assert [it.shape for it in table.to_numpy()] == [(0,), (0, 2)]
+    assert [array.shape for array in table.to_numpy()] == [(0,), (0, 2)]
     table.write([], np.empty((0, 2)))
     for _ in range(2):
         table.write([7, -1], np.array([[1, 3], [2, 4]], np.float64).T)
         module([7]).sum().backward()
         optimizer.step()
         # Adagrad moves a row by its full rate only if the write has reset the accumulator.
-        assert [it.tolist() for it in table.to_numpy()] == [[-1, 7], [[3, 4], [0, 1]]]
+        assert [array.tolist() for array in table.to_numpy()] == [[-1, 7], [[3, 4], [0, 1]]]
     assert table.read([[7, 8, downpour.PADDING]]).shape == (1, 3, 2)
     assert stored(job) == [-1, 7]
 

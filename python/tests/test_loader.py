@@ -151,7 +151,10 @@ def test_evaluate_matches_scikit_learn_and_changes_nothing(job, clicks):
     report = job.evaluate(clicks, batch_size=300)
     model.eval()
     with torch.no_grad():
-        scored = [(model(it), it.labels) for it in job.loader(clicks, batch_size=300, train=False)]
+        scored = [
+            (model(batch), batch.labels)
+            for batch in job.loader(clicks, batch_size=300, train=False)
+        ]
     logits, labels = (torch.cat(parts).double() for parts in zip(*scored, strict=True))
     assert report["samples"] == len(ROWS) and report["auc"] > 0.8
     assert report["auc"] == pytest.approx(metrics.roc_auc_score(labels, logits))
@@ -189,7 +192,7 @@ def test_batches_have_missing_padded_and_weighted_values(job, tmp_path):
     for batch in (loaded, read, pickle.loads(pickle.dumps(read)).to("cpu")):
         assert torch.equal(batch["user"], downpour.hash_ids("user", ["ann", None, "bob"]))
         assert batch["seen"].tolist() == [[1, 2], [downpour.PADDING] * 2, [4, downpour.PADDING]]
-        assert [it.tolist() for it in batch.bags("tags")[1:]] == [[0, 2, 2], [2, 6, 1]]
+        assert [tensor.tolist() for tensor in batch.bags("tags")[1:]] == [[0, 2, 2], [2, 6, 1]]
         assert batch.numbers.tolist() == [[1.5, 1, 2], [-1, 0, 0], [3, 5, 6]]
         np.testing.assert_equal(batch.labels.numpy(), [[1, 4], [0, np.nan], [1, 2]])
         assert batch.weights.tolist() == [1, 2, 3]
@@ -279,7 +282,9 @@ def test_progress_bar_logging_and_metrics_file(job, clicks, tmp_path, capsys, ca
         optimizer.step(loss=0.25)
     bar = capsys.readouterr().err
     assert all(part in bar for part in (job.name, "100%", "800/800", "loss=0.2500")), bar
-    assert any(it.name == "downpour" and "changed" in it.message for it in caplog.records)
+    assert any(
+        record.name == "downpour" and "changed" in record.message for record in caplog.records
+    )
     assert json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[-1])["loss"] == 0.25
     train(model, optimizer, job.loader(clicks))
     assert capsys.readouterr().err == ""
@@ -337,7 +342,7 @@ def test_a_late_worker_skips_the_datasets_that_the_job_has_moved_on_from(cluster
     def rows_per_day(job, days):
         model = Net()
         optimizer = job.optimizer(model)
-        return [len(rows_of(trained(model, optimizer, job.loader(it, SCHEMA)))) for it in days]
+        return [len(rows_of(trained(model, optimizer, job.loader(day, SCHEMA)))) for day in days]
 
     assert rows_per_day(job, [first, second, first]) == [100, 100, 100]
     with cluster.job(job.name, worker=1) as late:

@@ -59,7 +59,9 @@ def fit(job, data=None, lr=0.5, **options):
 
 def warnings(caplog):
     return [
-        it.message for it in caplog.records if it.levelname == "WARNING" and "MLflow" in it.message
+        record.message
+        for record in caplog.records
+        if record.levelname == "WARNING" and "MLflow" in record.message
     ]
 
 
@@ -136,7 +138,9 @@ def test_two_workers_share_one_run(cluster, name, experiment, tmp_path, caplog):
     steps = experiment.steps("loss")
     assert steps and steps == sorted(set(steps))
     history = experiment.client.get_metric_history(ids[0], "validation/auc")
-    assert len(history) == 3 and run.data.metrics["best/auc"] == max(it.value for it in history)
+    assert len(history) == 3 and run.data.metrics["best/auc"] == max(
+        metric.value for metric in history
+    )
     assert (
         run.data.metrics["final/auc"] == report["auc"] and len(experiment.steps("final/auc")) == 1
     )
@@ -193,7 +197,7 @@ def test_other_models_get_other_runs(cluster, name, experiment, tmp_path):
     ids += [run_of(name), run_of(f"{name}-warm", warm_start=name)]
     psctl(cluster, "checkpoint", "restore", tmp_path.as_uri(), name, f"--as={name}-copy")
     ids.append(run_of(f"{name}-copy"))
-    assert [it.info.run_id for it in experiment.runs()] == ids
+    assert [run.info.run_id for run in experiment.runs()] == ids
     for other in ("warm", "copy"):
         cluster.delete_job(f"{name}-{other}")
 

@@ -287,7 +287,9 @@ def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path
 
     panels = json.loads((ROOT / "deploy/grafana/cluster.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
-    queries = [it.replace("$namespace", ".*").replace("$__rate_interval", "1m") for it in queries]
+    queries = [
+        query.replace("$namespace", ".*").replace("$__rate_interval", "1m") for query in queries
+    ]
     queries += sorted(set(re.findall(r"\bdownpour_\w+", RULES.read_text())))
     flags = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
     prometheus = running("prometheus", f"--web.listen-address={address}", *flags)

@@ -177,7 +177,9 @@ def test_initializers(job):
     assert (uniform.min(), uniform.max()) == pytest.approx((2, 3), abs=0.01)
 
 
-@pytest.mark.parametrize("clone", [copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))])
+@pytest.mark.parametrize(
+    "clone", [copy.deepcopy, lambda module: pickle.loads(pickle.dumps(module))]
+)
 def test_a_copy_leaves_the_connection_behind(job, clone):
     model, [batch] = Net(), batches(1)
     optimizer = job.optimizer(model)

@@ -173,7 +173,9 @@ def test_export_to_a_bucket_scores_like_a_local_one(store, job, tmp_path, monkey
     job.export("local")
     assert job.export("s3://data/models/v1")["profile_rows"] == len(rows)
     assert sorted(os.listdir()) == ["local", "rows.parquet"]
-    local, remote = (downpour.load(it).predict(columns) for it in ["local", "s3://data/models/v1"])
+    local, remote = (
+        downpour.load(location).predict(columns) for location in ["local", "s3://data/models/v1"]
+    )
     np.testing.assert_array_equal(local["click"], remote["click"])
     with pytest.raises(downpour.errors.CheckpointError, match="not empty"):
         job.export("s3://data/models/v1")

@@ -93,8 +93,8 @@ def test_every_rule_matches_torch_optim_on_an_ordinary_module(job):
         for step in range(12):
             weights.zero_grad()
             # A weight without a gradient must keep its value and its step count.
-            used = [it for index, it in enumerate(weights) if (index + step) % 5]
-            sum((it + step).sin().sum() for it in used).backward()
+            used = [weight for index, weight in enumerate(weights) if (index + step) % 5]
+            sum((weight + step).sin().sum() for weight in used).backward()
             for optimizer in optimizers:
                 for group in optimizer.param_groups:
                     group["lr"] *= 0.9
@@ -324,7 +324,7 @@ def test_changes_that_would_be_lost_are_refused(job):
     with pytest.raises(downpour.UsageError, match=r"mlp\.0\.weight was changed in place"):
         train(model, optimizer)
     with pytest.raises(downpour.UsageError, match="regularize the embeddings"):
-        sum(it.square().sum() for it in model.parameters()).backward()
+        sum(parameter.square().sum() for parameter in model.parameters()).backward()
     optimizer.param_groups[0]["momentum"] = 0.9
     with pytest.raises(ValueError, match="does not apply momentum"):
         train(model, optimizer)

@@ -51,7 +51,7 @@ def only(size=2, **columns):
 
 
 def test_model_describes_itself(model):
-    assert [it[:2] for it in model.inputs] == [
+    assert [entry[:2] for entry in model.inputs] == [
         ("user", "key"),
         ("tags", "key"),
         ("price", "number"),
@@ -165,7 +165,9 @@ def test_scoring_needs_no_torch_and_survives_a_fork():
 
 
 def test_signal_interrupts_a_prediction(model):
-    table = pa.concat_tables([pa.table({name: it * 5000 for name, it in ROWS.items()})] * 10**5)
+    table = pa.concat_tables(
+        [pa.table({name: values * 5000 for name, values in ROWS.items()})] * 10**5
+    )
     previous = signal.signal(signal.SIGVTALRM, signal.default_int_handler)
     signal.setitimer(signal.ITIMER_VIRTUAL, 0.5)
     with pytest.raises(KeyboardInterrupt):

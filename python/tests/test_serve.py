@@ -39,7 +39,7 @@ ROWS = {
 #: Prints the port of an OTLP collector, and then each export in hexadecimal.
 COLLECTOR = """
 import concurrent.futures, grpc
-handler = grpc.unary_unary_rpc_method_handler(lambda it, _: print(it.hex(), flush=True) or b"")
+handler = grpc.unary_unary_rpc_method_handler(lambda body, _: print(body.hex(), flush=True) or b"")
 service = "opentelemetry.proto.collector.trace.v1.TraceService"
 handlers = [grpc.method_handlers_generic_handler(service, {"Export": handler})]
 server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), handlers)
@@ -164,8 +164,8 @@ def test_real_clients_get_the_scores_of_training(
     cert, key = certificate(tmp_path, "server")
     columns = {
         "user": {"dtype": "uint64", "data": ROWS["user"]},
-        "tags": {"dtype": "object", "data": [[*it, "", ""][:2] for it in ROWS["tags"]]},
-        "price": {"dtype": "float32", "data": [[it] for it in ROWS["price"]]},
+        "tags": {"dtype": "object", "data": [[*tags, "", ""][:2] for tags in ROWS["tags"]]},
+        "price": {"dtype": "float32", "data": [[price] for price in ROWS["price"]]},
     }
     flags = ["--tls-cert", cert, "--tls-key", key] if tls else []
     with serve(tmp_path / "log", "--model", tmp_path / "export", *flags) as [address]:
@@ -198,7 +198,7 @@ def test_server_follows_a_job_and_refuses_damage(
     def train_and_save(*flags: str) -> tuple[str, Any]:
         training.epoch()
         psctl(cluster, "checkpoint", "create", "ctr", f"--to=file://{checkpoints}", *flags)
-        name = max(it.name for it in (checkpoints / "ctr").iterdir() if it.is_dir())
+        name = max(path.name for path in (checkpoints / "ctr").iterdir() if path.is_dir())
         return name, pytest.approx(training.scores(), abs=1e-5)
 
     flags = ["--model", training.directory / "export", f"--follow=file://{checkpoints}"]
@@ -241,7 +241,7 @@ def test_shifted_feature_is_reported_by_name(training: Training, tmp_path: Path)
         infer(address, columns)
         report = json.loads(call(address, "/v2/models/ctr/drift"))
         metrics = call(address, "/metrics")
-    assert [it["name"] for it in report["features"] if it["drifted"]] == ["price"]
+    assert [feature["name"] for feature in report["features"] if feature["drifted"]] == ["price"]
     assert 'downpour_serve_drifted{kind="feature",name="price"} 1\n' in metrics
 
     assert all(name in metrics for name in re.findall(r"downpour_serve_\w+", RULES.read_text()))
@@ -262,12 +262,14 @@ def test_span_continues_the_trace_of_the_caller(
     training: Training, clients: Path, tmp_path: Path
 ) -> None:
     trace, parent = "0123456789abcdef" * 2, "fedcba9876543210"
-    with subprocess.Popen([clients, "-c", COLLECTOR], stdout=subprocess.PIPE, text=True) as it:
+    with subprocess.Popen(
+        [clients, "-c", COLLECTOR], stdout=subprocess.PIPE, text=True
+    ) as collector:
         try:
-            endpoint = f"--otlp-endpoint=http://127.0.0.1:{int(it.stdout.readline())}"
+            endpoint = f"--otlp-endpoint=http://127.0.0.1:{int(collector.stdout.readline())}"
             with serve(tmp_path / "log", "--model", training.directory / "export", endpoint) as at:
                 infer(at[0], traceparent=f"00-{trace}-{parent}-01")
         finally:
-            it.kill()
-        spans = it.stdout.read()
+            collector.kill()
+        spans = collector.stdout.read()
     assert trace in spans and parent in spans and b"/infer".hex() in spans

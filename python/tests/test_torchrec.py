@@ -98,7 +98,7 @@ def contents(jagged):
     # The accessors cache lengths and offsets, which must not spare the module any work.
     jagged = copy.deepcopy(jagged)
     parts = [jagged.values(), jagged.weights_or_none(), jagged.lengths(), jagged.offsets()]
-    return list(jagged.keys()), [None if it is None else it.tolist() for it in parts]
+    return list(jagged.keys()), [None if part is None else part.tolist() for part in parts]
 
 
 @pytest.mark.parametrize("weighted", [False, True])

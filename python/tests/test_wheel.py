@@ -70,8 +70,12 @@ def test_wheel_neither_pins_torch_nor_links_it(wheel: Path, tmp_path: Path) -> N
         metadata = archive.read(f"downpour-{downpour.__version__}.dist-info/METADATA")
         module = archive.extract("downpour/_native.abi3.so", tmp_path)
     requirements = message_from_bytes(metadata).get_all("Requires-Dist", [])
-    needs_torch = [it.replace(" ", "") for it in requirements if "torch" in it]
-    assert needs_torch and all(it.startswith("torch;extra==") for it in needs_torch)
+    needs_torch = [
+        requirement.replace(" ", "") for requirement in requirements if "torch" in requirement
+    ]
+    assert needs_torch and all(
+        requirement.startswith("torch;extra==") for requirement in needs_torch
+    )
     libraries = subprocess.check_output(["ldd", module], text=True)
     assert not any(name in libraries for name in ("libtorch", "libc10", "libpython"))
 

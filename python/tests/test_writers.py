@@ -158,7 +158,9 @@ class Table:
     def sample(self, row):
         sample = {"id": [row["id"]]} | {name: keys(name, [row[name]]) for name in KEYS}
         share = row["share"]
-        bucket = None if share is None else sum(it <= round(share, 1) for it in BOUNDARIES)
+        bucket = (
+            None if share is None else sum(boundary <= round(share, 1) for boundary in BOUNDARIES)
+        )
         sample["share"] = keys("share", [bucket])
         numbers = [row[name] for name in NUMBERS]
         labels = [row["click"], round(row["rating"], 1) > 0.3, row["answer"] == "yes"]
@@ -228,14 +230,14 @@ def copy_with_duckdb(table, path, options, i32="integer"):
 
 
 def cast(table, **types):
-    fields = [it.with_type(types.get(it.name, it.type)) for it in table.schema]
+    fields = [field.with_type(types.get(field.name, field.type)) for field in table.schema]
     return table.cast(pa.schema(fields))
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        *({"compression": it} for it in ["none", "snappy", "gzip", "brotli", "lz4", "zstd"]),
+        *({"compression": codec} for codec in ["none", "snappy", "gzip", "brotli", "lz4", "zstd"]),
         {"row_group_size": 77, "max_rows_per_page": 10, "write_page_index": True},
         {"data_page_version": "2.0", "max_rows_per_page": 10, "use_dictionary": False},
         {"use_deprecated_int96_timestamps": True, "store_decimal_as_integer": True},
@@ -272,7 +274,9 @@ def test_other_arrow_types_of_the_same_values(nested, tmp_path):
         seen=pa.large_list(pa.int64()),
         vector=pa.list_(pa.float32(), 3),
     )
-    uuids = pa.array([it and uuid.UUID(it).bytes for it in table["uuid"].to_pylist()], pa.uuid())
+    uuids = pa.array(
+        [text and uuid.UUID(text).bytes for text in table["uuid"].to_pylist()], pa.uuid()
+    )
     pq.write_table(table.drop_columns("uuid").append_column("uuid", uuids), tmp_path / "a.parquet")
     nested.check(tmp_path)
 
@@ -472,7 +476,9 @@ def test_mllib_output_is_read_as_it_is(spark, job, tmp_path):
     found = samples(tmp_path / "out", schema)
     for name in ["tfidf", "assembled"]:
         vectors = [row[name].toArray() for row in rows]
-        assert found[name] == [[(at, number(it[at])) for at in it.nonzero()[0]] for it in vectors]
+        assert found[name] == [
+            [(at, number(vector[at])) for at in vector.nonzero()[0]] for vector in vectors
+        ]
     dense = [[*row.embedding.toArray(), *row.assembled.toArray()] for row in rows]
     assert found["numbers"] == [list(map(number, row)) for row in dense]
 

@@ -136,14 +136,17 @@ impl Row for Report {
 
     fn cells(&self) -> Vec<String> {
         let Size { servers, workers, shards } = self.size;
-        let steady = self.steady.map(|it| {
-            let rate =
-                it.watch_bytes_s + it.heartbeat_bytes_s + it.renewal_bytes_s + it.task_bytes_s;
-            let memory = format!("{:.0} MB", it.resident_bytes as f64 / 1e6);
-            [format!("{:.2}", it.cpu_cores), memory, format!("{:.0} kB/s", rate / 1e3)]
+        let steady = self.steady.map(|steady| {
+            let rate = steady.watch_bytes_s
+                + steady.heartbeat_bytes_s
+                + steady.renewal_bytes_s
+                + steady.task_bytes_s;
+            let memory = format!("{:.0} MB", steady.resident_bytes as f64 / 1e6);
+            [format!("{:.2}", steady.cpu_cores), memory, format!("{:.0} kB/s", rate / 1e3)]
         });
         let phases = [self.join, self.one_leaves, self.failover, self.repair, self.all_leave];
-        let text = |it: Phase| format!("{:.1} s, {:.1} MB", it.seconds, it.bytes as f64 / 1e6);
+        let text =
+            |phase: Phase| format!("{:.1} s, {:.1} MB", phase.seconds, phase.bytes as f64 / 1e6);
         let sizes = [servers, workers, shards].map(|count| count.to_string());
         let phases = phases.map(|phase| phase.map(text).unwrap_or_default());
         [&sizes[..], &steady.unwrap_or_default(), &phases].concat()

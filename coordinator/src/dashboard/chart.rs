@@ -57,8 +57,8 @@ impl Chart<'_, 1> {
     pub(super) fn by_step(&self, curve: &Curve) -> Html {
         let points = curve.points.iter().map(|(step, value)| (*step as f64, [*value]));
         let points: Vec<_> = points.collect();
-        let first = points.first().map_or(0.0, |it| it.0);
-        let last = points.last().map(|it| it.0);
+        let first = points.first().map_or(0.0, |point| point.0);
+        let last = points.last().map(|point| point.0);
         let last = last.unwrap_or(0.0);
         // A coordinator that started late in a run has only the end of the curve.
         let first = if last - first > 0.1 * last && first > 0.5 * last { first } else { 0.0 };
@@ -104,7 +104,8 @@ impl<const N: usize> Chart<'_, N> {
     ) -> Result<Option<Html>, Box<dyn Error>> {
         let floor = if axis == Axis::Steps { -VALUE_MAX } else { 0.0 };
         let limit = |value: f64| value.clamp(floor, VALUE_MAX);
-        let values = points.iter().flat_map(|(_, values)| *values).filter(|it| it.is_finite());
+        let values =
+            points.iter().flat_map(|(_, values)| *values).filter(|value| value.is_finite());
         let Some(high) = values.clone().map(limit).reduce(f64::max) else { return Ok(None) };
         let low = values.map(limit).fold(high, f64::min);
         let y = match axis {

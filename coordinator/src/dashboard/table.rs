@@ -63,7 +63,8 @@ impl Table {
 
     /// Renders the first rows, and a link to `all` if there are more.
     pub(super) fn preview(&self, rows: usize, all: &str) -> Html {
-        let table = self.render(&self.rows[..rows.min(self.rows.len())], |_, it| html!("{}", it));
+        let table =
+            self.render(&self.rows[..rows.min(self.rows.len())], |_, title| html!("{}", title));
         if self.rows.len() <= rows {
             return table;
         }
@@ -74,7 +75,8 @@ impl Table {
     pub(super) fn browse(mut self, query: &Query) -> Html {
         let filter = query.get("filter").trim().to_lowercase();
         if !filter.is_empty() {
-            self.rows.retain(|row| row.iter().any(|it| it.text.to_lowercase().contains(&filter)));
+            self.rows
+                .retain(|row| row.iter().any(|cell| cell.text.to_lowercase().contains(&filter)));
             self.empty = "Nothing matches the filter.";
         }
         let sort = query.get("sort").parse().ok().filter(|at: &usize| *at < self.titles.len());
@@ -102,8 +104,8 @@ impl Table {
         };
         let table = self.render(self.rows.chunks(PAGE_ROWS).nth(page - 1).unwrap_or(&[]), heading);
         let kept = first_page.pairs().filter(|(key, _)| *key != "filter");
-        let kept =
-            kept.map(|(key, it)| html!("<input type='hidden' name='{}' value='{}'>", key, it));
+        let kept = kept
+            .map(|(key, value)| html!("<input type='hidden' name='{}' value='{}'>", key, value));
         let turns = [(page - 1, "Previous"), (page + 1, "Next")];
         let turns = turns.into_iter().filter(|(to, _)| (1..=pages).contains(to));
         let turns = turns

@@ -165,7 +165,8 @@ fn curves_survive_a_restore_but_not_a_fresh_start() {
         model.record(0, Ok((cluster, Vec::new())));
         let history = &model.history.jobs["ctr"];
         assert!(history.validation.points.iter().all(|(_, value)| *value == 0.75));
-        [&history.loss, &history.validation].map(|it| it.points.iter().map(|at| at.0).sum::<u64>())
+        [&history.loss, &history.validation]
+            .map(|series| series.points.iter().map(|at| at.0).sum::<u64>())
     };
     let sums = [(1, false, 10), (1, false, 10), (1, false, 30), (2, true, 20), (3, false, 100)];
     let sums = sums.map(|(id, restored, step)| record(id, restored, step));

@@ -163,7 +163,8 @@ impl Open {
                 span.fail(format_args!("{lost} shard(s) lost their last replica"));
             }
             let context = (Instant::now(), span.traceparent());
-            self.promotions.extend(shards.iter().map(|it| ((it.0, it.1), context.clone())));
+            self.promotions
+                .extend(shards.iter().map(|shard| ((shard.0, shard.1), context.clone())));
         }
     }
 
@@ -263,8 +264,9 @@ impl Open {
             work(WorkKind::Checkpoint, (job, ShardId(0)), operation.span.traceparent())
         });
         let transfers = self.transfers.iter().filter(|(_, transfer)| !transfer.queued);
-        let transfers = transfers
-            .map(|(&key, it)| work(WorkKind::Transfer, key, it.operation.span.traceparent()));
+        let transfers = transfers.map(|(&key, transfer)| {
+            work(WorkKind::Transfer, key, transfer.operation.span.traceparent())
+        });
         let promotions = (self.promotions.iter())
             .map(|(&key, (_, parent))| work(WorkKind::Promotion, key, parent.clone()));
         checkpoints.chain(transfers).chain(promotions).collect()

@@ -485,7 +485,8 @@ impl Catalog {
             .into_iter()
             .filter_map(|(name, manifest)| Some((name, manifest.ok()?)))
             .collect();
-        let later = complete.keys().filter(|name| latest.is_some_and(|it| *name > it)).count();
+        let later =
+            complete.keys().filter(|name| latest.is_some_and(|latest| *name > latest)).count();
         let newest = complete.values().rev().take(later.saturating_add(count));
         let best: Vec<_> =
             complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();

@@ -250,7 +250,8 @@ impl Model {
         for Variable { id, spec, .. } in &self.variables {
             let values = self.dense.get_mut().remove(&id.0);
             let (Shape::Dense(shape), Some(values)) = (&spec.shape, values) else { continue };
-            let lengths = (0..shape.blocks()).map(|it| (it, shape.block_len(it) * FLOAT_BYTES));
+            let lengths =
+                (0..shape.blocks()).map(|block| (block, shape.block_len(block) * FLOAT_BYTES));
             if !values.iter().map(|(&block, floats)| (block, floats.len())).eq(lengths) {
                 let problem =
                     "has no values: the checkpoint was taken before the variable was initialized";
@@ -298,7 +299,8 @@ fn write_table(
         let (send, batches) = mpsc::sync_channel(2);
         let merging = scope.spawn(move || {
             let batch_rows = BATCH_BYTES.div_ceil(row_bytes).min(rows as usize);
-            let empty = || [KEY_BYTES, row_bytes].map(|it| Vec::with_capacity(it * batch_rows));
+            let empty =
+                || [KEY_BYTES, row_bytes].map(|bytes| Vec::with_capacity(bytes * batch_rows));
             let mut batch: [Vec<u8>; 2] = empty();
             // Sending fails only after the writer has failed, which reports its own error.
             let flush = |batch| send.send(batch).map_err(|_| io::ErrorKind::BrokenPipe.into());

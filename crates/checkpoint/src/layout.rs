@@ -90,7 +90,7 @@ pub(crate) fn key_columns(head: &ShardHeader, at: usize) -> [(Column, u64); 2] {
     let written = generations.filter(|generation| generation.lsn > head.newer_than().0);
     [
         ("removed", Dtype::U64, state.as_ref().map_or(0, |state| state.removed)),
-        ("admission", Dtype::U32, written.map(|it| u64::from(it.entries)).sum()),
+        ("admission", Dtype::U32, written.map(|generation| u64::from(generation.entries)).sum()),
     ]
     .map(|(what, dtype, length)| {
         (Column { name: format!("{name}/{what}"), dtype, width: None }, length)

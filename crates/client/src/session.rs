@@ -457,7 +457,9 @@ impl Session {
             |(one, wanted): (&Defined, &VariableSpec)| one.variable.declared() != wanted.optimizer;
         if !inner.options.defer_optimizers && defined.iter().zip(variables).any(differs) {
             let declare = |variable: &mut Variable, now| {
-                if let Some(wanted) = variables.iter().find(|it| it.name == variable.spec.name) {
+                if let Some(wanted) =
+                    variables.iter().find(|wanted| wanted.name == variable.spec.name)
+                {
                     variable.declare(wanted.optimizer, now);
                 }
                 Ok::<_, Error>(())

@@ -202,7 +202,8 @@ impl DataCheck {
         }));
         if tally.is_complete() && !findings.is_empty() {
             // A hint is not worth failing for.
-            let present = self.files.first().and_then(|it| self.dataset.present(&it.file).ok());
+            let present =
+                self.files.first().and_then(|first| self.dataset.present(&first.file).ok());
             problems.extend(findings.describe(&present.unwrap_or_default()));
             if findings.is_fatal() {
                 let reason = format!(
@@ -301,7 +302,8 @@ impl DataCheck {
         for (at, label) in labels.iter().enumerate() {
             let field = chunk.batch.schema_ref().fields().find(&label.column);
             let field = field.filter(|_| matches!(label.rule, LabelRule::OneOf { .. }));
-            let column = field.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
+            let column =
+                field.map(|(at, field)| Column::new(field, chunk.batch.column(at), &rules));
             let Some(Ok(column)) = column else { continue };
             for (row, classes) in batch.labels.chunks(labels.len()).enumerate() {
                 let seen = &mut tally.labels[at];

@@ -125,7 +125,7 @@ impl<'a> Rows<'a> {
             Source::Column { column, hash, separator, weights } => {
                 let weights = weights
                     .as_deref()
-                    .map(|name| self.column_with(name, &rules::PLAIN).map(|it| (name, it)));
+                    .map(|name| self.column_with(name, &rules::PLAIN).map(|column| (name, column)));
                 let bag = Bag {
                     values: self.column(column)?,
                     weights: weights.transpose()?,
@@ -226,7 +226,7 @@ impl<'a> Rows<'a> {
                         let fix = "; for a label of words, list the positive ones in `positive`";
                         let number = column
                             .number(i)
-                            .map_err(|it| it.replace(column::NOT_A_NUMBER_FIX, fix));
+                            .map_err(|problem| problem.replace(column::NOT_A_NUMBER_FIX, fix));
                         number.and_then(|x| x.map(narrow).transpose())
                     }
                     LabelRule::Above(threshold) => {

@@ -33,8 +33,8 @@ impl Schema {
                         untyped.insert(name);
                         return true;
                     }
-                    let column =
-                        column.map(|(at, it)| Column::new(it, chunk.batch.column(at), &PLAIN));
+                    let column = column
+                        .map(|(at, field)| Column::new(field, chunk.batch.column(at), &PLAIN));
                     let Some(Ok(column)) = column else { return false };
                     let first = (0..chunk.batch.num_rows()).find(|&i| !column.is_null(i));
                     if let Some((i, Ok(Some(length)))) = first.map(|i| (i, column.length(i))) {

@@ -126,8 +126,8 @@ impl Profile {
         let mut present = vec![false; self.columns.len()];
         for (guess, name) in names.enumerate() {
             let mut candidates = [guess].into_iter().chain(0..self.columns.len());
-            let found =
-                candidates.find(|&at| self.columns.get(at).is_some_and(|it| it.name == *name));
+            let found = candidates
+                .find(|&at| self.columns.get(at).is_some_and(|column| column.name == *name));
             let at = found.unwrap_or_else(|| {
                 let name = name.clone();
                 let absent_from = self.first_file.clone();

@@ -119,11 +119,12 @@ impl VectorFiles {
             for chunk in files.open(&Task::whole(file))? {
                 let chunk = chunk?;
                 let fields = chunk.batch.schema_ref().fields().iter();
-                let names = Vec::from_iter(fields.clone().map(|it| it.name().as_str()));
+                let names = Vec::from_iter(fields.clone().map(|field| field.name().as_str()));
                 // A folder such as `lr=0.1` is not part of the vectors.
-                let stored = fields.filter(|it| !files.summary().partitions.contains(it.name()));
+                let stored =
+                    fields.filter(|field| !files.summary().partitions.contains(field.name()));
                 let present = Vec::from_iter(
-                    stored.map(|it| (it.name().as_str(), it.data_type().is_nested())),
+                    stored.map(|field| (field.name().as_str(), field.data_type().is_nested())),
                 );
                 let column = |name| {
                     let at = files::column_index(name, &names, file)?;
@@ -206,14 +207,14 @@ impl VectorFiles {
         let scalars: Vec<&str> = present
             .iter()
             .filter(|(name, is_list)| !is_list && !is_index(name))
-            .map(|it| it.0)
+            .map(|column| column.0)
             .collect();
         let usual =
             target.id_columns.iter().find_map(|usual| scalars.iter().find(|name| *name == usual));
         // The `keys` of an export are hashed already, so hashing them again must be a choice.
         let only = scalars.first().filter(|&&name| scalars.len() == 1 && name != "keys");
         self.id_column.as_deref().or_else(|| usual.or(only).copied()).ok_or_else(|| {
-            let names: Vec<&str> = present.iter().take(10).map(|it| it.0).collect();
+            let names: Vec<&str> = present.iter().take(10).map(|column| column.0).collect();
             let reason = format!(
                 "cannot tell which column has the IDs (columns: {}); use {}, or {} for a \
                  safetensors file without IDs, or {} for the table file of an export",
@@ -260,7 +261,7 @@ fn convert<'a, 'c>(
         })
     };
     let id_values = open(ids, &rules)?;
-    let readers = columns.iter().map(|it| Ok((it.0.name(), open(it, &PLAIN)?)));
+    let readers = columns.iter().map(|column| Ok((column.0.name(), open(column, &PLAIN)?)));
     let readers = readers.collect::<Result<Vec<_>>>()?;
     let mut keys = Vec::new();
     let mut values = Vec::new();

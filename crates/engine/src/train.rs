@@ -290,7 +290,8 @@ impl TrainBuilder {
         if let Some((tasks, start)) = &joined {
             if !start.done && !self.job.stopping() {
                 let files = self.source.paths().and_then(|paths| paths.opened());
-                self.job.record_tables(files.as_ref().map_or(&[], |it| &it.summary().tables))?;
+                self.job
+                    .record_tables(files.as_ref().map_or(&[], |files| &files.summary().tables))?;
             }
             self.job.schedule_checkpoints()?;
             if let (Some(to), false) = (best_location, start.done) {

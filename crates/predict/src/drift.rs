@@ -141,29 +141,31 @@ impl Report {
     /// Describes each drifted feature and output, and each output that is not always finite.
     #[must_use]
     pub fn alerts(&self) -> Vec<String> {
-        let features = self.features.iter().map(|it| ("feature", it));
-        let all = features.chain(self.scores.iter().map(|it| ("output", it)));
-        let describe = |(kind, it): (&str, &Drift)| {
+        let features = self.features.iter().map(|feature| ("feature", feature));
+        let all = features.chain(self.scores.iter().map(|score| ("output", score)));
+        let describe = |(kind, drift): (&str, &Drift)| {
             let mut causes = Vec::new();
-            if let Some((psi, limit)) = exceeds(it.psi, it.psi_limit) {
+            if let Some((psi, limit)) = exceeds(drift.psi, drift.psi_limit) {
                 causes.push(format!("its PSI is {psi:.2}, above the limit of {limit:.2}"));
             }
-            if let Some((unseen, _)) = exceeds(it.unseen, it.unseen_limit) {
+            if let Some((unseen, _)) = exceeds(drift.unseen, drift.unseen_limit) {
                 causes.push(format!("{:.1}% of its keys are unseen", 100.0 * unseen));
             }
-            if let Some(was) = it.training_missing.filter(|was| (was - it.missing).abs() > 0.02) {
-                let now = 100.0 * it.missing;
+            if let Some(was) =
+                drift.training_missing.filter(|was| (was - drift.missing).abs() > 0.02)
+            {
+                let now = 100.0 * drift.missing;
                 let was = 100.0 * was;
                 causes.push(format!("{now:.1}% of its values are missing ({was:.1}% in training)"));
             }
-            format!("{kind} {:?} has drifted: {}", it.name, causes.join("; "))
+            format!("{kind} {:?} has drifted: {}", drift.name, causes.join("; "))
         };
-        let not_finite = self.scores.iter().filter(|it| it.missing > 0.0).map(|it| {
-            let name = &it.name;
-            let rows = (it.missing * self.rows as f64).round();
+        let not_finite = self.scores.iter().filter(|score| score.missing > 0.0).map(|score| {
+            let name = &score.name;
+            let rows = (score.missing * self.rows as f64).round();
             format!("output {name:?} is not finite for {rows} rows; check them for huge numbers")
         });
-        all.filter(|(_, it)| it.drifted).map(describe).chain(not_finite).collect()
+        all.filter(|(_, drift)| drift.drifted).map(describe).chain(not_finite).collect()
     }
 }
 
@@ -226,7 +228,7 @@ impl Profile {
             numbers: numbers.collect(),
             scores: scores.map(|(at, output)| new(&output.name, at..at + 1)).collect(),
         };
-        let mut names = Vec::from_iter(profile.features.iter().map(|it| it.name.clone()));
+        let mut names = Vec::from_iter(profile.features.iter().map(|feature| feature.name.clone()));
         for number in &mut profile.numbers {
             while names.contains(&number.name) {
                 number.name += " (number)";
@@ -242,7 +244,8 @@ impl Profile {
 
     /// Returns true if `other` describes the same features and outputs.
     pub(crate) fn fits(&self, other: &Self) -> bool {
-        let lengths = |it: &Self| (it.features.len(), it.numbers.len(), it.scores.len());
+        let lengths =
+            |profile: &Self| (profile.features.len(), profile.numbers.len(), profile.scores.len());
         let mut pairs = self.histograms().zip(other.histograms());
         lengths(self) == lengths(other) && pairs.all(|(a, b)| (&a.name, &a.at) == (&b.name, &b.at))
     }
@@ -250,18 +253,19 @@ impl Profile {
     /// Chooses the bins for a sample of the training data, and for the scores of that sample and of
     /// its [novel](with_novel_keys) form.
     pub(crate) fn with_bins(mut self, sample: &[Encoded], scores: &[Predictions]) -> Self {
-        for it in &mut self.features {
-            let counts = key_counts(sample, it.at.start);
+        for feature in &mut self.features {
+            let counts = key_counts(sample, feature.at.start);
             let total = counts.values().sum();
-            let mut frequent = Vec::from_iter(counts.iter().filter(|it| it.1 * 100 >= total));
+            let mut frequent = Vec::from_iter(counts.iter().filter(|entry| entry.1 * 100 >= total));
             frequent.sort_unstable_by_key(|&(key, count)| (std::cmp::Reverse(count), key));
-            it.keys = frequent.iter().take(FREQUENT_KEYS_MAX).map(|it| *it.0).collect();
+            feature.keys = frequent.iter().take(FREQUENT_KEYS_MAX).map(|entry| *entry.0).collect();
         }
-        for it in &mut self.numbers {
-            it.edges = edges(sample.iter().flat_map(|batch| numbers(batch, &it.at)));
+        for number in &mut self.numbers {
+            number.edges = edges(sample.iter().flat_map(|batch| numbers(batch, &number.at)));
         }
-        for it in &mut self.scores {
-            it.edges = edges(scores.iter().flat_map(|scores| &scores.values[it.at.start]).copied());
+        for output in &mut self.scores {
+            output.edges =
+                edges(scores.iter().flat_map(|scores| &scores.values[output.at.start]).copied());
         }
         self
     }
@@ -270,20 +274,21 @@ impl Profile {
     /// the lookups of the novel form, before the bins were known.
     pub(crate) fn with_counts(mut self, sample: Tally, mut novel: Tally, keys: &Tally) -> Self {
         self.rows = sample.rows;
-        for (it, &(keys, unseen)) in self.features.iter_mut().zip(&keys.lookups) {
-            it.unseen = Some(share(unseen, keys));
+        for (feature, &(keys, unseen)) in self.features.iter_mut().zip(&keys.lookups) {
+            feature.unseen = Some(share(unseen, keys));
         }
-        for it in self.scores.iter_mut().rev() {
-            it.novel_counts = novel.counts.pop().unwrap_or_default();
+        for output in self.scores.iter_mut().rev() {
+            output.novel_counts = novel.counts.pop().unwrap_or_default();
         }
         let all = self.features.iter_mut().chain(&mut self.numbers).chain(&mut self.scores);
-        all.zip(sample.counts).for_each(|(it, counts)| it.counts = counts);
+        all.zip(sample.counts).for_each(|(histogram, counts)| histogram.counts = counts);
         self
     }
 
     pub(crate) fn tally(&self) -> Tally {
-        let features = self.features.iter().map(|it| it.keys.len() + RARE_KEY_BINS);
-        let others = self.numbers.iter().chain(&self.scores).map(|it| it.edges.len() + 1);
+        let features = self.features.iter().map(|feature| feature.keys.len() + RARE_KEY_BINS);
+        let others =
+            self.numbers.iter().chain(&self.scores).map(|histogram| histogram.edges.len() + 1);
         let counts = features.chain(others).map(|bins| vec![0; bins + 1]).collect();
         Tally { rows: 0, counts, lookups: vec![(0, 0); self.features.len()] }
     }
@@ -298,30 +303,36 @@ impl Profile {
         tally.rows += predictions.rows as u64;
         tally.add_lookups(lookups);
         let mut all = tally.counts.iter_mut();
-        for (it, counts) in self.features.iter().zip(&mut all) {
+        for (feature, counts) in self.features.iter().zip(&mut all) {
             let missing = counts.len() - 1;
-            for keys in batches.iter().map(|batch| &batch.features[it.at.start]) {
+            for keys in batches.iter().map(|batch| &batch.features[feature.at.start]) {
                 counts[missing] +=
-                    keys.offsets.windows(2).filter(|it| it[0] == it[1]).count() as u64;
+                    keys.offsets.windows(2).filter(|bounds| bounds[0] == bounds[1]).count() as u64;
                 for &key in &keys.keys {
-                    let rare = || it.keys.len() + mix64(key) as usize % RARE_KEY_BINS;
-                    counts[it.keys.iter().position(|&it| it == key).unwrap_or_else(rare)] += 1;
+                    let rare = || feature.keys.len() + mix64(key) as usize % RARE_KEY_BINS;
+                    counts[feature
+                        .keys
+                        .iter()
+                        .position(|&frequent| frequent == key)
+                        .unwrap_or_else(rare)] += 1;
                 }
             }
         }
-        for (it, counts) in self.numbers.iter().zip(&mut all) {
-            let values = batches.iter().flat_map(|batch| numbers(batch, &it.at));
-            values.for_each(|x| counts[it.bin(x)] += 1);
+        for (number, counts) in self.numbers.iter().zip(&mut all) {
+            let values = batches.iter().flat_map(|batch| numbers(batch, &number.at));
+            values.for_each(|x| counts[number.bin(x)] += 1);
         }
-        for (it, counts) in self.scores.iter().zip(all) {
-            predictions.values[it.at.start].iter().for_each(|&x| counts[it.bin(x)] += 1);
+        for (output, counts) in self.scores.iter().zip(all) {
+            predictions.values[output.at.start].iter().for_each(|&x| counts[output.bin(x)] += 1);
         }
     }
 
     pub(crate) fn report(&self, tally: &Tally) -> Report {
         let lookups = tally.lookups.iter().copied().map(Some).chain(std::iter::repeat(None));
         let all = self.histograms().zip(&tally.counts).zip(lookups);
-        let drift = all.map(|((it, counts), keys)| it.drift(self.rows, counts, tally.rows, keys));
+        let drift = all.map(|((histogram, counts), keys)| {
+            histogram.drift(self.rows, counts, tally.rows, keys)
+        });
         let mut features = Vec::from_iter(drift);
         let scores = features.split_off(features.len().saturating_sub(self.scores.len()));
         Report { rows: tally.rows, features, scores }
@@ -355,7 +366,7 @@ impl Histogram {
         if !x.is_finite() {
             self.edges.len() + 1
         } else {
-            self.edges.iter().filter(|&&it| it < x).count()
+            self.edges.iter().filter(|&&edge| edge < x).count()
         }
     }
 
@@ -388,7 +399,10 @@ impl Histogram {
             keys,
             unseen_keys,
             unseen: lookups.map(|_| share(unseen_keys, keys)),
-            unseen_limit: self.unseen.filter(|_| keys > 0).map(|it| unseen_limit(it).min(1.0)),
+            unseen_limit: self
+                .unseen
+                .filter(|_| keys > 0)
+                .map(|unseen| unseen_limit(unseen).min(1.0)),
             drifted: false,
         };
         let excess = exceeds(drift.psi, drift.psi_limit)

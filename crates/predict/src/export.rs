@@ -129,7 +129,7 @@ pub async fn write(
             .await?;
     let tables = manifest.variables.iter().filter_map(|variable| {
         let Shape::Table(table) = &variable.spec.shape else { return None };
-        let written = written.iter().find(|it| it.name == variable.spec.name)?;
+        let written = written.iter().find(|candidate| candidate.name == variable.spec.name)?;
         let info = TableInfo {
             file: written.file.clone(),
             rows: written.rows,
@@ -275,10 +275,11 @@ impl Staged {
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;
             let counts = counts.get(&written.name);
-            let keep = |row: usize| counts.is_none_or(|it| it[row] >= self.options.min_count);
+            let keep =
+                |row: usize| counts.is_none_or(|counts| counts[row] >= self.options.min_count);
             let rows = table.convert(&path, self.options.rows, keep)?;
             self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;
-            self.features.tables.entry(written.name.clone()).and_modify(|it| it.rows = rows);
+            self.features.tables.entry(written.name.clone()).and_modify(|table| table.rows = rows);
         }
         self.features.row_type = self.options.rows;
         Ok(())

@@ -66,7 +66,8 @@ impl Feed {
         let mut feed = Self { inputs: Vec::new(), defaults, slots: Vec::new() };
         for Port { name, width, .. } in ports {
             let input = inputs.iter().find(|input| input.name == *name);
-            let plan = feed.plan(schema, tables, input.map_or(&Source::Argument, |it| &it.source));
+            let plan =
+                feed.plan(schema, tables, input.map_or(&Source::Argument, |input| &input.source));
             match plan.map_err(|problem| format!("the model's input {name:?} {problem}"))? {
                 (plan, filled) if filled == *width => feed.inputs.push((plan, filled)),
                 (_, filled) => {
@@ -89,7 +90,8 @@ impl Feed {
         const COMPUTED: &str = "is not a column of the data; pass IDs and numbers to the model and \
             its embedding modules unchanged, or run dense.onnx yourself";
         let find = |names: &[String]| -> Result<Vec<usize>, String> {
-            let index = |name: &String| schema.features().iter().position(|it| it.name == *name);
+            let index =
+                |name: &String| schema.features().iter().position(|feature| feature.name == *name);
             let index = |name| index(name).ok_or_else(|| format!("uses no feature {name:?}"));
             names.iter().map(index).collect()
         };
@@ -117,8 +119,9 @@ impl Feed {
         let mut lookups = Vec::new();
         let mut start = 0;
         for Part { table, features, pool, weighted, padding } in parts {
-            let features = find(features.as_ref().filter(|it| !it.is_empty()).ok_or(COMPUTED)?)?;
-            let found = tables.iter().position(|it| it.name == *table);
+            let features =
+                find(features.as_ref().filter(|names| !names.is_empty()).ok_or(COMPUTED)?)?;
+            let found = tables.iter().position(|candidate| candidate.name == *table);
             let table = found.ok_or_else(|| format!("uses no table {table:?}"))?;
             let mut add = |features, combine, rows: usize| {
                 lookups.push(Lookup { table, features, combine, padding: *padding, start });
@@ -152,7 +155,9 @@ impl Feed {
             Plan::Rows(lookups) => lookups.as_slice(),
             _ => &[],
         });
-        lookups.flat_map(|it| it.features.iter().map(|&feature| (feature, it.table))).collect()
+        lookups
+            .flat_map(|lookup| lookup.features.iter().map(|&feature| (feature, lookup.table)))
+            .collect()
     }
 
     /// Returns the first (feature, row) that has more keys than the network has positions for.
@@ -170,8 +175,9 @@ impl Feed {
         batches: &[&Encoded],
         counts: &mut [Lookups],
     ) -> Vec<Values> {
-        let rows = || batches.iter().flat_map(|&it| (0..it.rows()).map(move |row| (it, row)));
-        let count = batches.iter().map(|it| it.rows()).sum::<usize>();
+        let rows =
+            || batches.iter().flat_map(|&batch| (0..batch.rows()).map(move |row| (batch, row)));
+        let count = batches.iter().map(|batch| batch.rows()).sum::<usize>();
         let numbers = self.defaults.len();
         let mut scratch = Scratch::default();
         let values = |(plan, width): &(Plan, usize)| match plan {
@@ -181,7 +187,7 @@ impl Feed {
                     let table = &tables[lookup.table];
                     let out = &mut out[lookup.start..];
                     let slots = lookup.slots(batches);
-                    scratch.find(lookup, table, rows(), slots.map(|it| (it, *width)), counts);
+                    scratch.find(lookup, table, rows(), slots.map(|slots| (slots, *width)), counts);
                     if slots.is_some() {
                         scratch.read(table, out);
                     } else {
@@ -267,8 +273,8 @@ impl<'t> Scratch<'t> {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
                 let range = keys.offsets[row] as usize..keys.offsets[row + 1] as usize;
-                let range = range.take(slots.map_or(usize::MAX, |it| it.0)).enumerate();
-                for (slot, at) in range.filter(|it| !lookup.is_padding(keys.keys[it.1])) {
+                let range = range.take(slots.map_or(usize::MAX, |slots| slots.0)).enumerate();
+                for (slot, at) in range.filter(|entry| !lookup.is_padding(keys.keys[entry.1])) {
                     if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
                         self.weights.resize(self.found.len(), 1.0);
                         self.weights.push(weight);

@@ -111,10 +111,12 @@ impl Follower {
     /// # Errors
     /// Fails as [`Follower::poll`] does, or if there is no such checkpoint.
     pub async fn go_to(&mut self, version: &str) -> Result<Arc<Predictor>> {
-        if let Some(current) = self.current.as_ref().filter(|it| it.version() == version) {
+        if let Some(current) = self.current.as_ref().filter(|current| current.version() == version)
+        {
             return Ok(current.clone());
         }
-        let name = CheckpointName::new(version).map_err(|it| Error::model(version, it.problem))?;
+        let name =
+            CheckpointName::new(version).map_err(|error| Error::model(version, error.problem))?;
         let catalog = self.catalog()?;
         let manifest = catalog.manifest(&self.job, &name).await?;
         self.move_to(&catalog, manifest).await
@@ -126,7 +128,10 @@ impl Follower {
     /// Fails if the location cannot be read.
     pub async fn versions(&self) -> Result<Vec<String>> {
         let all = self.catalog()?.list(&self.job).await?.into_iter();
-        Ok(all.filter(|(_, manifest)| manifest.is_ok()).map(|it| it.0.to_string()).collect())
+        Ok(all
+            .filter(|(_, manifest)| manifest.is_ok())
+            .map(|checkpoint| checkpoint.0.to_string())
+            .collect())
     }
 
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
@@ -156,12 +161,14 @@ impl Follower {
             Some(current) if at + 1 == target.chain.len() => vec![current.clone(), target.clone()],
             _ => catalog.chain(target.clone()).await?.split_off(at),
         };
-        let layout = |it: &Variable| (it.id, it.spec.name.clone(), it.spec.shape.clone());
+        let layout = |variable: &Variable| {
+            (variable.id, variable.spec.name.clone(), variable.spec.shape.clone())
+        };
         let follows = chain.windows(2).all(|pair| {
             let old = &pair[0];
             let new = &pair[1];
             let starts =
-                new.files.iter().map(|file| Some(file.newer_than).filter(|&it| it != Lsn::ZERO));
+                new.files.iter().map(|file| Some(file.newer_than).filter(|&lsn| lsn != Lsn::ZERO));
             starts.eq(old.files.iter().map(|file| Some(file.lsn)))
                 && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
                 && GRAPH.text(&old.labels) == GRAPH.text(&new.labels)

@@ -165,7 +165,9 @@ impl Predictor {
         let b = other.schema();
         // Defaults are NaN here, and only the network sees them.
         let numbers = |schema: &Schema| {
-            Vec::from_iter(schema.numbers().iter().map(|it| Number { default: 0.0, ..it.clone() }))
+            Vec::from_iter(
+                schema.numbers().iter().map(|number| Number { default: 0.0, ..number.clone() }),
+            )
         };
         (a.features(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), &b.spec().missing, numbers(b), other.outputs())
@@ -203,7 +205,7 @@ impl Predictor {
     }
 
     fn select(&self, batch: &RecordBatch) -> Result<RecordBatch> {
-        Ok(select_columns(SOURCE, batch, self.columns().iter().map(|it| it.name.as_str()))?)
+        Ok(select_columns(SOURCE, batch, self.columns().iter().map(|column| column.name.as_str()))?)
     }
 
     fn encode_from(&self, batch: RecordBatch, first_row: u64) -> Result<Encoded> {
@@ -253,18 +255,23 @@ impl Predictor {
         let mut lookups = vec![(0, 0); self.schema().features().len()];
         let inputs = feed.values(&self.tables, batches, &mut lookups);
         let results =
-            self.network.run(rows, inputs, &graph.outputs).map_err(|it| self.blame(it))?;
-        let select = |it: &Output| {
+            self.network.run(rows, inputs, &graph.outputs).map_err(|error| self.blame(error))?;
+        let select = |output: &Output| {
             let all =
-                graph.outputs.iter().position(|name| *name == it.output).map(|at| &results[at]);
+                graph.outputs.iter().position(|name| *name == output.output).map(|at| &results[at]);
             let fits = |all: &&Vec<f32>| {
-                all.len().is_multiple_of(rows) && (it.start + it.width).max(1) <= all.len() / rows
+                all.len().is_multiple_of(rows)
+                    && (output.start + output.width).max(1) <= all.len() / rows
             };
             let all = all.filter(fits).ok_or_else(|| {
-                Error::model(format!("output {:?}", it.name), "does not have one row per sample")
+                Error::model(
+                    format!("output {:?}", output.name),
+                    "does not have one row per sample",
+                )
             })?;
-            let values = all.chunks(all.len() / rows).flat_map(|row| &row[it.start..][..it.width]);
-            Ok(values.map(|&x| if it.sigmoid { 1.0 / (1.0 + (-x).exp()) } else { x }).collect())
+            let values =
+                all.chunks(all.len() / rows).flat_map(|row| &row[output.start..][..output.width]);
+            Ok(values.map(|&x| if output.sigmoid { 1.0 / (1.0 + (-x).exp()) } else { x }).collect())
         };
         let values = self.outputs().iter().map(select).collect::<Result<_>>()?;
         let predictions = Predictions { rows, values };
@@ -331,8 +338,8 @@ fn compact(
             false => array.slice(rows.start, rows.len()),
         };
         match part.as_any_dictionary_opt() {
-            Some(it) if it.values().len() > CHUNK_ROWS => {
-                arrow_select::dictionary::garbage_collect_any_dictionary(it)
+            Some(dictionary) if dictionary.values().len() > CHUNK_ROWS => {
+                arrow_select::dictionary::garbage_collect_any_dictionary(dictionary)
             }
             _ => Ok(part),
         }

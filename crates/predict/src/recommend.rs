@@ -145,7 +145,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn open(&mut self, paths: &[String], inputs: &[&str], keep: &[&str]) -> Result<Unlabeled> {
         let data = Unlabeled::open(paths, self.model.schema(), self.file, inputs, keep)?;
-        let new = data.summary().warnings.iter().filter(|it| !self.warnings.contains(it));
+        let new = data.summary().warnings.iter().filter(|warning| !self.warnings.contains(warning));
         self.warnings.extend(Vec::from_iter(new.cloned()));
         self.files.extend(data.files().map(String::from));
         Ok(data)
@@ -172,21 +172,26 @@ impl Reader<'_> {
             (self.progress)(rows.chunk.rows.len() as u64);
             let mut is_new = Vec::new();
             for hash in hasher.hash(&rows)? {
-                let next = u32::try_from(positions.len()).map_err(|it| Error::model(id, it))?;
+                let next =
+                    u32::try_from(positions.len()).map_err(|error| Error::model(id, error))?;
                 missing += u64::from(hash.is_none());
-                is_new.push(hash.is_some_and(|it| *positions.entry(it).or_insert(next) == next));
+                is_new
+                    .push(hash.is_some_and(|hash| *positions.entry(hash).or_insert(next) == next));
             }
             if !is_new.contains(&true) {
                 continue;
             }
-            let numbers = rows.chunk.rows.iter().zip(&is_new).filter(|it| *it.1).map(|it| *it.0);
+            let numbers =
+                rows.chunk.rows.iter().zip(&is_new).filter(|pair| *pair.1).map(|pair| *pair.0);
             let numbers = numbers.collect();
             let mask = BooleanArray::from(is_new);
             let batch = filter_record_batch(&rows.chunk.batch, &mask).map_err(failed)?;
             let new = filter(&rows.kept[0], &mask).map_err(failed)?;
             // The dictionaries of all chunks together may not fit the type of their indices.
             ids.push(match new.as_any_dictionary_opt() {
-                Some(it) => take(it.values(), it.keys(), None).map_err(failed)?,
+                Some(dictionary) => {
+                    take(dictionary.values(), dictionary.keys(), None).map_err(failed)?
+                }
                 None => new,
             });
             let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
@@ -196,10 +201,12 @@ impl Reader<'_> {
         if missing > 0 {
             self.warnings.push(format!("skipped {missing} rows whose {name} ID is missing"));
         }
-        for it in self.model.report(&tally).features.iter().filter(|it| it.unseen_keys > 0) {
+        for feature in
+            self.model.report(&tally).features.iter().filter(|feature| feature.unseen_keys > 0)
+        {
             self.warnings.push(format!(
                 "among the {name}s, {} of {} keys of feature {:?} are unseen",
-                it.unseen_keys, it.keys, it.name
+                feature.unseen_keys, feature.keys, feature.name
             ));
         }
         let field = match data.kept()[0].data_type() {
@@ -213,7 +220,7 @@ impl Reader<'_> {
 
     fn pairs(&mut self, paths: &[String], sides: [&Entities; 2]) -> Result<Vec<(u32, u32)>> {
         let mut pairs = Vec::new();
-        let columns = sides.map(|it| it.field.name().as_str());
+        let columns = sides.map(|side| side.field.name().as_str());
         if paths.is_empty() {
             return Ok(pairs);
         }
@@ -250,7 +257,7 @@ impl IdHasher {
     fn new(model: &Predictor, id: &str) -> Result<Self> {
         let schema = model.schema();
         let raw = schema.features().iter().any(
-            |it| matches!(&it.source, Source::Column { column, hash: None, .. } if column == id),
+            |feature| matches!(&feature.source, Source::Column { column, hash: None, .. } if column == id),
         );
         let key = KeySpec { columns: Columns::One(id.into()), raw, ..KeySpec::default() };
         let missing = schema.spec().missing.clone();

@@ -23,7 +23,7 @@ fn failed(error: impl std::fmt::Display) -> Error {
 }
 
 fn find_library() -> PathBuf {
-    if let Some(path) = std::env::var_os("ORT_DYLIB_PATH").filter(|it| !it.is_empty()) {
+    if let Some(path) = std::env::var_os("ORT_DYLIB_PATH").filter(|path| !path.is_empty()) {
         return std::path::absolute(&path).unwrap_or_else(|_| path.into());
     }
     let beside = std::env::current_exe().ok().map(|program| program.with_file_name(LIBRARY));
@@ -81,7 +81,8 @@ impl Network {
         let idle = vec![session(&file)?];
         let port = |input: &ort::value::Outlet| {
             let shape = input.dtype().tensor_shape().and_then(|shape| shape.get(1..));
-            let fixed = |shape: &[i64]| shape.iter().map(|&it| usize::try_from(it).ok()).collect();
+            let fixed =
+                |shape: &[i64]| shape.iter().map(|&size| usize::try_from(size).ok()).collect();
             let sample: Vec<usize> = shape.and_then(fixed).ok_or_else(|| {
                 let problem = "only the first dimension, the batch, may vary in length";
                 Error::model(format!("ONNX input {:?}", input.name()), problem)

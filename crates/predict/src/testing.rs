@@ -110,7 +110,7 @@ impl TinyJob {
             initialized: vec![VariableId(3)],
             labels: BTreeMap::from(labels),
             sessions: Default::default(),
-            chain: base.map_or_else(Vec::new, |it| [it.chain, vec![it.checkpoint]].concat()),
+            chain: base.map_or_else(Vec::new, |base| [base.chain, vec![base.checkpoint]].concat()),
             files: vec![entry.expect("the file is written")],
             task_queue: None,
             consistency: Default::default(),
@@ -144,11 +144,12 @@ fn variables() -> Vec<Variable> {
 }
 
 fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> {
-    let described = |it: &Variable| {
-        let removed = rows.iter().filter(|row| row.0 == it.spec.name && row.2.is_nan()).count();
+    let described = |variable: &Variable| {
+        let removed =
+            rows.iter().filter(|row| row.0 == variable.spec.name && row.2.is_nan()).count();
         let table = v1::TableState { removed: removed as u64, ..Default::default() };
         let table = (removed > 0).then_some(table);
-        v1::SnapshotVariable { variable: Some(it.into()), steps: 1, table }
+        v1::SnapshotVariable { variable: Some(variable.into()), steps: 1, table }
     };
     let mut pieces = vec![Chunk::Metadata(v1::SnapshotMetadata {
         lsn: lsn.0,
@@ -204,7 +205,7 @@ pub fn graph() -> Graph {
         output: vec![ValueInfoProto::batch("output", &[1])],
     };
     let parts =
-        ["user", "tags"].map(|it| json!({"table": it, "features": [it], "pool": "feature"}));
+        ["user", "tags"].map(|name| json!({"table": name, "features": [name], "pool": "feature"}));
     let described = json!({
         "weights": ["weight"],
         "inputs": [{"name": "rows", "kind": "rows", "parts": parts}, {"name": "numbers", "kind": "numbers"}],

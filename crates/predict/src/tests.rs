@@ -26,9 +26,9 @@ const SAMPLES: &[Sample] = &[
 
 fn batch(samples: &[Sample]) -> RecordBatch {
     let mut tags = ListBuilder::new(StringBuilder::new());
-    samples.iter().for_each(|it| tags.append_value(it.1.iter().map(Some)));
-    let users = Arc::new(StringArray::from_iter(samples.iter().map(|it| it.0))) as ArrayRef;
-    let prices = Arc::new(Float64Array::from_iter(samples.iter().map(|it| it.2)));
+    samples.iter().for_each(|sample| tags.append_value(sample.1.iter().map(Some)));
+    let users = Arc::new(StringArray::from_iter(samples.iter().map(|sample| sample.0))) as ArrayRef;
+    let prices = Arc::new(Float64Array::from_iter(samples.iter().map(|sample| sample.2)));
     RecordBatch::try_from_iter([
         ("price", prices as _),
         ("tags", Arc::new(tags.finish()) as _),
@@ -78,7 +78,7 @@ impl Fixture {
     fn data(&self, rows: impl Iterator<Item = (String, Option<f64>)>) -> Options {
         let mut text = String::from("user,tags,price\n");
         for (user, price) in rows {
-            writeln!(text, "{user},a,{}", price.map(|it| it.to_string()).unwrap_or_default())
+            writeln!(text, "{user},a,{}", price.map(|price| price.to_string()).unwrap_or_default())
                 .unwrap();
         }
         fs::write(self.path("data.csv"), text).unwrap();
@@ -115,7 +115,9 @@ async fn export_scores_nulls_lists_and_unseen_keys() {
         let twice = model.run_and_count(&[&encoded, &encoded], &mut tally).unwrap();
         assert_eq!(twice.values[0], [scores(&model), scores(&model)].concat());
         let features = model.report(&tally).features;
-        let found = Vec::from_iter(features.iter().map(|it| (it.unseen_keys, it.missing, it.psi)));
+        let found = Vec::from_iter(
+            features.iter().map(|feature| (feature.unseen_keys, feature.missing, feature.psi)),
+        );
         assert_eq!(found, [(2, 0.25, None), (2, 0.25, None), (0, 0.25, None)]);
     }
 }
@@ -200,7 +202,7 @@ async fn damaged_export_is_refused_by_file_name() {
 #[tokio::test]
 async fn rare_rows_are_dropped_and_count_as_unseen() {
     let fixture = Fixture::new().await;
-    let users = ["ada", "ada", "alan", "9007199254740993"].map(|it| (it.into(), Some(1.0)));
+    let users = ["ada", "ada", "alan", "9007199254740993"].map(|user| (user.into(), Some(1.0)));
     let options = Options { min_count: 2, ..fixture.data(users.into_iter()) };
     let (model, summary) = fixture.export("model", options).await.unwrap();
     assert_eq!((summary.rows, summary.dropped_rows, summary.profile_rows), (2, 3, 4));
@@ -257,7 +259,7 @@ async fn follower_skips_a_damaged_increment_and_its_dependents() {
     let damaged = fixture.job.save(&[("user", "ada", 9.0)], 0.1, true).await;
     fixture.job.save(&[("user", "alan", 9.0)], 0.1, true).await;
     let directory = fixture.path("checkpoints").join(JOB).join(&damaged);
-    let shard = names(&directory).into_iter().find(|it| it.ends_with(".safetensors")).unwrap();
+    let shard = names(&directory).into_iter().find(|name| name.ends_with(".safetensors")).unwrap();
     let mut bytes = fs::read(directory.join(&shard)).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(directory.join(&shard), bytes).unwrap();
@@ -283,7 +285,7 @@ fn traffic(seed: u64, rows: u64) -> impl Iterator<Item = (String, Option<f64>)> 
         (
             ["ada", "alan"]
                 .get(rank as usize - 1)
-                .map_or_else(|| rank.to_string(), |&it| it.into()),
+                .map_or_else(|| rank.to_string(), |&name| name.into()),
             price,
         )
     })
@@ -292,16 +294,16 @@ fn traffic(seed: u64, rows: u64) -> impl Iterator<Item = (String, Option<f64>)> 
 #[tokio::test]
 async fn only_shifted_features_are_reported() {
     let mut fixture = Fixture::new().await;
-    let mut users = Vec::from_iter(traffic(0, 3000).map(|it| it.0));
+    let mut users = Vec::from_iter(traffic(0, 3000).map(|row| row.0));
     users.sort();
     users.dedup();
     fixture
         .job
-        .save(&Vec::from_iter(users.iter().map(|it| ("user", &**it, 0.1))), 0.1, false)
+        .save(&Vec::from_iter(users.iter().map(|user| ("user", &**user, 0.1))), 0.1, false)
         .await;
     let (model, _) = fixture.export("model", fixture.data(traffic(0, 3000))).await.unwrap();
     let report = |rows: Vec<(String, Option<f64>)>| -> Report {
-        let samples = Vec::from_iter(rows.iter().map(|it| (Some(&*it.0), &["a"][..], it.1)));
+        let samples = Vec::from_iter(rows.iter().map(|row| (Some(&*row.0), &["a"][..], row.1)));
         let mut tally = model.tally();
         model.run_and_count(&[&model.encode(&batch(&samples)).unwrap()], &mut tally).unwrap();
         model.report(&tally)
@@ -311,14 +313,15 @@ async fn only_shifted_features_are_reported() {
     }
     type Shift = fn((String, Option<f64>)) -> (String, Option<f64>);
     let shifts: [(Shift, &str, &str); 4] = [
-        (|(user, price)| (user, price.map(|it| it + 0.5)), "price", "PSI"),
-        (|(user, price)| (user, price.map(|it| it * 100.0)), "price", "PSI"),
-        (|(user, price)| (user, price.filter(|&it| it > 0.0)), "price", "missing"),
+        (|(user, price)| (user, price.map(|price| price + 0.5)), "price", "PSI"),
+        (|(user, price)| (user, price.map(|price| price * 100.0)), "price", "PSI"),
+        (|(user, price)| (user, price.filter(|&price| price > 0.0)), "price", "missing"),
         (|(user, price)| (format!("u{user}"), price), "user", "100.0% of its keys are unseen"),
     ];
     for (shift, name, cause) in shifts {
         let report = report(traffic(50, 2000).map(shift).collect());
-        let drifted = report.features.iter().filter(|it| it.drifted).map(|it| &it.name);
+        let drifted =
+            report.features.iter().filter(|feature| feature.drifted).map(|feature| &feature.name);
         assert_eq!(Vec::from_iter(drifted), [name]);
         assert!(report.alerts()[0].contains(cause), "{:?}", report.alerts());
     }

@@ -29,7 +29,7 @@ pub(crate) async fn serve(listener: TcpListener, orders: mpsc::Sender<Order>) {
             let orders = orders.clone();
             async move {
                 Ok::<_, Infallible>(
-                    execute(command, orders).await.unwrap_or_else(|it| error_reply(&it)),
+                    execute(command, orders).await.unwrap_or_else(|error| error_reply(&error)),
                 )
             }
         });

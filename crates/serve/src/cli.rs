@@ -108,7 +108,9 @@ async fn follow(
     let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
     let mut versions = Versions::new(server.clone(), follower, base.clone());
     match (&config.pin, base) {
-        (Some(pin), _) => versions.pin(pin).await.map_err(|it| anyhow!("--pin: {}", it.message))?,
+        (Some(pin), _) => {
+            versions.pin(pin).await.map_err(|error| anyhow!("--pin: {}", error.message))?;
+        }
         (None, Some(base)) => server.publish(base),
         (None, None) => info!(job, uri, "waiting for a checkpoint"),
     }

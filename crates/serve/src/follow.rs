@@ -90,15 +90,18 @@ impl Versions {
             Command::RollBack => {
                 let current = current?;
                 let versions = self.list().await?;
-                let previous = versions.iter().rfind(|it| **it < current).ok_or_else(|| {
-                    conflict(format!("there is no checkpoint before {}", quote(&current)))
-                })?;
+                let previous =
+                    versions.iter().rfind(|version| **version < current).ok_or_else(|| {
+                        conflict(format!("there is no checkpoint before {}", quote(&current)))
+                    })?;
                 self.pin(previous).await?;
             }
             Command::Unpin => {
                 self.pinned = false;
                 info!("unpinned");
-                let is_other = |it: &Arc<Predictor>| current.ok().as_deref() != Some(it.version());
+                let is_other = |predictor: &Arc<Predictor>| {
+                    current.ok().as_deref() != Some(predictor.version())
+                };
                 if let Some(predictor) = self.followed.clone().filter(is_other) {
                     self.server.publish(predictor);
                 }
@@ -116,7 +119,7 @@ impl Versions {
     async fn list(&mut self) -> Result<Vec<String>> {
         let versions = self.follower.versions().await;
         let mut versions =
-            versions.map_err(|it| Error::new(StatusCode::BAD_GATEWAY, it.to_string()))?;
+            versions.map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
         versions.extend(self.base.as_ref().map(|base| base.version().to_owned()));
         // The names of checkpoints sort by time.
         versions.sort();
@@ -142,13 +145,13 @@ impl Versions {
     async fn load(&mut self, version: &str) -> Result<Arc<Predictor>> {
         let name = quote(version);
         let versions = self.list().await?;
-        if !versions.iter().any(|it| it == version) {
+        if !versions.iter().any(|known| known == version) {
             let newest = versions[versions.len().saturating_sub(10)..].join(", ");
             return Err(Error::not_found(format!("there is no version {name} among [{newest}]")));
         }
         let loaded = self.follower.go_to(version).await;
         let predictor =
-            loaded.map_err(|it| conflict(format!("cannot load version {name}: {it}")))?;
+            loaded.map_err(|error| conflict(format!("cannot load version {name}: {error}")))?;
         Ok(self.followed.insert(predictor).clone())
     }
 }

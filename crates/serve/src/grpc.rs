@@ -48,7 +48,9 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
             result
         }
         // The other requests are empty, or name a model.
-        method => receive(server, body).await.and_then(|it| describe(server, method, &it)),
+        method => {
+            receive(server, body).await.and_then(|message| describe(server, method, &message))
+        }
     };
     match result {
         Ok(response) => response.map(|body| {
@@ -177,13 +179,14 @@ fn inputs(model: &Arc<Model>, request: &ModelInferRequest, rows_max: usize) -> R
             let mut shape = Shape::default();
             tensor.shape.iter().for_each(|dimension| shape.push(*dimension));
             // The raw contents belong to the inputs that have no other contents, in order.
-            let contents = tensor.contents.as_ref().filter(|it| **it != Contents::default());
+            let contents =
+                tensor.contents.as_ref().filter(|contents| **contents != Contents::default());
             let data = match contents {
                 Some(contents) => typed(&mut builder, datatype, contents)?,
                 None => builder.raw(datatype, raw.next().map_or(&[], |bytes| bytes))?,
             };
             let content_type = tensor.parameters.get("content_type");
-            let content_type = content_type.map_or("", |it| &it.string_param);
+            let content_type = content_type.map_or("", |parameter| &parameter.string_param);
             builder.add(&tensor.name, datatype, shape, content_type, data)
         };
         add().map_err(|error| error.in_input(&tensor.name))?;
@@ -194,7 +197,7 @@ fn inputs(model: &Arc<Model>, request: &ModelInferRequest, rows_max: usize) -> R
     }
 }
 
-fn typed(builder: &mut Builder, datatype: Datatype, it: &Contents) -> Result<Data> {
+fn typed(builder: &mut Builder, datatype: Datatype, contents: &Contents) -> Result<Data> {
     fn numbers<T: Copy + Into<W>, W>(
         builder: &mut Builder,
         values: &[T],
@@ -203,14 +206,14 @@ fn typed(builder: &mut Builder, datatype: Datatype, it: &Contents) -> Result<Dat
         builder.elements(values.iter().map(|value| element((*value).into())))
     }
     Ok(match datatype {
-        Datatype::Bool => numbers(builder, &it.bool_contents, Element::Bool),
-        Datatype::Int(8) => numbers(builder, &it.int64_contents, Element::Int),
-        Datatype::Int(_) => numbers(builder, &it.int_contents, Element::Int),
-        Datatype::Unsigned(8) => numbers(builder, &it.uint64_contents, Element::Unsigned),
-        Datatype::Unsigned(_) => numbers(builder, &it.uint_contents, Element::Unsigned),
-        Datatype::Float(8) => numbers(builder, &it.fp64_contents, Element::Float),
-        Datatype::Float(4) => numbers(builder, &it.fp32_contents, Element::Float),
-        Datatype::Bytes => builder.texts(it.bytes_contents.iter().map(|bytes| &bytes[..])),
+        Datatype::Bool => numbers(builder, &contents.bool_contents, Element::Bool),
+        Datatype::Int(8) => numbers(builder, &contents.int64_contents, Element::Int),
+        Datatype::Int(_) => numbers(builder, &contents.int_contents, Element::Int),
+        Datatype::Unsigned(8) => numbers(builder, &contents.uint64_contents, Element::Unsigned),
+        Datatype::Unsigned(_) => numbers(builder, &contents.uint_contents, Element::Unsigned),
+        Datatype::Float(8) => numbers(builder, &contents.fp64_contents, Element::Float),
+        Datatype::Float(4) => numbers(builder, &contents.fp32_contents, Element::Float),
+        Datatype::Bytes => builder.texts(contents.bytes_contents.iter().map(|bytes| &bytes[..])),
         Datatype::Float(_) | Datatype::Bfloat16 => {
             return Err(Error::invalid("16-bit floats must be sent in raw_input_contents"));
         }

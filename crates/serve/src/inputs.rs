@@ -194,7 +194,9 @@ impl Builder {
             let first = self.inputs.offsets.len();
             self.inputs.offsets.push(data.elements.start);
             for element in self.inputs.elements.split_off(data.elements.start) {
-                self.inputs.elements.extend(Some(element).filter(|it| *it != Element::Null));
+                self.inputs
+                    .elements
+                    .extend(Some(element).filter(|element| *element != Element::Null));
                 self.inputs.offsets.push(self.inputs.elements.len());
             }
             data.offsets = Some(first..first);
@@ -203,7 +205,9 @@ impl Builder {
             parser.array(|parser| self.json_element(parser))?;
         } else {
             self.json_element(parser)?;
-            self.inputs.elements.pop_if(|it| data.offsets.is_some() && *it == Element::Null);
+            self.inputs
+                .elements
+                .pop_if(|element| data.offsets.is_some() && *element == Element::Null);
         }
         data.elements.end = self.inputs.elements.len();
         if let Some(offsets) = &mut data.offsets {
@@ -241,7 +245,8 @@ impl Builder {
             parser.end()?;
         }
         let elements = &self.inputs.elements[data.elements.clone()];
-        let has_floats = elements.iter().any(|it| matches!(it, Element::Float(x) if !x.is_nan()));
+        let has_floats =
+            elements.iter().any(|element| matches!(element, Element::Float(x) if !x.is_nan()));
         Ok((if has_floats { Datatype::Float(8) } else { Datatype::Bytes }, data))
     }
 
@@ -309,17 +314,21 @@ impl Builder {
             return match rows.checked_mul(width) == Some(count) {
                 true => Ok((rows, Layout::Fixed(width))),
                 // Every row is a null list.
-                false if count == rows && elements.iter().all(|it| *it == Element::Null) => {
+                false
+                    if count == rows
+                        && elements.iter().all(|element| *element == Element::Null) =>
+                {
                     Ok((rows, Layout::Fixed(0)))
                 }
                 false => mismatch(format!("{count} elements")),
             };
         };
-        let lengths = self.inputs.offsets[offsets.clone()].windows(2).map(|it| it[1] - it[0]);
+        let lengths =
+            self.inputs.offsets[offsets.clone()].windows(2).map(|bounds| bounds[1] - bounds[0]);
         if lengths.len() != rows {
             return mismatch(format!("{} rows", lengths.len()));
         }
-        match width.and_then(|width| lengths.clone().find(|it| ![0, width].contains(it))) {
+        match width.and_then(|width| lengths.clone().find(|length| ![0, width].contains(length))) {
             Some(length) => mismatch(format!(
                 "a row of {length} elements; for lists of different lengths, use the shape [{rows}]"
             )),
@@ -333,8 +342,8 @@ impl Builder {
         let model = inputs.model.clone();
         let columns = model.predictor.columns();
         let absent =
-            columns.iter().zip(&tensors).filter(|it| it.1[Role::Values as usize].is_none());
-        let absent = Vec::from_iter(absent.map(|it| quote(&it.0.name)));
+            columns.iter().zip(&tensors).filter(|input| input.1[Role::Values as usize].is_none());
+        let absent = Vec::from_iter(absent.map(|input| quote(&input.0.name)));
         if !absent.is_empty() {
             return Err(missing_inputs(&absent, &unused));
         }
@@ -359,9 +368,10 @@ impl Builder {
                 return Err(Error::invalid(message).in_input(name));
             }
             inputs.rows = rows;
-            let weights = weights.map(|it| weights_of(&inputs, column.kind, &values, &it));
             let weights =
-                weights.transpose().map_err(|it| it.in_input(&format!("{name}{WEIGHTS}")))?;
+                weights.map(|weights| weights_of(&inputs, column.kind, &values, &weights));
+            let weights =
+                weights.transpose().map_err(|error| error.in_input(&format!("{name}{WEIGHTS}")))?;
             let has_several = (0..rows).any(|row| inputs.row(&values, row).len() > 1);
             let is_list = match column.kind {
                 ColumnKind::Number if has_several => {
@@ -370,7 +380,7 @@ impl Builder {
                 ColumnKind::Numbers(_) => {
                     // A lone null stands for the whole list.
                     let elements = &inputs.elements[values.elements.clone()];
-                    if !has_several && elements.iter().all(|it| *it == Element::Null) {
+                    if !has_several && elements.iter().all(|element| *element == Element::Null) {
                         values.layout = Layout::Fixed(0);
                     }
                     true

@@ -60,7 +60,9 @@ pub(crate) async fn serve(
     let slots = Arc::new(Semaphore::new(server.config.connections_max));
     let next = async || (slots.clone().acquire_owned().await, accept(&listener).await);
     while let Some((slot, stream)) = stopping.run_until_cancelled(next()).await {
-        let Some(thread) = threads.iter().min_by_key(|it| it.connections.len()) else { break };
+        let Some(thread) = threads.iter().min_by_key(|thread| thread.connections.len()) else {
+            break;
+        };
         let batcher = thread.batcher.clone();
         let tls = tls.clone();
         let stream = stream.into_std();
@@ -161,7 +163,7 @@ async fn respond(
     let (head, body) = request.into_parts();
     let content_type = head.headers.get(header::CONTENT_TYPE);
     let response =
-        match content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        match content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
             true => grpc::handle(&connection.batcher, head, body).await,
             false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
         };

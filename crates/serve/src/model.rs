@@ -38,7 +38,9 @@ impl Model {
             [(LENGTHS, Role::Lengths), (WEIGHTS, Role::Weights), ("", Role::Values)]
         {
             let columns = predictor.columns().iter().enumerate();
-            inputs.extend(columns.map(|(at, it)| (format!("{}{suffix}", it.name), (at, role))));
+            inputs.extend(
+                columns.map(|(at, column)| (format!("{}{suffix}", column.name), (at, role))),
+            );
         }
         let version_header = HeaderValue::from_str(predictor.version())
             .unwrap_or_else(|_| HeaderValue::from_static(""));
@@ -93,7 +95,9 @@ impl Model {
             versions: vec![self.version().into()],
             platform: "downpour".into(),
             inputs: inputs.collect(),
-            outputs: outputs.map(|it| tensor(&it.name, "FP32", &[-1, it.width as i64])).collect(),
+            outputs: outputs
+                .map(|output| tensor(&output.name, "FP32", &[-1, output.width as i64]))
+                .collect(),
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
     let server = &batcher.server;
     let route = ModelRoute::parse(head.uri.path());
     if let Some(route) =
-        route.as_ref().filter(|it| it.action == "infer" && head.method == Method::POST)
+        route.as_ref().filter(|route| route.action == "infer" && head.method == Method::POST)
     {
         let call = Call::start("http", "POST /v2/models/{model}/infer", &head);
         let result = infer(batcher, route, &head, body, &call).await;
@@ -50,7 +50,8 @@ impl<'a> ModelRoute<'a> {
         let segment = |path: &'a str| path.split_once('/').unwrap_or((path, ""));
         let (name, rest) = segment(path.strip_prefix("/v2/models/")?);
         let (version, action) = rest.strip_prefix("versions/").map_or(("", rest), segment);
-        let [name, version] = [name, version].map(|it| percent_decode_str(it).decode_utf8_lossy());
+        let [name, version] =
+            [name, version].map(|segment| percent_decode_str(segment).decode_utf8_lossy());
         Some(Self { name, version, action })
     }
 }
@@ -76,8 +77,10 @@ async fn describe(
     let path = head.uri.path().trim_end_matches('/');
     let response = match (path, route) {
         ("/v2", _) => {
-            let it = Server::metadata();
-            ok(json!({"name": it.name, "version": it.version, "extensions": it.extensions}))
+            let metadata = Server::metadata();
+            ok(
+                json!({"name": metadata.name, "version": metadata.version, "extensions": metadata.extensions}),
+            )
         }
         ("/v2/health/live", _) => ok(json!({"live": true})),
         ("/v2/health/ready", _) => {
@@ -98,16 +101,15 @@ async fn describe(
             readiness(ready, json!({"name": name, "ready": ready}))
         }
         (_, Some(ModelRoute { action: "", name, version })) => {
-            let it = server.model(&name, &version)?.metadata();
-            let tensors =
-                |tensors: &[TensorMetadata]| {
-                    Vec::from_iter(tensors.iter().map(
-                        |it| json!({"name": it.name, "datatype": it.datatype, "shape": it.shape}),
+            let metadata = server.model(&name, &version)?.metadata();
+            let tensors = |tensors: &[TensorMetadata]| {
+                Vec::from_iter(tensors.iter().map(
+                        |tensor| json!({"name": tensor.name, "datatype": tensor.datatype, "shape": tensor.shape}),
                     ))
-                };
+            };
             ok(json!({
-                "name": it.name, "versions": it.versions, "platform": it.platform,
-                "inputs": tensors(&it.inputs), "outputs": tensors(&it.outputs),
+                "name": metadata.name, "versions": metadata.versions, "platform": metadata.platform,
+                "inputs": tensors(&metadata.inputs), "outputs": tensors(&metadata.outputs),
             }))
         }
         (_, Some(ModelRoute { action: "drift", name, version })) => {
@@ -181,7 +183,7 @@ fn decode(
     body: &[u8],
     rows_max: usize,
 ) -> Result<(Inputs, Wanted)> {
-    if head.headers.get(header::CONTENT_ENCODING).is_some_and(|it| it != "identity") {
+    if head.headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         let message = "compressed requests are not supported; turn off the client's compression";
         return Err(Error::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
@@ -200,17 +202,17 @@ fn decode(
         "inputs" => parser.array(|parser| input(parser, &mut builder, &mut binary)),
         "id" => parser.string().map(|id| wanted.id = Some(id.into())),
         "parameters" => {
-            flag(parser, "binary_data_output").map(|it| wanted.binary = it == Some(true))
+            flag(parser, "binary_data_output").map(|value| wanted.binary = value == Some(true))
         }
         "outputs" => parser.array(|parser| {
             let mut name = Cow::from("");
             let mut binary = None;
             parser.object(|parser, key| match key {
-                "name" => parser.string().map(|it| name = it),
-                "parameters" => flag(parser, "binary_data").map(|it| binary = it),
+                "name" => parser.string().map(|value| name = value),
+                "parameters" => flag(parser, "binary_data").map(|value| binary = value),
                 _ => parser.skip(),
             })?;
-            let output = model.output(&name, wanted.outputs.iter().map(|it| it.0))?;
+            let output = model.output(&name, wanted.outputs.iter().map(|output| output.0))?;
             wanted.outputs.push((output, binary));
             Ok(())
         }),
@@ -261,16 +263,18 @@ fn input(parser: &mut Parser, builder: &mut Builder, binary: &mut &[u8]) -> Resu
     let start = parser.clone();
     let mut fields = Fields::default();
     let parsed = parser.object(|parser, key| match key {
-        "name" => parser.string().map(|it| fields.name = Some(it)),
-        "datatype" => parser.string().map(|it| fields.datatype = Some(it)),
+        "name" => parser.string().map(|name| fields.name = Some(name)),
+        "datatype" => parser.string().map(|datatype| fields.datatype = Some(datatype)),
         "shape" => {
             let shape = fields.shape.insert(Shape::default());
-            parser.array(|parser| parser.integer().map(|it| shape.push(it)))
+            parser.array(|parser| parser.integer().map(|size| shape.push(size)))
         }
-        "data" => builder.json(parser).map(|it| fields.data = Some(it)),
+        "data" => builder.json(parser).map(|data| fields.data = Some(data)),
         "parameters" => parser.object(|parser, key| match key {
-            "binary_data_size" => parser.integer().map(|it| fields.binary_size = Some(it)),
-            "content_type" => parser.string().map(|it| fields.content_type = it),
+            "binary_data_size" => parser.integer().map(|size| fields.binary_size = Some(size)),
+            "content_type" => {
+                parser.string().map(|content_type| fields.content_type = content_type)
+            }
             _ => parser.skip(),
         }),
         _ => parser.skip(),
@@ -278,7 +282,7 @@ fn input(parser: &mut Parser, builder: &mut Builder, binary: &mut &[u8]) -> Resu
     parsed.and_then(|()| add(&fields, builder, binary)).map_err(|error| {
         // The name may come after the fault.
         _ = start.clone().object(|parser, key| match key {
-            "name" => parser.string().map(|it| fields.name = Some(it)),
+            "name" => parser.string().map(|name| fields.name = Some(name)),
             _ => parser.skip(),
         });
         match &fields.name {

@@ -37,7 +37,7 @@ pub(crate) async fn read(server: &Server, mut body: Incoming) -> (Bytes, Result<
             && let Some(frame) = body.frame().await
         {
             let frame =
-                frame.map_err(|it| Error::invalid(format!("cannot read the body: {it}")))?;
+                frame.map_err(|error| Error::invalid(format!("cannot read the body: {error}")))?;
             let Ok(chunk) = frame.into_data() else { continue };
             if first.is_empty() {
                 first = chunk;

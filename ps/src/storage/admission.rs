@@ -83,7 +83,8 @@ impl Counters {
     /// Returns the count of `key`, which is 0 if it is unknown or was forgotten.
     pub(crate) fn get(&self, key: u64) -> u8 {
         let hash = Self::hash(key);
-        let entry = |one: &Generation| Some(one.entries[one.position(hash)?]).filter(|&it| it != 0);
+        let entry =
+            |one: &Generation| Some(one.entries[one.position(hash)?]).filter(|&entry| entry != 0);
         self.generations.iter().rev().find_map(entry).map_or(0, |entry| entry as u8)
     }
 

@@ -191,8 +191,11 @@ struct SharedTerms(Option<Tensor>);
 
 impl SharedTerms {
     fn new(inputs: &Inputs, device: tch::Device) -> Self {
-        let mask: Vec<f32> =
-            inputs.objectives.iter().map(|&it| f32::from(it == Objective::Binary)).collect();
+        let mask: Vec<f32> = inputs
+            .objectives
+            .iter()
+            .map(|&objective| f32::from(objective == Objective::Binary))
+            .collect();
         let is_mixed = mask.contains(&0.0) && mask.contains(&1.0);
         Self(is_mixed.then(|| Tensor::from_slice(&mask).to_device(device)))
     }

@@ -84,7 +84,8 @@ impl Case {
     /// case's cluster, if there is one.
     pub(crate) fn command(&self, line: &str) -> Command {
         let dir = self.dir.path().display().to_string();
-        let words: Vec<_> = line.split_whitespace().map(|it| it.replace("$PWD", &dir)).collect();
+        let words: Vec<_> =
+            line.split_whitespace().map(|word| word.replace("$PWD", &dir)).collect();
         let program = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name(&words[0]);
         let mut command = Command::new(program);
         command.args(&words[1..]).current_dir(&dir).stdin(Stdio::null());
@@ -100,7 +101,8 @@ impl Case {
     /// Runs a command line, whatever its exit status.
     pub(crate) fn run(&self, line: &str) -> Finished {
         let Output { status, stdout, stderr } = self.command(line).output().expect(line);
-        let [stdout, stderr] = [stdout, stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+        let [stdout, stderr] =
+            [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Finished { status: status.code(), stdout, stderr }
     }
 

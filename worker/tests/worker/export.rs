@@ -145,8 +145,10 @@ fn assert_predicts(export: &str, data: &str, outputs: &[f32], logits: &[bool]) {
     let mut predictions = Vec::new();
     for batch in Batches::new(files, encoder, tasks, options) {
         let scored = model.run(&[&batch.unwrap()]).unwrap();
-        let shown = || model.outputs().iter().zip(&scored.values).filter(|(it, _)| !it.optional);
-        predictions.extend((0..scored.rows).flat_map(|row| shown().map(move |(_, it)| it[row])));
+        let shown =
+            || model.outputs().iter().zip(&scored.values).filter(|(output, _)| !output.optional);
+        predictions
+            .extend((0..scored.rows).flat_map(|row| shown().map(move |(_, values)| values[row])));
     }
     assert_close(export, &predictions, &probabilities(outputs, logits));
 }

@@ -61,8 +61,8 @@ fn loss_applies_masks_and_sample_class_and_label_weights() {
     let expected = a + mean(1, 1, &|outputs, labels| (outputs - labels).square()) * 0.1;
     let loss = models::loss(&outputs, &step).unwrap();
     assert!(loss.allclose(&expected, 1e-5, 0.0, false), "{loss} {expected}");
-    let [ours, theirs] =
-        [loss, expected].map(|it| Tensor::run_backward(&[it], &[&outputs], false, false).remove(0));
+    let [ours, theirs] = [loss, expected]
+        .map(|loss| Tensor::run_backward(&[loss], &[&outputs], false, false).remove(0));
     assert!(ours.allclose(&theirs, 1e-5, 1e-7, false), "{ours} {theirs}");
     assert!(models::loss(&outputs.narrow(1, 0, 1), &step).is_err(), "no broadcasting");
 }

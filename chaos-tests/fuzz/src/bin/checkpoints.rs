@@ -74,7 +74,7 @@ fn train(header: &ShardHeader, state: ShardState) {
     let mut shard =
         Shard::restored(job::server(1), ShardId(0), job::LOG_BYTES_MAX, Arc::new(view), state);
     let keys = job::raw_keys([3, 4]);
-    let session = header.sessions.first().map_or(1, |it| it.session);
+    let session = header.sessions.first().map_or(1, |entry| entry.session);
     for variable in header.variables() {
         _ = shard.state().pull_rows(&[(variable.id, Keys::trusted(&keys))], &mut BytesMut::new());
         _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX));

@@ -148,7 +148,7 @@ impl Cluster {
             }
             Request::Grow(count) => self.grow(count.into()).await?,
             Request::Promote(id) => {
-                let epoch = SERVER.epoch(JobId(id)).filter(|it| *it < Lsn::EPOCH_MAX)?;
+                let epoch = SERVER.epoch(JobId(id)).filter(|epoch| *epoch < Lsn::EPOCH_MAX)?;
                 SERVER.on_view(job::view(id, job::route(epoch.0 + 1, &[1]), &self.view)?);
             }
             Request::View(view) => {
@@ -214,7 +214,7 @@ fn pull(job: u64, epoch: u64, keys: Bytes) -> Bytes {
 
 fn seeds() -> Vec<Vec<u8>> {
     let script = |model: usize, headroom, requests: Vec<Request>| {
-        let steps = requests.into_iter().map(|it| Step { request: Some(it) }).collect();
+        let steps = requests.into_iter().map(|request| Step { request: Some(request) }).collect();
         Script { steps, model: model as u32, headroom }.encode_to_vec()
     };
     let mut seeds = vec![script(0, 0, coordinator_requests()), script(2, 0, growth())];

@@ -75,7 +75,7 @@ fn compare(path: &str, content: &[u8], schema: &Schema) {
     let text = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
     if let (Ok(whole), false) = (whole, matches!(text, [b'\n' | b'\r', ..])) {
         let split = split.expect("a file that is valid as a whole can be split");
-        let labels = |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|it| it.to_bits()));
+        let labels = |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|label| label.to_bits()));
         assert_eq!((&whole.features, labels(&whole)), (&split.features, labels(&split)));
     }
 }

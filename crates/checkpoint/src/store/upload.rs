@@ -395,7 +395,7 @@ mod tests {
             let mut upload = store.upload("job/file", 2 * STEPS * STEP).await.unwrap();
             for step in 0..STEPS {
                 upload.write(extents(step)).await.unwrap();
-                assert!(!matches!(&upload.target, Target::Parts(it) if it.filling.len() > 3));
+                assert!(!matches!(&upload.target, Target::Parts(parts) if parts.filling.len() > 3));
             }
             assert!(!store.exists("job/file").await.unwrap());
             let stored = upload.finish().await.unwrap();

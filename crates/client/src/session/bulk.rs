@@ -73,7 +73,8 @@ impl Session {
     pub async fn count_rows(&self, table: &Variable) -> Result<RowCount, Error> {
         let storage = table.spec.storage();
         let shards = self.state().view.spec.shards;
-        let budget = table.spec.row_layout().and_then(|it| storage.shard_rows_max(it, shards));
+        let budget =
+            table.spec.row_layout().and_then(|layout| storage.shard_rows_max(layout, shards));
         let mut scan = Scan { count: Some(storage.into()), ..self.scan(table.id) };
         let mut total = RowCount::default();
         let mut expired = 0;

@@ -151,7 +151,9 @@ fn check_memory(
     (view, reports): (&JobView, &[v1::ShardReport]),
     loads: &[v1::NodeStatus],
 ) -> Result<(), Error> {
-    let row_bytes = |it: &Variable| it.spec.row_layout().map_or(1.0, |it| it.row_bytes() as f64);
+    let row_bytes = |variable: &Variable| {
+        variable.spec.row_layout().map_or(1.0, |layout| layout.row_bytes() as f64)
+    };
     let growth =
         changes.iter().map(|(old, new)| row_bytes(new) / row_bytes(old) - 1.0).fold(0.0, f64::max);
     for v1::NodeStatus { server, load } in loads {

@@ -117,39 +117,39 @@ impl Storage {
             (text != "none").then(|| parser(text).ok_or_else(invalid)).transpose()
         }
         let size = |field| {
-            parse((field, text), "a whole size such as 1536MiB or 2GB", |it| {
-                quantity(it, &BYTE_UNITS)
+            parse((field, text), "a whole size such as 1536MiB or 2GB", |text| {
+                quantity(text, &BYTE_UNITS)
             })
         };
         match name {
             "precision" => {
                 let formats = [RowFormat::F32, RowFormat::Bf16];
-                let named = |it: &str| formats.into_iter().find(|format| format.name() == it);
+                let named = |text: &str| formats.into_iter().find(|format| format.name() == text);
                 self.precision =
                     parse(("precision", text), "f32 or bf16", named)?.unwrap_or_default();
             }
             "admit_after" => {
-                let count = |it: &str| it.parse().ok().filter(|&count| count > 0);
+                let count = |text: &str| text.parse().ok().filter(|&count| count > 0);
                 self.admit_after =
                     parse(("admit_after", text), "a number from 1 to 255", count)?.unwrap_or(1);
             }
             "admission_bytes" => self.admission_bytes = size("admission_bytes")?,
             "expire_after" => {
-                let age = |it: &str| {
-                    let runs = quantity(it, &[("runs", 1), ("run", 1)]).map(Age::Runs);
-                    runs.or_else(|| quantity(it, &TIME_UNITS).map(Age::Seconds))
+                let age = |text: &str| {
+                    let runs = quantity(text, &[("runs", 1), ("run", 1)]).map(Age::Runs);
+                    runs.or_else(|| quantity(text, &TIME_UNITS).map(Age::Seconds))
                 };
                 let expected = "an age such as 30d, 12h, 10m, 90s or 7runs";
                 self.expire_after = parse(("expire_after", text), expected, age)?;
             }
             "max_rows" => {
-                let count = |it: &str| quantity(it, &[("", 1)]);
+                let count = |text: &str| quantity(text, &[("", 1)]);
                 self.max_rows = parse(("max_rows", text), "a number above 0", count)?;
             }
             "max_bytes" => self.max_bytes = size("max_bytes")?,
             "eviction" => {
-                let named = |it: &str| {
-                    [Eviction::Lru, Eviction::Lfu].into_iter().find(|policy| policy.name() == it)
+                let named = |text: &str| {
+                    [Eviction::Lru, Eviction::Lfu].into_iter().find(|policy| policy.name() == text)
                 };
                 self.eviction = parse(("eviction", text), "lru or lfu", named)?;
             }
@@ -165,7 +165,7 @@ impl Storage {
     #[must_use]
     pub fn settings(&self) -> [(&'static str, String); 7] {
         let optional = |text: Option<String>| text.unwrap_or_else(|| "none".into());
-        let size = |bytes: Option<u64>| optional(bytes.map(|it| with_unit(it, &BYTE_UNITS)));
+        let size = |bytes: Option<u64>| optional(bytes.map(|bytes| with_unit(bytes, &BYTE_UNITS)));
         [
             ("precision", self.precision.name().into()),
             ("admit_after", self.admit_after.to_string()),
@@ -312,7 +312,8 @@ impl Eviction {
 
 /// Parses a whole number above 0 that is followed by one of `units`.
 fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let unit = text.trim_start_matches(|it: char| it.is_ascii_digit() || it == '_');
+    let unit =
+        text.trim_start_matches(|character: char| character.is_ascii_digit() || character == '_');
     let number: u64 = text[..text.len() - unit.len()].replace('_', "").parse().ok()?;
     let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
     number.checked_mul(*factor).filter(|&value| value > 0)
@@ -540,7 +541,7 @@ mod tests {
             }
             let mut again = vec![0.0; layout.words()];
             layout.encode(&rounded, &mut again);
-            prop_assert!(again.iter().map(|it| it.to_bits()).eq(words.iter().map(|it| it.to_bits())));
+            prop_assert!(again.iter().map(|word| word.to_bits()).eq(words.iter().map(|word| word.to_bits())));
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn incomplete_files<'a>(
     for task in files {
         let present = dataset.present(&task.file)?;
         let present: HashSet<&str> = present.iter().map(String::as_str).collect();
-        let absent = Vec::from_iter(wanted.iter().copied().filter(|it| !present.contains(it)));
+        let absent = Vec::from_iter(wanted.iter().copied().filter(|name| !present.contains(name)));
         // A custom dataset may not know its columns.
         if !present.is_empty() && !absent.is_empty() {
             incomplete.push((task, absent));

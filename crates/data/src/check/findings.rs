@@ -41,7 +41,7 @@ impl<'a> Findings<'a> {
             _ => seen.range.min == seen.range.max || (seen.range.is_empty() && options.trains),
         });
         let mut empty = Vec::new();
-        for (feature, _) in schema.features().iter().zip(&tally.has_keys).filter(|it| !it.1) {
+        for (feature, _) in schema.features().iter().zip(&tally.has_keys).filter(|entry| !entry.1) {
             let column = match &feature.source {
                 Source::Column { column, .. } => Some(column.as_str()),
                 Source::Bucket { bucket, .. } => Some(bucket.column.as_str()),
@@ -53,7 +53,7 @@ impl<'a> Findings<'a> {
         for (number, range) in schema.numbers().iter().zip(&tally.numbers) {
             *numbers.entry(&number.column).or_default() |= !range.is_empty();
         }
-        for (&name, _) in numbers.iter().filter(|it| !it.1) {
+        for (&name, _) in numbers.iter().filter(|entry| !entry.1) {
             empty.push(Input { kind: "number", name, column: Some(name) });
         }
         let has_input = empty.len() < schema.features().len() + numbers.len();
@@ -77,7 +77,10 @@ impl<'a> Findings<'a> {
             && self.constant.len() == self.schema.labels().len()
             && self.constant.iter().all(is_target);
         let lacks_required_label = self.options.labels == LabelUse::SchemaLoss
-            && self.constant.iter().any(|it| it.1.range.is_empty() && it.0.optional != Some(true));
+            && self
+                .constant
+                .iter()
+                .any(|label| label.1.range.is_empty() && label.0.optional != Some(true));
         let no_input = !self.empty.is_empty() && !self.has_input;
         self.options.trains
             && !self.options.allow_unlearnable
@@ -90,7 +93,8 @@ impl<'a> Findings<'a> {
             true => format!("label {:?} is missing", label.name),
             false => format!("label {:?} is always {}", label.name, seen.range.min),
         });
-        let inputs = self.empty.iter().map(|it| format!("{} {:?} is empty", it.kind, it.name));
+        let inputs =
+            self.empty.iter().map(|input| format!("{} {:?} is empty", input.kind, input.name));
         let weights = self.has_zero_weights.then(|| "every sample weight is 0".into());
         list(labels.chain(inputs).chain(weights))
     }
@@ -122,7 +126,7 @@ impl<'a> Findings<'a> {
     fn suggest_field(&self, column: &str, present: &[String]) -> Option<String> {
         let is_field =
             |name: &str| name.starts_with('f') && present.contains(&format!("{name}.value"));
-        let is_empty = |name: &str| self.empty.iter().any(|it| it.column == Some(name));
+        let is_empty = |name: &str| self.empty.iter().any(|input| input.column == Some(name));
         let fields = present.iter().filter(|name| is_field(name) && !is_empty(name));
         let used = self.schema.columns();
         let unused = fields.clone().filter(|name| !used.contains(name.as_str()));

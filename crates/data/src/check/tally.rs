@@ -176,7 +176,7 @@ impl Tally {
             columns += &format!(" and {} more", inputs.len() - NAMED_MAX);
         }
         let fixes = [KEY_WEIGHTS_FIX, NUMBERS_FIX].into_iter();
-        let fixes = Vec::from_iter(fixes.filter(|fix| inputs.iter().any(|it| it.3 == *fix)));
+        let fixes = Vec::from_iter(fixes.filter(|fix| inputs.iter().any(|input| input.3 == *fix)));
         let advice = format!(
             "the values of {} {columns} are too large; {}; then train a new job",
             if inputs.len() == 1 { "column" } else { "columns" },

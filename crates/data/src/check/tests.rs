@@ -69,7 +69,7 @@ fn batches(check: &DataCheck, tasks: Vec<Task>) -> impl Iterator<Item = Encoded>
 
 #[track_caller]
 fn assert_contains(text: &str, expected: &[&str]) {
-    assert!(expected.iter().all(|it| text.contains(it)), "expected {expected:?} in {text:?}");
+    assert!(expected.iter().all(|part| text.contains(part)), "expected {expected:?} in {text:?}");
 }
 
 #[test]
@@ -116,8 +116,9 @@ fn one_class_is_an_error_only_where_it_is_the_target() {
 #[test]
 fn unmatched_positive_shows_the_values_that_occur() {
     let data = Data::new("csv", ["y,a\nview,x\nBuy,z\nclick,z\n"]);
-    let schema =
-        |it| format!("key = [{{column = 'a'}}]\nlabel = [{{column = 'y', positive = {it}}}]");
+    let schema = |positive| {
+        format!("key = [{{column = 'a'}}]\nlabel = [{{column = 'y', positive = {positive}}}]")
+    };
     let values = "\"Buy\", \"click\", \"view\"";
     assert_contains(&data.error(&schema("['yes']"), FIT), &["[\"yes\"]` matches no value", values]);
     let warnings = data.warnings(&schema("['click', 'buy', 'cart']"), FIT);
@@ -211,7 +212,7 @@ fn large_values_are_named_unless_they_are_normalized() {
             "key = [{{column = 'a', weights = 'v', {key}}}]\nlabel = [{{column = 'y'}}]
              number = [{{column = 'x', {number}}}]"
         );
-        data.check(&schema, FIT).unwrap().large_values().map(|it| it.advice)
+        data.check(&schema, FIT).unwrap().large_values().map(|warning| warning.advice)
     };
     let advice = large("pool = 'sum'", "transform = 'raw'").unwrap();
     let ranges = "\"v\" (from 100000 to 900000), \"x\" (from -5000 to 2)";

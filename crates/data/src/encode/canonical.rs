@@ -24,7 +24,9 @@ pub fn text<'a>(text: &'a [u8], out: &'a mut String) -> Result<&'a [u8], String>
         b"False" | b"FALSE" => return Ok(b"false"),
         b"NaN" | b"nan" | b"-nan" => return Ok(b""),
         b"-0" => return Ok(b"0"),
-        _ if is_uuid(text) => out.extend(text.iter().map(|it| char::from(it.to_ascii_lowercase()))),
+        _ if is_uuid(text) => {
+            out.extend(text.iter().map(|byte| char::from(byte.to_ascii_lowercase())));
+        }
         [b'0'..=b'9' | b'-', ..] => match Moment::parse(text) {
             Some(moment) => _ = moment.write(out),
             None => write_whole_number(text, out)?,
@@ -80,7 +82,9 @@ pub(crate) fn write_uuid(bytes: &[u8], out: &mut String) {
         if matches!(at, 4 | 6 | 8 | 10) {
             out.push('-');
         }
-        out.extend([byte >> 4, byte & 15].map(|it| char::from(b"0123456789abcdef"[it as usize])));
+        out.extend(
+            [byte >> 4, byte & 15].map(|nibble| char::from(b"0123456789abcdef"[nibble as usize])),
+        );
     }
 }
 
@@ -245,7 +249,7 @@ impl<'a> Cursor<'a> {
     fn digits(&mut self) -> &'a [u8] {
         let digits;
         (digits, self.0) =
-            self.0.split_at(self.0.iter().take_while(|it| it.is_ascii_digit()).count());
+            self.0.split_at(self.0.iter().take_while(|byte| byte.is_ascii_digit()).count());
         digits
     }
 

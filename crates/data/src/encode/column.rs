@@ -444,7 +444,9 @@ impl<'a> Column<'a> {
             Values::Text(_) | Values::Dictionary { .. } | Values::AllNull if self.is_null(i) => {
                 Ok(None)
             }
-            Values::Text(text) => Ok(Some(text.get(i)).filter(|it| !self.rules.is_missing(it))),
+            Values::Text(text) => {
+                Ok(Some(text.get(i)).filter(|value| !self.rules.is_missing(value)))
+            }
             Values::Dictionary { keys, values } => values.bytes(keys[i]),
             _ => Err("`separator` is set, but the column is not text; remove `separator`".into()),
         }

@@ -80,14 +80,16 @@ impl Profile {
             missing.extend(markers);
             body += &render(column, &section);
         }
-        let is_label = |column: &ColumnProfile| labels.iter().any(|it| it.name == column.name);
+        let is_label =
+            |column: &ColumnProfile| labels.iter().any(|label| label.name == column.name);
         let is_weights = |column: &ColumnProfile| {
             let keys = column.name.strip_suffix(".value").and_then(|name| self.column(name));
             keys.is_some_and(|keys| self.weights_of(keys).is_some())
         };
         let inputs = self.columns.iter().filter(|column| !is_label(column) && !is_weights(column));
-        let (mut used, unused): (Vec<_>, Vec<_>) =
-            inputs.map(|it| (it, self.section(it))).partition(|(_, it)| it.unused.is_none());
+        let (mut used, unused): (Vec<_>, Vec<_>) = inputs
+            .map(|column| (column, self.section(column)))
+            .partition(|(_, section)| section.unused.is_none());
         if !used.iter().any(|(_, section)| section.kind == "key") {
             // DeepFM and Wide & Deep need embeddings.
             let keys = used.iter().filter_map(|&(column, _)| match column.shape? {
@@ -152,7 +154,8 @@ impl Profile {
 
     fn label(&self, name: &str) -> Result<&ColumnProfile> {
         self.column(name).ok_or_else(|| {
-            let names: Vec<String> = self.columns.iter().map(|it| it.name.clone()).collect();
+            let names: Vec<String> =
+                self.columns.iter().map(|column| column.name.clone()).collect();
             let hint = did_you_mean(name, &names).map(|near| format!("; did you mean {near:?}?"));
             Error::schema(format!("label {name:?}: no such column{}", hint.unwrap_or_default()))
         })
@@ -190,7 +193,8 @@ impl Profile {
     fn section(&self, column: &ColumnProfile) -> Section {
         let values = &column.values;
         let length = column.lengths.range().filter(|(min, max)| min == max);
-        let length = length.map(|(min, _)| min as u64).filter(|it| *it <= LENGTH_MAX.into());
+        let length =
+            length.map(|(min, _)| min as u64).filter(|length| *length <= LENGTH_MAX.into());
         let is_dense = |length| values.total() * 2 > length * column.lengths.count();
         let section = match (column.shape, self.weights_of(column)) {
             (Some(Shape::Single) | None, _) => single(column),

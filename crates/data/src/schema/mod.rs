@@ -200,7 +200,8 @@ impl Schema {
     #[must_use]
     pub fn for_prediction(&self) -> Self {
         let spec = Spec { labels: Vec::new(), weight: None, user: None, ..self.spec.clone() };
-        let numbers = self.numbers.iter().map(|it| Number { default: f32::NAN, ..it.clone() });
+        let numbers =
+            self.numbers.iter().map(|number| Number { default: f32::NAN, ..number.clone() });
         Self { spec, numbers: numbers.collect(), labels: Vec::new(), ..self.clone() }
     }
 
@@ -446,7 +447,8 @@ fn storage(
         patterns.extend(patterns.is_empty().then(|| "*".into()));
         for one in patterns {
             budget.spend(&one, tables.len(), one.len())?;
-            let matching = Vec::from_iter(tables.iter().filter(|it| pattern::matches(&one, it)));
+            let matching =
+                Vec::from_iter(tables.iter().filter(|table| pattern::matches(&one, table)));
             if matching.is_empty() {
                 let known = Vec::from_iter(tables).join(", ");
                 return Err(Error::schema(format!(

@@ -169,7 +169,9 @@ impl Buckets {
         let Remote { runtime, store, key, .. } =
             self.open(&Object { path: url.into(), ..Object::default() })?;
         let response = block_on(runtime.spawn(send(store, key)));
-        response.map_err(|error| Error::file(url, error))?.map_err(|it| inaccessible(url, &it))
+        response
+            .map_err(|error| Error::file(url, error))?
+            .map_err(|error| inaccessible(url, &error))
     }
 
     pub(crate) fn find(&self, url: &str) -> Result<Option<Entry>> {
@@ -197,9 +199,9 @@ impl Buckets {
             store.list_with_delimiter(Some(&key)).await.map(|listed| (key, listed))
         })?;
         let path = |child: &Path| join(folder, child.filename().unwrap_or_default());
-        let files = listed.objects.into_iter().filter(|it| it.location != key);
-        let folders = listed.common_prefixes.iter().map(|it| Entry::Folder(path(it)));
-        Ok(files.map(|it| file(path(&it.location), it)).chain(folders).collect())
+        let files = listed.objects.into_iter().filter(|object| object.location != key);
+        let folders = listed.common_prefixes.iter().map(|prefix| Entry::Folder(path(prefix)));
+        Ok(files.map(|object| file(path(&object.location), object)).chain(folders).collect())
     }
 }
 
@@ -231,13 +233,13 @@ impl Remote {
         while start < end {
             let offsets = (start..end.min(start + REQUEST_BYTES_MAX)).step_by(BLOCK_BYTES as usize);
             let missing =
-                Vec::from_iter(offsets.take_while(|&it| blocks.get(&block(it)).is_none()));
+                Vec::from_iter(offsets.take_while(|&offset| blocks.get(&block(offset)).is_none()));
             let next = missing.last().unwrap_or(&start) + BLOCK_BYTES;
             if !missing.is_empty() {
                 let task =
                     self.runtime.spawn(self.clone().fetch(start..next.min(self.object.size)));
                 let download =
-                    task.map(|it| it.map_err(|error| error.to_string())?).boxed().shared();
+                    task.map(|joined| joined.map_err(|error| error.to_string())?).boxed().shared();
                 for offset in missing {
                     blocks.put(block(offset), (download.clone(), start));
                 }
@@ -303,6 +305,7 @@ impl Remote {
         if response.meta.size != self.object.size || then.zip(now).is_some_and(|(a, b)| a != b) {
             return Ok(None);
         }
-        Ok(Some(response.bytes().await?).filter(|it| it.len() as u64 == range.end - range.start))
+        Ok(Some(response.bytes().await?)
+            .filter(|bytes| bytes.len() as u64 == range.end - range.start))
     }
 }

@@ -47,14 +47,15 @@ impl Layout {
         if has_header && read?.is_none() {
             return Ok((Self { dialect, has_header, width: 0, lacks_labels: false }, Vec::new()));
         }
-        let inputs = Vec::from_iter(listed.iter().filter(|it| !labels.contains(it)).cloned());
+        let inputs = Vec::from_iter(listed.iter().filter(|name| !labels.contains(name)).cloned());
         let is_shorter = first.len() == inputs.len() && inputs.len() < listed.len();
         if is_shorter {
             listed = inputs;
         }
         let invalid =
             |reason: String| Error::Row { file: records.lines.file.clone(), row: 1, reason };
-        let is_same_set = first.len() == listed.len() && listed.iter().all(|it| first.contains(it));
+        let is_same_set =
+            first.len() == listed.len() && listed.iter().all(|name| first.contains(name));
         let moved =
             |(at, name): &(usize, &String)| first.get(*at) != Some(name) && first.contains(name);
         let names = match (has_header, listed.iter().enumerate().find(moved)) {
@@ -112,7 +113,8 @@ pub(crate) fn open(
     for (target, name) in wanted.iter().enumerate() {
         targets[column_index(name, names, &task.file)?] = Some(target);
     }
-    let fields = Vec::from_iter(wanted.iter().map(|&it| Field::new(it, DataType::Binary, false)));
+    let fields =
+        Vec::from_iter(wanted.iter().map(|&name| Field::new(name, DataType::Binary, false)));
     let schema = Arc::new(arrow_schema::Schema::new(fields));
     let task = task.clone();
     let mut sizes = vec![0; wanted.len()];

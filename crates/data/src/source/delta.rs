@@ -59,12 +59,14 @@ impl TableSchema {
         }
         let column = self.columns.iter().find(|column| column.name == name)?;
         let field_id = |stored| id(stored, parquet::arrow::PARQUET_FIELD_ID_META_KEY);
-        if self.mapping == ColumnMappingMode::Id && stored.iter().any(|it| field_id(it).is_some()) {
-            return stored.iter().find(|it| field_id(it) == id(column, COLUMN_ID));
+        if self.mapping == ColumnMappingMode::Id
+            && stored.iter().any(|field| field_id(field).is_some())
+        {
+            return stored.iter().find(|field| field_id(field) == id(column, COLUMN_ID));
         }
         let physical = self.physical_name(column);
-        let similar = || stored.iter().find(|it| it.name.eq_ignore_ascii_case(&physical));
-        stored.iter().find(|it| it.name == physical).or_else(similar)
+        let similar = || stored.iter().find(|field| field.name.eq_ignore_ascii_case(&physical));
+        stored.iter().find(|field| field.name == physical).or_else(similar)
     }
 
     /// Returns true if `field` contains a struct whose fields may have other names in the files.
@@ -73,7 +75,7 @@ impl TableSchema {
             DataType::Struct(_) => self.mapping != ColumnMappingMode::None,
             DataType::List(item) => self.renames_inside(item),
             DataType::Map(entries, _) => matches!(entries.data_type(),
-                DataType::Struct(pair) if pair.iter().any(|it| self.renames_inside(it))),
+                DataType::Struct(pair) if pair.iter().any(|field| self.renames_inside(field))),
             _ => false,
         }
     }
@@ -100,7 +102,8 @@ impl Table {
             folder_url(path).ok_or_else(|| Error::file(path, "the path is not a valid URL"))?;
         // The kernel unescapes the paths that it lists, so it must not see a `%` in a folder name.
         if path.contains('%') {
-            let folder = Path::from_url_path(url.path()).map_err(|it| Error::file(path, it))?;
+            let folder =
+                Path::from_url_path(url.path()).map_err(|error| Error::file(path, error))?;
             store = Arc::new(PrefixStore::new(store, folder));
             url.set_path("/");
         }
@@ -142,7 +145,8 @@ impl Table {
             names.iter().any(|name| name.eq_ignore_ascii_case(&column.name))
         };
         let partitions = schema.columns.iter().filter(is_partition);
-        let partitions = Vec::from_iter(partitions.map(|it| (&it.name, schema.physical_name(it))));
+        let partitions =
+            Vec::from_iter(partitions.map(|column| (&column.name, schema.physical_name(column))));
 
         let scan = snapshot.clone().scan_builder().without_row_transforms().build()?;
         let mut files = Vec::new();
@@ -157,7 +161,10 @@ impl Table {
                 let size = file.size.try_into()?;
                 files.push(LiveFile {
                     object: Object { path, size, ..Object::default() },
-                    partitions: partitions.iter().map(|it| (it.0.clone(), value(&it.1))).collect(),
+                    partitions: partitions
+                        .iter()
+                        .map(|partition| (partition.0.clone(), value(&partition.1)))
+                        .collect(),
                     deleted: file.dv_info,
                 });
             }
@@ -186,7 +193,10 @@ fn folder_url(path: &str) -> Option<Url> {
         return Url::from_directory_path(path).ok();
     };
     let mut url = Url::parse(root).ok()?;
-    url.path_segments_mut().ok()?.extend(key.split('/').filter(|it| !it.is_empty())).push("");
+    url.path_segments_mut()
+        .ok()?
+        .extend(key.split('/').filter(|segment| !segment.is_empty()))
+        .push("");
     Some(url)
 }
 

@@ -123,7 +123,11 @@ impl Finder {
 
     /// Returns the version of each table whose path states none.
     pub(crate) fn versions(&self) -> Vec<u64> {
-        self.tables.iter().filter(|(_, stated)| stated.is_none()).map(|it| it.0.version).collect()
+        self.tables
+            .iter()
+            .filter(|(_, stated)| stated.is_none())
+            .map(|table| table.0.version)
+            .collect()
     }
 
     fn is_obsolete(&self, path: &str) -> bool {
@@ -172,7 +176,8 @@ impl Finder {
                 _ => Vec::new(),
             };
             // Links can form a cycle.
-            let mut seen = BTreeSet::from_iter(folders.iter().map(|it| storage::canonical(it)));
+            let mut seen =
+                BTreeSet::from_iter(folders.iter().map(|folder| storage::canonical(folder)));
             while !folders.is_empty() {
                 let listings = self.list(&folders)?;
                 let entries = listings.iter().flat_map(|entries| entries.iter()).filter(matching);
@@ -188,7 +193,8 @@ impl Finder {
         // Beside data files, a folder such as `old` is more likely a backup than more data.
         let is_data = |entry: &Entry| matches!(entry, Entry::File(file) if file.size > 0);
         if matches.iter().any(is_data) {
-            let is_other = |it: &mut Entry| matches!(it, Entry::Folder(path) if !is_entered(path));
+            let is_other =
+                |entry: &mut Entry| matches!(entry, Entry::Folder(path) if !is_entered(path));
             for folder in Vec::from_iter(matches.extract_if(.., is_other)) {
                 self.skip(Skipped::Folder, folder.path());
             }
@@ -208,7 +214,9 @@ impl Finder {
             for (folder, listing) in folders.iter().zip(self.list(&folders)?) {
                 match self.table_of(folder)? {
                     Some(table) => self.add_table(selector, &table, folder)?,
-                    None => entries.extend(listing.iter().filter(|it| self.admit(it)).cloned()),
+                    None => {
+                        entries.extend(listing.iter().filter(|entry| self.admit(entry)).cloned());
+                    }
                 }
             }
         }
@@ -310,7 +318,7 @@ impl Finder {
             && self
                 .storage
                 .list(&join(&folder, "metadata"))
-                .is_ok_and(|it| it.iter().any(is_iceberg))
+                .is_ok_and(|entries| entries.iter().any(is_iceberg))
         {
             return refuse("Iceberg");
         } else {
@@ -321,7 +329,7 @@ impl Finder {
     }
 
     fn has_folder(&self, folder: &str, name: &str) -> bool {
-        let is_it = |it: &Entry| matches!(it, Entry::Folder(path) if file_name(path) == name);
+        let is_it = |entry: &Entry| matches!(entry, Entry::Folder(path) if file_name(path) == name);
         match self.listings.get(&join(folder, "")) {
             Some(entries) => entries.iter().any(is_it),
             // The user may lack the right to list the folders above the data.
@@ -334,7 +342,7 @@ impl Finder {
 
     /// Adds the live files of the table at `root` that are at or below `path`.
     fn add_table(&mut self, selector: &Selector, root: &str, path: &str) -> Result<()> {
-        let is_it = |it: &&(Arc<Table>, _)| it.0.path == root && it.1 == selector.version;
+        let is_it = |table: &&(Arc<Table>, _)| table.0.path == root && table.1 == selector.version;
         let table = match self.tables.iter().find(is_it) {
             Some((table, _)) => table.clone(),
             None => {
@@ -345,15 +353,16 @@ impl Finder {
             }
         };
         let wanted = storage::canonical(path);
-        let first = table.files.partition_point(|it| it.object.path < wanted);
+        let first = table.files.partition_point(|file| file.object.path < wanted);
         let prefix = join(&wanted, "");
         // A shallow clone has files outside of its folder.
         let live = if wanted == root {
             Vec::from_iter(&table.files)
         } else {
-            let near =
-                table.files[first..].iter().take_while(|it| it.object.path.starts_with(&wanted));
-            near.filter(|it| it.object.path == wanted || it.object.path.starts_with(&prefix))
+            let near = table.files[first..]
+                .iter()
+                .take_while(|file| file.object.path.starts_with(&wanted));
+            near.filter(|file| file.object.path == wanted || file.object.path.starts_with(&prefix))
                 .collect()
         };
         if live.is_empty() && wanted == root {

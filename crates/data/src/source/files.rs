@@ -159,7 +159,7 @@ impl Listing {
             return Err(Error::file(&only.object.path, "the file is empty"));
         }
         found.retain(|file| file.object.size > 0);
-        let all = HashSet::<String>::from_iter(found.iter().map(|it| it.object.path.clone()));
+        let all = HashSet::<String>::from_iter(found.iter().map(|file| file.object.path.clone()));
         found.retain(|file| {
             let path = &file.object.path;
             let name = storage::file_name(&file.object.path);
@@ -236,10 +236,11 @@ impl Summary {
         finder
             .skipped
             .values_mut()
-            .for_each(|paths| paths.retain(|it| !read.contains(it.as_str())));
+            .for_each(|paths| paths.retain(|path| !read.contains(path.as_str())));
         let skipped = finder.skipped.iter().filter(|(_, paths)| !paths.is_empty());
         let mut seen = BTreeSet::new();
-        let partitions = files.iter().flat_map(|file| &file.found.partitions).map(|it| &it.0);
+        let partitions =
+            files.iter().flat_map(|file| &file.found.partitions).map(|partition| &partition.0);
         let unlabeled = files.iter().find_map(|file| match &file.content {
             Content::Delimited { layout, .. } if layout.lacks_labels => Some(format!(
                 "{} has no header line and fewer columns than the training data, so the labels \
@@ -253,7 +254,11 @@ impl Summary {
             rows: files.iter().fold(0, |sum, file| sum.saturating_add(file.rows)),
             exact: files.iter().all(|file| file.exact),
             bytes: files.iter().map(|file| file.found.object.size).sum(),
-            tables: finder.tables.iter().map(|(it, _)| (it.path.clone(), it.version)).collect(),
+            tables: finder
+                .tables
+                .iter()
+                .map(|(table, _)| (table.path.clone(), table.version))
+                .collect(),
             partitions: partitions.filter(|name| seen.insert(*name)).cloned().collect(),
             warnings: skipped.map(|(why, paths)| why.warning(paths)).chain(unlabeled).collect(),
         }
@@ -331,8 +336,9 @@ impl Files {
 
     /// Splits a file into tasks. A line of text belongs to the byte range in which it starts.
     fn tasks_of(&self, file: &DataFile) -> Result<Vec<Task>> {
-        let mut ends =
-            Vec::from_iter(task::split(file.found.object.size, self.task_max.1).map(|it| it.end));
+        let mut ends = Vec::from_iter(
+            task::split(file.found.object.size, self.task_max.1).map(|range| range.end),
+        );
         match &file.content {
             Content::Parquet { groups } => {
                 return Ok(parquet::tasks(&file.found, groups, self.task_max.0));
@@ -355,17 +361,17 @@ impl Files {
     /// Returns the columns to read from a file, and those to fill with its partition values.
     fn columns<'a>(&'a self, file: &'a DataFile) -> Result<(Vec<&'a str>, Vec<Constant<'a>>)> {
         let all = self.wanted.is_none().then(|| names(file));
-        let wanted = self.wanted.iter().flat_map(|it| it.iter().map(String::as_str));
+        let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
         let mut stored = Vec::new();
         let mut constant = Vec::new();
         for name in wanted.chain(all.into_iter().flatten()) {
-            let is_stored = file.columns.iter().any(|it| it == name);
+            let is_stored = file.columns.iter().any(|column| column == name);
             match file.found.partitions.iter().find(|(partition, _)| partition == name) {
                 Some((_, value)) if !is_stored || file.found.table.is_some() => {
                     constant.push((name, value.as_deref()));
                 }
                 _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
-                _ if self.structs.iter().any(|it| it == name)
+                _ if self.structs.iter().any(|parent| parent == name)
                     && matches!(file.content, Content::Parquet { .. })
                     && has_fields_of(file, name) =>
                 {
@@ -432,13 +438,19 @@ impl Files {
 }
 
 fn has_fields_of(file: &DataFile, column: &str) -> bool {
-    file.columns.iter().any(|name| name.strip_prefix(column).is_some_and(|it| it.starts_with('.')))
+    file.columns
+        .iter()
+        .any(|name| name.strip_prefix(column).is_some_and(|rest| rest.starts_with('.')))
 }
 
 /// Returns the names of a file's stored columns, followed by those of its other partitions.
 fn names(file: &DataFile) -> Vec<&str> {
-    let partitions =
-        file.found.partitions.iter().map(|it| &it.0).filter(|it| !file.columns.contains(it));
+    let partitions = file
+        .found
+        .partitions
+        .iter()
+        .map(|partition| &partition.0)
+        .filter(|name| !file.columns.contains(name));
     file.columns.iter().chain(partitions).map(String::as_str).collect()
 }
 
@@ -494,8 +506,8 @@ impl Dataset for Files {
         let file = &self.listing.files[self.listing.index(file)?];
         let mut present = names(file);
         if matches!(file.content, Content::Libfm) {
-            let wanted = self.wanted.iter().flat_map(|it| it.iter().map(String::as_str));
-            let unseen = wanted.filter(|it| libfm::is_column(it) && !present.contains(it));
+            let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
+            let unseen = wanted.filter(|name| libfm::is_column(name) && !present.contains(name));
             present.extend(Vec::from_iter(unseen));
         }
         Ok(present.into_iter().map(String::from).collect())
@@ -524,7 +536,8 @@ fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> B
     Box::new(reader.map(move |chunk| {
         let Chunk { batch, rows } = chunk?;
         let (schema, mut arrays, count) = batch.into_parts();
-        let fields = schema.fields().iter().chain(constants.iter().map(|it| &it.0)).cloned();
+        let fields =
+            schema.fields().iter().chain(constants.iter().map(|constant| &constant.0)).cloned();
         let schema = Arc::new(arrow_schema::Schema::new(Vec::from_iter(fields)));
         arrays.extend(constants.iter().map(|(_, values)| values.slice(0, count)));
         Ok(Chunk { batch: task::batch(&file, schema, arrays, count)?, rows })

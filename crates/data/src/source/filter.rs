@@ -61,7 +61,9 @@ impl Filter {
     /// Evaluates the condition in SQL's three-valued logic. A comparison with a null, or with a
     /// column that is not among `partitions`, is unknown (`None`).
     pub(crate) fn evaluate(&self, partitions: &Partitions) -> Fallible<Option<bool>> {
-        let value = |column| partitions.iter().find(|(name, _)| name == column).map(|it| &it.1);
+        let value = |column| {
+            partitions.iter().find(|(name, _)| name == column).map(|partition| &partition.1)
+        };
         Ok(match self {
             Self::All(parts) | Self::Any(parts) => {
                 let decisive = matches!(self, Self::Any(_));
@@ -129,7 +131,7 @@ fn compare(value: &str, literal: &str, is_equality: bool) -> Option<Ordering> {
         }
         // Hourly folders such as `2026-12-01-23` sort correctly against a date.
         (Text(_), Instant(_))
-            if value.get(..10).is_some_and(|it| matches!(Typed::new(it), Instant(_))) =>
+            if value.get(..10).is_some_and(|date| matches!(Typed::new(date), Instant(_))) =>
         {
             Some(value.cmp(literal))
         }

@@ -39,7 +39,9 @@ impl<'a> FileName<'a> {
     pub(crate) fn new(name: &'a str) -> Self {
         let split = |name: &'a str| name.rsplit_once('.').map(|(a, b)| (a, b.to_ascii_lowercase()));
         let compressed = split(name).and_then(|(plain, extension)| {
-            let found = COMPRESSIONS.iter().find(|it| it.1.contains(&extension.as_str()))?;
+            let found = COMPRESSIONS
+                .iter()
+                .find(|compression| compression.1.contains(&extension.as_str()))?;
             Some((plain, Some(found.0)))
         });
         let (plain, compression) = compressed.unwrap_or((name, None));
@@ -75,10 +77,12 @@ impl<'a> FileName<'a> {
             return Ok(Some((Format::Parquet, None)));
         }
         let Some(format) = declared.or(self.format) else { return Ok(None) };
-        let by_content = COMPRESSIONS.iter().find(|it| !it.2.is_empty() && head.starts_with(it.2));
+        let by_content = COMPRESSIONS
+            .iter()
+            .find(|compression| !compression.2.is_empty() && head.starts_with(compression.2));
         // Downloaders often decompress gzip and keep the name.
         let by_name = self.compression.filter(|&name| name != "gzip");
-        match (format, by_content.map(|it| it.0).or(by_name)) {
+        match (format, by_content.map(|compression| compression.0).or(by_name)) {
             (_, None) => Ok(Some((format, None))),
             (Format::Parquet, Some(_)) if by_content.is_none() => Ok(Some((format, None))),
             (Format::Parquet, Some(name)) => {
@@ -104,6 +108,6 @@ pub(crate) fn is_hidden(name: &str) -> bool {
 pub(crate) fn is_marker(name: &str) -> bool {
     const PREFIXES: [&str; 6] =
         ["_SUCCESS", "_started_", "_committed_", "_metadata", "_common_metadata", ".DS_Store"];
-    let is_known = PREFIXES.iter().any(|it| name.starts_with(it)) || name.ends_with(".crc");
+    let is_known = PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || name.ends_with(".crc");
     is_known && FileName::new(name).format.is_none() || name.ends_with("_$folder$")
 }

@@ -38,7 +38,7 @@ fn widen_type(a: &DataType, b: &DataType) -> Option<DataType> {
     let bytes = |of: &DataType| of.primitive_width().unwrap_or(0);
     let larger = || if bytes(a) >= bytes(b) { a.clone() } else { b.clone() };
     let either = |test: &dyn Fn(&DataType, &DataType) -> bool| test(a, b) || test(b, a);
-    let is_text = |it: &DataType| matches!(it, Utf8 | LargeUtf8 | Utf8View);
+    let is_text = |data_type: &DataType| matches!(data_type, Utf8 | LargeUtf8 | Utf8View);
     Some(match (a, b) {
         _ if a == b => a.clone(),
         (Dictionary(_, a), Dictionary(_, b)) => Dictionary(Int32.into(), widen_type(a, b)?.into()),
@@ -70,7 +70,9 @@ fn widen_type(a: &DataType, b: &DataType) -> Option<DataType> {
         ) => List(widen(a, b)?.into()),
         (Struct(a), Struct(b)) => {
             let new = b.iter().filter(|field| a.find(field.name()).is_none());
-            let both = |it: &FieldRef| widen(it, b.find(it.name()).map_or(it, |found| found.1));
+            let both = |field: &FieldRef| {
+                widen(field, b.find(field.name()).map_or(field, |found| found.1))
+            };
             Struct(a.iter().chain(new).map(both).collect::<Option<Vec<_>>>()?.into())
         }
         _ => {
@@ -81,7 +83,7 @@ fn widen_type(a: &DataType, b: &DataType) -> Option<DataType> {
             let a = digits(a)?;
             let b = digits(b)?;
             let precision = u8::try_from(a.0.max(b.0) + a.1.max(b.1)).ok();
-            Decimal128(precision.filter(|it| *it <= 38)?, a.1.max(b.1))
+            Decimal128(precision.filter(|precision| *precision <= 38)?, a.1.max(b.1))
         }
     })
 }

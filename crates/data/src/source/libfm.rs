@@ -118,7 +118,7 @@ impl Columns {
         let mut tokens =
             line.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty()).peekable();
         let label =
-            tokens.next_if(|it| self.needs_label || !it.contains(&b':')).unwrap_or_default();
+            tokens.next_if(|token| self.needs_label || !token.contains(&b':')).unwrap_or_default();
         if label.contains(&b':') {
             return Err((
                 "label",

@@ -31,7 +31,7 @@ pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
                 visit(children, &path, out);
                 continue;
             }
-            let name = Vec::from_iter(path.iter().map(|it| it.name().as_str())).join(".");
+            let name = Vec::from_iter(path.iter().map(|field| field.name().as_str())).join(".");
             let start = out.last().map_or(0, |last| last.leaves.end);
             out.push(Flat { name, path, leaves: start..start + leaves(field.data_type()) });
         }
@@ -39,14 +39,14 @@ pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
     let mut columns = Vec::new();
     visit(fields, &[], &mut columns);
     // A top-level column with a dot in its name hides the field of that name.
-    columns.retain(|it| it.path.len() == 1 || fields.find(&it.name).is_none());
+    columns.retain(|column| column.path.len() == 1 || fields.find(&column.name).is_none());
     columns
 }
 
 /// Returns the column of `fields` that has the dotted `name`, which may be a whole struct.
 pub(crate) fn find(fields: &Fields, name: &str) -> Option<Flat> {
     let start =
-        |index: usize| fields[..index].iter().map(|it| leaves(it.data_type())).sum::<usize>();
+        |index: usize| fields[..index].iter().map(|field| leaves(field.data_type())).sum::<usize>();
     if let Some((index, field)) = fields.find(name) {
         let path = vec![field.clone()];
         let leaves = start(index)..start(index + 1);
@@ -74,12 +74,13 @@ pub fn select_columns<'a>(
     let mut fields = Vec::new();
     let mut columns = Vec::new();
     for name in names {
-        let found = all.iter().find(|it| it.name == name);
-        let found = found.and_then(|it| Some((it, batch.column_by_name(it.path[0].name())?)));
+        let found = all.iter().find(|column| column.name == name);
+        let found =
+            found.and_then(|column| Some((column, batch.column_by_name(column.path[0].name())?)));
         let (Flat { path, .. }, top) = found.ok_or_else(|| Error::MissingColumn {
             file: source.into(),
             column: name.into(),
-            present: all.iter().map(|it| it.name.clone()).collect(),
+            present: all.iter().map(|column| column.name.clone()).collect(),
             hint: None,
         })?;
         let (field, column) =
@@ -152,7 +153,8 @@ pub(crate) fn extract(
         let list = ListArray::try_new(item.into(), offsets, items, nulls)?;
         return Ok((Field::new("", list.data_type().clone(), true), Arc::new(list)));
     }
-    let found = array.as_struct_opt().and_then(|it| Some((it, it.fields().find(next.name())?)));
+    let found =
+        array.as_struct_opt().and_then(|parent| Some((parent, parent.fields().find(next.name())?)));
     let (parent, (index, field)) =
         found.ok_or_else(|| ArrowError::SchemaError(format!("no field {:?}", next.name())))?;
     let (field, values) = extract(field, parent.column(index), rest)?;

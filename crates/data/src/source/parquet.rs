@@ -63,7 +63,8 @@ impl Footer {
             }
         };
         let metadata = load().map_err(|error| unreadable(file, error))?;
-        let groups = metadata.metadata().row_groups().iter().map(|it| u64::try_from(it.num_rows()));
+        let groups =
+            metadata.metadata().row_groups().iter().map(|group| u64::try_from(group.num_rows()));
         let groups = groups.collect::<std::result::Result<_, _>>();
         let groups = groups.map_err(|_| unreadable(file, "a negative number of rows"))?;
         Ok(Self {
@@ -77,7 +78,8 @@ impl Footer {
     /// Returns the columns with the types of the embedded Arrow schema, such as time zones and
     /// dictionaries, or with the plain types if it is absent or has 128-bit integers.
     pub(crate) fn declared_fields(&self) -> Fields {
-        let is_known = |it: &Option<Declared>| !matches!(it, Some(Declared::Integer128 { .. }));
+        let is_known =
+            |declared: &Option<Declared>| !matches!(declared, Some(Declared::Integer128 { .. }));
         let types = declared_types(&self.metadata).filter(|types| types.iter().all(is_known));
         let pairs = self.metadata.metadata().file_metadata().key_value_metadata();
         let plain = self.metadata.schema().fields();
@@ -145,9 +147,9 @@ fn refined_schema(plain: &ArrowReaderMetadata) -> Option<ArrowSchema> {
         }
         _ => field,
     };
-    let fields = plain.schema().fields().iter().map(|it| nested::map_leaves(it, &mut refine));
+    let fields = plain.schema().fields().iter().map(|field| nested::map_leaves(field, &mut refine));
     Some(ArrowSchema::new(Vec::from_iter(fields)))
-        .filter(|it| it.fields() != plain.schema().fields())
+        .filter(|schema| schema.fields() != plain.schema().fields())
 }
 
 /// A type that Parquet lacks, so that only the embedded Arrow schema states it.
@@ -174,9 +176,11 @@ fn declared_types(file: &ArrowReaderMetadata) -> Option<Vec<Option<Declared>>> {
             arrow_ipc::TimeUnit::MICROSECOND => TimeUnit::Microsecond,
             _ => TimeUnit::Nanosecond,
         });
-        let integer = integer.map(|it| Declared::Integer128 { signed: it.is_signed() });
-        let zone =
-            field.type_as_timestamp().and_then(|it| it.timezone()).filter(|it| !it.is_empty());
+        let integer = integer.map(|integer| Declared::Integer128 { signed: integer.is_signed() });
+        let zone = field
+            .type_as_timestamp()
+            .and_then(|timestamp| timestamp.timezone())
+            .filter(|zone| !zone.is_empty());
         let zone = zone.map(|zone| Declared::Zone(zone.into()));
         types.push(integer.or(zone).or_else(|| duration.map(Declared::Duration)));
     }
@@ -209,7 +213,7 @@ pub(crate) fn tasks(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Task> {
 /// Returns the part of `sorted` that is in `range`.
 fn within(sorted: &[u64], range: Range<u64>) -> &[u64] {
     let [start, end] =
-        [range.start, range.end].map(|bound| sorted.partition_point(|it| *it < bound));
+        [range.start, range.end].map(|bound| sorted.partition_point(|value| *value < bound));
     &sorted[start..end]
 }
 
@@ -234,7 +238,9 @@ impl Scan {
         let names = Vec::from_iter(footer.columns.iter().map(|column| column.name.as_str()));
         let whole = |name: &str| nested::find(footer.metadata.schema().fields(), name);
         let source = |name: &str| match &file.table {
-            Some(table) if table.columns.iter().all(|it| it.name != name) => Ok(whole(name)),
+            Some(table) if table.columns.iter().all(|column| column.name != name) => {
+                Ok(whole(name))
+            }
             Some(table) => Ok(table.find(name, &footer.columns).cloned()),
             None => match column_index(name, &names, &task.file) {
                 Ok(index) => Ok(Some(footer.columns[index].clone())),
@@ -249,7 +255,7 @@ impl Scan {
                 if footer
                     .groups
                     .get(group as usize)
-                    .is_some_and(|&it| start <= end && end <= it) =>
+                    .is_some_and(|&limit| start <= end && end <= limit) =>
             {
                 let first: u64 = footer.groups[..group as usize].iter().sum();
                 (Some((group as usize, start..end)), first + start..first + end)
@@ -260,7 +266,10 @@ impl Scan {
     }
 
     fn leaves(&self) -> impl Iterator<Item = usize> {
-        self.columns.iter().filter_map(|it| it.1.as_ref()).flat_map(|it| it.leaves.clone())
+        self.columns
+            .iter()
+            .filter_map(|column| column.1.as_ref())
+            .flat_map(|source| source.leaves.clone())
     }
 
     /// Starts to download the pages that the task needs.
@@ -270,7 +279,9 @@ impl Scan {
         let Some(chunks) = metadata.row_groups().get(group) else { return };
         let index = metadata.page_index_for_row_group(group);
         let mut ranges = Vec::new();
-        for (leaf, chunk) in self.leaves().filter_map(|it| Some((it, chunks.columns().get(it)?))) {
+        for (leaf, chunk) in
+            self.leaves().filter_map(|leaf| Some((leaf, chunks.columns().get(leaf)?)))
+        {
             let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
             let end = start.saturating_add(chunk.compressed_size());
             // Without an index, the reader visits every page before the task's.
@@ -282,12 +293,15 @@ impl Scan {
         }
         // More would evict the blocks of the task that is being read.
         let limit = CACHE_BYTES / 2 / self.leaves().count().max(1) as u64;
-        let total: i64 =
-            ranges.iter().fold(0, |sum, it| sum.saturating_add(it.end.saturating_sub(it.start)));
+        let total: i64 = ranges
+            .iter()
+            .fold(0, |sum, range| sum.saturating_add(range.end.saturating_sub(range.start)));
         let limit = if total as u64 > CACHE_BYTES / 2 { limit } else { u64::MAX };
         let mut ranges =
-            Vec::from_iter(ranges.into_iter().map(|it| it.start as u64..it.end as u64));
-        ranges.iter_mut().for_each(|it| it.end = it.end.min(it.start.saturating_add(limit)));
+            Vec::from_iter(ranges.into_iter().map(|range| range.start as u64..range.end as u64));
+        ranges
+            .iter_mut()
+            .for_each(|range| range.end = range.end.min(range.start.saturating_add(limit)));
         ranges.sort_by_key(|range| range.start);
         ranges.dedup_by(|next, last| {
             (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some()
@@ -305,15 +319,16 @@ impl Scan {
         let path = file.object.path.clone();
         let mut rows = self.rows.clone();
         let leaves = Vec::from_iter(self.leaves());
-        let before = parked
-            .lock()
-            .take_if(|it| (&it.file, it.row, &it.leaves) == (&path, rows.start, &leaves));
+        let before = parked.lock().take_if(|paused| {
+            (&paused.file, paused.row, &paused.leaves) == (&path, rows.start, &leaves)
+        });
         let in_order = before.is_some();
-        let continued = before.and_then(|it| it.decoder);
+        let continued = before.and_then(|paused| paused.decoder);
         let mut decoder =
             Some(continued.map_or_else(|| self.decoder(&path, handle, in_order), Ok)?);
         let deleted = within(&file.deleted, rows.clone()).to_vec();
-        let ends_group = self.part.as_ref().is_none_or(|it| it.1.end == self.footer.groups[it.0]);
+        let ends_group =
+            self.part.as_ref().is_none_or(|part| part.1.end == self.footer.groups[part.0]);
         Ok(task::reader(move || {
             while let Some(decoder) = decoder.as_mut().filter(|_| !rows.is_empty()) {
                 let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
@@ -341,7 +356,8 @@ impl Scan {
     /// Creates a decoder for the task's rows, or with `continues` for the rest of its row group.
     fn decoder(&self, path: &str, handle: Handle, continues: bool) -> Result<Decoder> {
         let metadata = &self.footer.metadata;
-        let chunks = metadata.metadata().row_groups().first().map_or(&[][..], |it| it.columns());
+        let chunks =
+            metadata.metadata().row_groups().first().map_or(&[][..], |group| group.columns());
         let mut used = self.leaves().filter_map(|leaf| chunks.get(leaf));
         if used.any(|chunk| chunk.compression() == Compression::LZO) {
             let reason = "the LZO codec cannot be read; write the file with another";
@@ -369,7 +385,8 @@ impl Scan {
         stored: &RecordBatch,
     ) -> std::result::Result<(Vec<Field>, Vec<ArrayRef>), ArrowError> {
         let column = |(name, source): &(String, Option<Flat>)| {
-            let Some((top, path)) = source.as_ref().and_then(|it| it.path.split_first()) else {
+            let Some((top, path)) = source.as_ref().and_then(|source| source.path.split_first())
+            else {
                 let nulls: ArrayRef = Arc::new(NullArray::new(stored.num_rows()));
                 return Ok((Field::new(name, DataType::Null, true), nulls));
             };

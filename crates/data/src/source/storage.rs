@@ -253,7 +253,9 @@ pub(crate) fn in_parallel<T: Sync, R: Send>(
     let mut results: Vec<_> = std::thread::scope(|scope| {
         let threads = Vec::from_iter((0..THREADS.min(items.len())).map(|_| scope.spawn(worker)));
         let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
-        joined.flat_map(|it| it.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        joined
+            .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
     });
     results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()

@@ -78,7 +78,8 @@ impl Survey<'_> {
         })?;
         let ends = [0..size.min(FINGERPRINT_BYTES), size.saturating_sub(FINGERPRINT_BYTES)..size];
         ends.iter().for_each(|range| handle.prefetch(range.clone()));
-        let [head, tail] = ends.map(|it| handle.read(it).map_err(|error| Error::file(path, error)));
+        let [head, tail] =
+            ends.map(|range| handle.read(range).map_err(|error| Error::file(path, error)));
         let head = head?;
         let tail = tail?;
         let name = FileName::new(file_name(path));
@@ -130,7 +131,7 @@ impl Survey<'_> {
         let is_listed = !self.spec.columns.is_empty();
         // A number is more likely a value than a name.
         let names = Vec::from_iter(expected.inputs.iter().filter(|&name| {
-            file.found.partitions.iter().all(|it| it.0 != *name)
+            file.found.partitions.iter().all(|partition| partition.0 != *name)
                 && !(is_listed && name.parse::<f64>().is_ok())
         }));
         let renames = is_listed && self.spec.header == Some(true);
@@ -142,14 +143,15 @@ impl Survey<'_> {
         };
         formats.into_iter().zip([self.spec.delimiter.clone(), None]).find_map(
             |(format, delimiter)| {
-                let format = format.filter(|it| matches!(it, Format::Csv | Format::Tsv))?;
+                let format = format.filter(|format| matches!(format, Format::Csv | Format::Tsv))?;
                 let columns = Columns::default();
                 let header = Some(true);
                 let spec = FileSpec { columns, header, delimiter, ..self.spec.clone() };
                 let dialect = Dialect::new(&spec, format, file.path());
                 let (_, first) =
                     csv::Layout::read(self.sample(file, handle).ok()?, dialect, &spec, &[]).ok()?;
-                let found = names.iter().filter(|&&name| first.iter().any(|it| it == name)).count();
+                let found =
+                    names.iter().filter(|&&name| first.iter().any(|field| field == name)).count();
                 (found >= needed).then_some((format, spec))
             },
         )

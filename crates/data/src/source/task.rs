@@ -162,7 +162,8 @@ pub(crate) fn batch(
     rows: usize,
 ) -> Result<RecordBatch> {
     let options = RecordBatchOptions::new().with_row_count(Some(rows));
-    RecordBatch::try_new_with_options(schema, columns, &options).map_err(|it| Error::file(file, it))
+    RecordBatch::try_new_with_options(schema, columns, &options)
+        .map_err(|error| Error::file(file, error))
 }
 
 pub(crate) fn nonexistent(task: &Task) -> Error {

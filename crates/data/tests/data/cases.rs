@@ -63,7 +63,7 @@ type Sample = (u64, Vec<Vec<(u64, u32)>>);
 fn found(batch: &Encoded, row: usize) -> Sample {
     let features = batch.features.iter().map(|feature| {
         let range = feature.offsets[row] as usize..feature.offsets[row + 1] as usize;
-        let weight = |at: usize| feature.weights.get(at).map_or(1.0, |it| *it).to_bits();
+        let weight = |at: usize| feature.weights.get(at).map_or(1.0, |weight| *weight).to_bits();
         range.map(|at| (feature.keys[at], weight(at))).filter(|(_, weight)| *weight != 0).collect()
     });
     (batch.labels[row] as u64, features.collect())
@@ -92,7 +92,8 @@ fn difference((paths, schema, outcome): &Case) -> Option<String> {
         (Err(error), _) => Some(error.to_string()),
         (Ok((_, batch)), Refused(_)) => Some(format!("{} samples, but no error", batch.rows())),
         (Ok((_, batch)), Counts(rows, keys)) => {
-            let distinct = BTreeSet::from_iter(batch.features.iter().flat_map(|it| &it.keys));
+            let distinct =
+                BTreeSet::from_iter(batch.features.iter().flat_map(|feature| &feature.keys));
             let positives = batch.labels.iter().filter(|label| **label == 1.0).count();
             let counts = (batch.rows(), distinct.len(), positives);
             (counts != (*rows, *keys, rows / 2))
@@ -102,7 +103,7 @@ fn difference((paths, schema, outcome): &Case) -> Option<String> {
             let mut found = Vec::from_iter((0..batch.rows()).map(|row| found(&batch, row)));
             for (label, values) in samples {
                 let sample = expected(&schema, *label, values);
-                let Some(at) = found.iter().position(|it| *it == sample) else {
+                let Some(at) = found.iter().position(|candidate| *candidate == sample) else {
                     return Some(format!("{} samples, without {label} {values:?}", batch.rows()));
                 };
                 found.swap_remove(at);

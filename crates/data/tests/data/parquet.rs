@@ -183,7 +183,8 @@ fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
             let mut count = 0;
             for chunk in files.open(task).expect("a reader").map(Result::unwrap) {
                 let values = chunk.batch.column(0).as_any().downcast_ref::<Int64Array>();
-                let numbers = values.expect("integers").values().iter().map(|it| *it as u64 + 1);
+                let numbers =
+                    values.expect("integers").values().iter().map(|value| *value as u64 + 1);
                 assert!(numbers.eq(chunk.rows.iter().copied()), "{task}");
                 count += chunk.rows.len() as u64;
             }

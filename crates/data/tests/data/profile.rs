@@ -78,7 +78,8 @@ fn text_columns_get_their_types_and_sections() {
     assert!(profile.warnings()[0].contains("\"oops\" is not a number"));
 
     assert_eq!(tables(&schema), ["userId", "zip", "the_city", "tags"]);
-    let numbers = Vec::from_iter(schema.numbers().iter().map(|it| (&*it.column, it.transform)));
+    let numbers =
+        Vec::from_iter(schema.numbers().iter().map(|number| (&*number.column, number.transform)));
     assert_eq!(
         numbers,
         [("age", Transform::Raw), ("price", Transform::Raw), ("views", Transform::Log)]
@@ -182,7 +183,7 @@ fn differences_between_files_are_reported() {
     let dir = TestDir::new();
     let a = dir.file("a.csv", "label,item,old\n1,5,x\n0,6,y\n");
     let numbers = || Arc::new(Int32Array::from(vec![0, 1])) as ArrayRef;
-    let b = parquet::write(&dir, ["new", "item", "label"].map(|it| (it, numbers())).into(), 10);
+    let b = parquet::write(&dir, ["new", "item", "label"].map(|name| (name, numbers())).into(), 10);
     let (profile, schema) = suggest(&[&a, &b], &[]);
     assert_eq!(tables(&schema), ["item"]);
     let expected = [

@@ -35,7 +35,8 @@ fn values(data: &Unlabeled) -> Result<Vec<String>> {
 
 fn records() -> StructArray {
     let fields = ["id", "age"].map(|name| Field::new(name, DataType::Int64, true));
-    let columns = [[1, 2], [30, 40]].map(|it| Arc::new(Int64Array::from(it.to_vec())) as ArrayRef);
+    let columns =
+        [[1, 2], [30, 40]].map(|values| Arc::new(Int64Array::from(values.to_vec())) as ArrayRef);
     StructArray::new(fields.to_vec().into(), columns.into(), Some(vec![true, false].into()))
 }
 
@@ -115,7 +116,7 @@ fn differing_types_are_widened_or_refused() {
     assert_eq!(both.expect("a decimal"), ["-1", "18446744073709551615"]);
     let error = message(read(negative, Arc::new(BooleanArray::from(vec![true]))));
     assert!(
-        ["Boolean", "Int32", "no type holds both"].iter().all(|it| error.contains(it)),
+        ["Boolean", "Int32", "no type holds both"].iter().all(|part| error.contains(part)),
         "{error}"
     );
 }

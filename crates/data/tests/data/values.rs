@@ -143,7 +143,7 @@ fn a_value_has_one_key_in_every_type_and_spelling() {
     for (canonical, typed, spellings) in equal_values() {
         let expected = encode(&others, &strings(&[canonical])).unwrap();
         assert_eq!(expected.features[0].keys, keys(&[canonical]));
-        for x in typed.into_iter().chain(spellings.iter().map(|it| strings(&[it]))) {
+        for x in typed.into_iter().chain(spellings.iter().map(|spelling| strings(&[spelling]))) {
             assert_eq!(encode(&others, &x).unwrap(), expected, "{x:?}");
             let missing = format!("missing = ['{canonical}']\n{KEY}");
             assert_eq!(bag(&missing, &x).offsets, [0, 0], "{x:?}");
@@ -157,11 +157,12 @@ fn a_value_has_one_key_in_every_type_and_spelling() {
 
 #[test]
 fn a_value_is_one_number_in_every_type_and_spelling() {
-    for (canonical, typed, spellings) in equal_values().into_iter().filter(|it| it.0.len() < 30) {
+    for (canonical, typed, spellings) in equal_values().into_iter().filter(|case| case.0.len() < 30)
+    {
         // Subtracting a mean shows differences that 32 bits would hide.
         let number = format!("{NUMBER}mean = {}", if canonical.len() > 9 { 1767225600 } else { 0 });
         let expected = encode(&number, &strings(&[canonical])).unwrap().numbers;
-        for x in typed.into_iter().chain(spellings.iter().map(|it| strings(&[it]))) {
+        for x in typed.into_iter().chain(spellings.iter().map(|spelling| strings(&[spelling]))) {
             assert_eq!(encode(&number, &x).unwrap().numbers, expected, "{x:?}");
         }
     }
@@ -369,7 +370,7 @@ proptest! {
         let x = n as f64;
         let texts = [format!("{x:?}"), format!("{x:.18}"), format!("{x:.16E}")];
         let expected = keys(&[&n.to_string()]);
-        for x in texts.iter().map(|it| strings(&[it])).chain([array(Float64Array::from(vec![x]))]) {
+        for x in texts.iter().map(|text| strings(&[text])).chain([array(Float64Array::from(vec![x]))]) {
             prop_assert_eq!(&bag(KEY, &x).keys, &expected);
         }
     }

@@ -56,7 +56,10 @@ impl Job {
             coordinators.set_consistency(session.job(), consistency).await?;
             let version = coordinators.job(&self.job_name()).await?.version;
             // The sender lives as long as the session, which this handle keeps.
-            _ = session.watch().wait_for(|it| it.view.version >= version || it.deleted).await;
+            _ = session
+                .watch()
+                .wait_for(|state| state.view.version >= version || state.deleted)
+                .await;
             Ok::<_, Error>(())
         })
     }
@@ -70,7 +73,10 @@ impl Job {
         let own = self.session().id().0;
         let status = self.cluster().coordinators().brief_status(&name, true);
         let sessions = self.cluster().block_on_interruptible(status)?.unwrap_or_default().sessions;
-        let others = sessions.into_iter().filter(|it| it.session != own);
-        Ok(others.filter(|it| it.kind() == SessionKind::Worker).map(|it| it.name).collect())
+        let others = sessions.into_iter().filter(|session| session.session != own);
+        Ok(others
+            .filter(|session| session.kind() == SessionKind::Worker)
+            .map(|session| session.name)
+            .collect())
     }
 }

@@ -82,8 +82,9 @@ impl Job {
     ) -> Result<Import> {
         let state = self.session().state();
         let handle = self.existing_table(table).map_err(|_| {
-            let tables = state.view.variables.iter().filter(|it| super::dim_of(&it.spec) > 0);
-            let tables: Vec<&str> = tables.map(|it| it.spec.name.as_str()).collect();
+            let tables =
+                state.view.variables.iter().filter(|variable| super::dim_of(&variable.spec) > 0);
+            let tables: Vec<&str> = tables.map(|variable| variable.spec.name.as_str()).collect();
             Error::usage(format!(
                 "job {:?} has no table {table:?}; its tables are: {}",
                 state.view.spec.name,
@@ -149,10 +150,9 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
             Setting::ImportKeys
         ))
     })?;
-    let features = schema
-        .features()
-        .iter()
-        .filter(|it| it.table == table && feature.is_none_or(|name| it.name == name));
+    let features = schema.features().iter().filter(|candidate| {
+        candidate.table == table && feature.is_none_or(|name| candidate.name == name)
+    });
     let (id_columns, salts): (Vec<String>, Vec<_>) = features
         .filter_map(|feature| match &feature.source {
             Source::Column { column, hash, .. } => Some((column.clone(), hash.clone())),

@@ -193,10 +193,9 @@ impl Optimizers {
     /// Returns true if the job already has this process's definitions.
     fn is_declared(&self, view: &JobView) -> bool {
         let state = self.0.lock();
-        state
-            .declared
-            .iter()
-            .all(|(&id, wanted)| view.variable(id).is_some_and(|it| it.declared() == *wanted))
+        state.declared.iter().all(|(&id, wanted)| {
+            view.variable(id).is_some_and(|variable| variable.declared() == *wanted)
+        })
     }
 
     /// Returns the highest learning rate of a step, for the tables and for the dense variables.
@@ -373,11 +372,13 @@ pub fn why_untrainable(
     job: &str,
     optimizers: impl IntoIterator<Item = OptimizerSpec>,
 ) -> Option<String> {
-    let (frozen, unfrozen): (Vec<_>, Vec<_>) =
-        optimizers.into_iter().filter(OptimizerSpec::is_trainable).partition(|it| it.frozen);
+    let (frozen, unfrozen): (Vec<_>, Vec<_>) = optimizers
+        .into_iter()
+        .filter(OptimizerSpec::is_trainable)
+        .partition(|optimizer| optimizer.frozen);
     let (cause, fix) = match (frozen.is_empty(), unfrozen.is_empty()) {
         (true, true) => return None,
-        _ if unfrozen.iter().any(|it| it.base_rate() != 0.0) => return None,
+        _ if unfrozen.iter().any(|optimizer| optimizer.base_rate() != 0.0) => return None,
         (false, true) => (
             "every variable is frozen",
             format!(

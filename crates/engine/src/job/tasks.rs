@@ -456,7 +456,8 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         [_, _, ..] => "; with this many Delta tables, state their versions, as in PATH@v12",
         _ => "",
     };
-    plan.validate().map_err(|it| Error::usage(format!("invalid training data: {it}{fix}")))?;
+    plan.validate()
+        .map_err(|error| Error::usage(format!("invalid training data: {error}{fix}")))?;
     Ok(plan)
 }
 

@@ -39,7 +39,8 @@ impl Paths {
     /// Switches these paths and their clones to the versions in `id`, if they then have the data of
     /// `id`. Returns the new files if they were switched.
     pub(crate) fn pin(&self, id: &str) -> Option<downpour_data::Files> {
-        let versions = Vec::from_iter(id.split('@').skip(1).filter_map(|it| it.parse().ok()));
+        let versions =
+            Vec::from_iter(id.split('@').skip(1).filter_map(|version| version.parse().ok()));
         let latest = self.opened()?;
         if versions.len() != latest.versions().len() || versions == latest.versions() {
             return None;
@@ -47,7 +48,9 @@ impl Paths {
         let files = latest.at_versions(&versions).inspect_err(|error| {
             tracing::warn!("cannot return to the table version of the job's current run: {error}");
         });
-        let files = files.ok().filter(|it| data_id(it).is_ok_and(|it| it == unversioned(id)))?;
+        let files = files
+            .ok()
+            .filter(|files| data_id(files).is_ok_and(|found| found == unversioned(id)))?;
         tracing::info!("keeping the Delta table version with which the job's current run started");
         self.replace(files.clone());
         Some(files)

@@ -157,7 +157,8 @@ impl Source for Paths {
     }
 
     fn check(&self, schema: &Schema, options: CheckOptions) -> Result<Arc<DataCheck>> {
-        let is_same = |it: &&Arc<DataCheck>| (it.schema(), it.options()) == (schema, options);
+        let is_same =
+            |check: &&Arc<DataCheck>| (check.schema(), check.options()) == (schema, options);
         if let Some(known) = self.checks.lock().iter().find(is_same) {
             return Ok(known.clone());
         }

@@ -51,7 +51,7 @@ impl Moments {
     }
 
     fn is_regression(self, label: &Label) -> bool {
-        label.objective.map_or(self.is_out_of_range, |it| it == Objective::Regression)
+        label.objective.map_or(self.is_out_of_range, |objective| objective == Objective::Regression)
     }
 
     /// Returns the mean losses of predicting 0 and of the best constant. `classes` has the weights
@@ -62,12 +62,13 @@ impl Moments {
         }
         let mean = self.sum / self.weight;
         let squares = self.squares / self.weight;
-        let Some([positive, negative]) = classes.map(|it| it.map(f64::from)) else {
+        let Some([positive, negative]) = classes.map(|weights| weights.map(f64::from)) else {
             return (squares, (squares - mean * mean).max(0.0));
         };
         let shares = [positive * mean, negative * (1.0 - mean)];
         let total = shares[0] + shares[1];
-        let entropy = shares.map(|it| if it > 0.0 { it * (total / it).ln() } else { 0.0 });
+        let entropy =
+            shares.map(|share| if share > 0.0 { share * (total / share).ln() } else { 0.0 });
         (total * LN_2, entropy[0] + entropy[1])
     }
 
@@ -167,7 +168,7 @@ impl LossCheck {
     pub(crate) fn training(&self, large: Option<&LargeValues>, has_ended: bool) -> Option<String> {
         let count = self.recent.len().min(self.steps.div_ceil(2) as usize);
         let recent = self.recent.iter().rev().take(count).fold(Sums::default(), Sums::plus);
-        let has_cause = large.is_some_and(|it| it.magnitude >= CUSTOM_MAGNITUDE_MIN);
+        let has_cause = large.is_some_and(|values| values.magnitude >= CUSTOM_MAGNITUDE_MIN);
         if recent.rows == 0.0
             || (self.is_custom && !has_cause)
             || (large.is_none() && self.steps < STEPS_MIN)
@@ -184,13 +185,13 @@ impl LossCheck {
                 large.advice
             ));
         }
-        let baselines = self.labels.iter().map(|(label, it)| it.training_baselines(label));
+        let baselines = self.labels.iter().map(|(label, sums)| sums.training_baselines(label));
         let constant = baselines.map(|(_, constant)| constant).sum();
         let is_high = |sums: Sums| sums.zero > 0.0 && sums.loss > factor(large) * sums.zero;
         if is_high(recent) && is_high(self.total) {
             return Some(describe(loss, constant, large, DIVERGED));
         }
-        let is_regression = self.labels.iter().all(|(label, it)| it.is_regression(label));
+        let is_regression = self.labels.iter().all(|(label, sums)| sums.is_regression(label));
         (has_ended && is_regression && is_far_from_mean(loss, constant))
             .then(|| describe(loss, constant, large, OFFSET))
     }

@@ -317,7 +317,7 @@ impl TrainPipeline {
                     Some(Command::Push(push, in_flight)) => {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Submit pushes one at a time to keep them in step order.
-                        let round = step.round.as_ref().map_or((None, false), |it| (Some(&it.round), it.retry));
+                        let round = step.round.as_ref().map_or((None, false), |contribution| (Some(&contribution.round), contribution.retry));
                         let span = Span::client(&step.span.traceparent(), "push");
                         let sent = push.send(&self.session, round, step.pulled.clone(), &span).await;
                         let ticket = step.span.check(span.check(sent))?;
@@ -384,7 +384,7 @@ impl Push {
     ) -> Result<PushTicket> {
         let state = session.state();
         let is_pushed = |variable: &VariableId| {
-            !state.view.variable(*variable).is_some_and(|it| it.spec.optimizer.frozen)
+            !state.view.variable(*variable).is_some_and(|variable| variable.spec.optimizer.frozen)
                 && round.is_none_or(|round| !retry || round.variables.contains(variable))
         };
         let rows = self.rows.iter().filter(|(variable, ..)| is_pushed(variable));

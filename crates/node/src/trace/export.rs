@@ -128,7 +128,9 @@ fn resource(service: &'static str, instance: Option<&str>) -> Resource {
         ])
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_detector(Box::new(EnvResourceDetector::new()))
-        .with_attributes(variable("OTEL_SERVICE_NAME").map(|it| KeyValue::new("service.name", it)))
+        .with_attributes(
+            variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)),
+        )
         .build()
 }
 
@@ -314,7 +316,9 @@ mod tests {
     #[test]
     fn sampler_variables_set_the_ratio() {
         let ratio = |variables: &str| {
-            settings(None, &format!("{ENDPOINT} {variables}")).map(|it| it.unwrap().ratio).ok()
+            settings(None, &format!("{ENDPOINT} {variables}"))
+                .map(|settings| settings.unwrap().ratio)
+                .ok()
         };
         assert_eq!(ratio(""), Some(Some(0.01)));
         assert_eq!(ratio("TRACES_SAMPLER_ARG=0"), Some(Some(0.0)));

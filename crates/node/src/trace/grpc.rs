@@ -44,7 +44,8 @@ where
     fn call(&mut self, request: Request<In>) -> Self::Future {
         let method = request.uri().path().trim_start_matches('/');
         let parent = request.headers().get(TRACEPARENT);
-        let span = parent.map_or_else(Span::default, |it| Span::server(it.as_bytes(), method));
+        let span =
+            parent.map_or_else(Span::default, |header| Span::server(header.as_bytes(), method));
         span.text("rpc.system", "grpc");
         let responding = self.0.call(request);
         if !span.is_recorded() {

@@ -71,11 +71,12 @@ impl Data {
                 let Chunk { batch, rows } = chunk?;
                 let mut draw = |_| {
                     drawn += 1;
-                    left.checked_sub(1).inspect(|&it| left = it).is_some()
+                    left.checked_sub(1).inspect(|&rest| left = rest).is_some()
                         && mix64(drawn) % read < SAMPLE_ROWS
                 };
                 let chosen = Vec::from_iter(rows.iter().map(&mut draw));
-                let rows = rows.iter().zip(&chosen).filter(|it| *it.1).map(|it| *it.0).collect();
+                let rows =
+                    rows.iter().zip(&chosen).filter(|pair| *pair.1).map(|pair| *pair.0).collect();
                 let batch = filter_record_batch(&batch, &BooleanArray::from(chosen));
                 let batch = batch.map_err(|error| Error::model(&task.file, error))?;
                 if batch.num_rows() > 0 {
@@ -109,14 +110,17 @@ impl Data {
                     let rows = &model.tables[table];
                     let counts = counts.entry(table).or_insert_with(|| vec![0; rows.keys().len()]);
                     for row in
-                        batch.features[feature].keys.iter().filter_map(|&it| rows.position(it))
+                        batch.features[feature].keys.iter().filter_map(|&key| rows.position(key))
                     {
                         counts[row] = counts[row].saturating_add(1);
                     }
                 }
             }
         }
-        Ok(counts.into_iter().map(|(table, it)| (model.tables[table].name.clone(), it)).collect())
+        Ok(counts
+            .into_iter()
+            .map(|(table, counts)| (model.tables[table].name.clone(), counts))
+            .collect())
     }
 
     /// Profiles the sample and its scores. If the model was made smaller, also returns the mean and
@@ -131,9 +135,11 @@ impl Data {
         };
         let mut scores = score(model, &self.sample)?;
         let mut changes = Vec::new();
-        for (a, b) in scores.iter().zip(exact.map_or(Ok(Vec::new()), |it| score(it, &self.sample))?)
+        for (a, b) in
+            scores.iter().zip(exact.map_or(Ok(Vec::new()), |exact| score(exact, &self.sample))?)
         {
-            for (at, _) in model.outputs().iter().enumerate().filter(|(_, it)| !it.optional) {
+            for (at, _) in model.outputs().iter().enumerate().filter(|(_, output)| !output.optional)
+            {
                 changes.extend(a.values[at].iter().zip(&b.values[at]).map(|(a, b)| (a - b).abs()));
             }
         }

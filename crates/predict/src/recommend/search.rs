@@ -64,7 +64,7 @@ impl Search<'_> {
             let threads = Vec::from_iter(shares.map(|share| scope.spawn(move || search(share))));
             let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
             joined
-                .flat_map(|it| it.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
                 .collect()
         })
     }
@@ -74,7 +74,7 @@ impl Search<'_> {
         let users = users.start as u32..users.end as u32;
         let first_pair = |user: u32| self.excluded.partition_point(|pair| pair.0 < user);
         let pairs = |user: u32| &self.excluded[first_pair(user)..first_pair(user + 1)];
-        let mut best = Vec::from_iter(users.clone().map(|it| (BinaryHeap::new(), pairs(it))));
+        let mut best = Vec::from_iter(users.clone().map(|user| (BinaryHeap::new(), pairs(user))));
         for (index, items) in self.items.chunks(ITEM_BLOCK * self.dim).enumerate() {
             let first = (index * ITEM_BLOCK) as u32;
             let count = items.len() / self.dim;

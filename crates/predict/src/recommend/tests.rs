@@ -21,7 +21,7 @@ fn assert_matches_brute_force(users: &[f32], items: &[f32], dim: usize, k: usize
         let ranked = (1..).zip(all).take(k);
         expected.extend(ranked.map(|(rank, (item, score))| Match { user, item, rank, score }));
     }
-    for threads in [1, 3].map(|it| NonZeroUsize::new(it).expect("positive")) {
+    for threads in [1, 3].map(|count| NonZeroUsize::new(count).expect("positive")) {
         let search = Search { users, items, dim, excluded: &excluded, k };
         assert_eq!(search.run(0..count(users) as usize, threads), expected);
     }
@@ -45,7 +45,7 @@ fn equal_items_tie_in_every_position_of_a_block() {
     let item = probe("item", &[19], false);
     let search =
         Search { users: &users, items: &item.repeat(1030), dim: 19, excluded: &[], k: 1030 };
-    assert!(search.run(0..5, NonZeroUsize::MIN).iter().all(|it| it.item + 1 == it.rank));
+    assert!(search.run(0..5, NonZeroUsize::MIN).iter().all(|found| found.item + 1 == found.rank));
 }
 
 /// Returns the tiny job as a retrieval model whose items are its tags. The user vector is
@@ -64,12 +64,13 @@ async fn model(directory: &std::path::Path, second: &str) -> Predictor {
         input: ["in.user", "in.tags"].map(|name| ValueInfoProto::batch(name, &[2])).into(),
         output: SIDES.map(|name| ValueInfoProto::batch(name, &[2])).into(),
     };
-    let inputs = ["user", "tags"].map(|it| {
-        let part = json!({"table": it, "features": [it], "pool": "feature"});
-        json!({"name": format!("in.{it}"), "kind": "rows", "parts": [part]})
+    let inputs = ["user", "tags"].map(|name| {
+        let part = json!({"table": name, "features": [name], "pool": "feature"});
+        json!({"name": format!("in.{name}"), "kind": "rows", "parts": [part]})
     });
-    let predictions =
-        SIDES.map(|it| json!({"name": it, "output": it, "start": 0, "width": 2, "sigmoid": false}));
+    let predictions = SIDES.map(
+        |side| json!({"name": side, "output": side, "start": 0, "width": 2, "sigmoid": false}),
+    );
     let described =
         json!({"weights": [], "inputs": inputs, "outputs": SIDES, "predictions": predictions});
     let graph = Graph {
@@ -106,12 +107,22 @@ async fn interactions_and_separate_files_give_the_same_items() {
     for texts in [[INTERACTIONS; 3], SEPARATE] {
         let found = open(&model, texts).expect("a retrieval model");
         let id = |of: &Entities, at: u32| of.ids.as_string::<i32>().value(at as usize).to_owned();
-        let top = found.top(0..2, 5, NonZeroUsize::MIN).into_iter().map(|it| {
-            format!("{} {} {:.4}", id(&found.users, it.user), id(&found.items, it.item), it.score)
+        let top = found.top(0..2, 5, NonZeroUsize::MIN).into_iter().map(|pair| {
+            format!(
+                "{} {} {:.4}",
+                id(&found.users, pair.user),
+                id(&found.items, pair.item),
+                pair.score
+            )
         });
         let expected = ["alan c 0.0000", "alan a -1.4524", "ada b 1.5476", "ada c 0.0000"];
         assert_eq!(Vec::from_iter(top), expected);
-        assert!(found.warnings.iter().any(|it| it.contains("1 of 3 keys of feature \"tags\"")));
+        assert!(
+            found
+                .warnings
+                .iter()
+                .any(|warning| warning.contains("1 of 3 keys of feature \"tags\""))
+        );
     }
     let error = open(&model, [SEPARATE[0]; 3]).err().expect("no items").to_string();
     assert!(error.contains("\"tags\", but neither the users nor the items have it"), "{error}");

@@ -43,7 +43,7 @@ fn columns_of(feature: &Feature) -> Vec<&str> {
 impl<'a> Towers<'a> {
     pub(super) fn new(model: &'a Predictor) -> Result<Self> {
         let all = model.outputs();
-        let outputs = match SIDES.map(|side| all.iter().position(|it| it.name == side)) {
+        let outputs = match SIDES.map(|side| all.iter().position(|output| output.name == side)) {
             [Some(user), Some(item)] if all[user].width == all[item].width => [user, item],
             _ => {
                 let problem = "it is not a retrieval model, because it lacks the vectors `user` and \
@@ -70,8 +70,9 @@ impl<'a> Towers<'a> {
                 onnx::Source::Argument => {}
             }
         }
-        let features =
-            Vec::from_iter(schema.features().iter().filter(|it| names.contains(&it.name)));
+        let features = Vec::from_iter(
+            schema.features().iter().filter(|feature| names.contains(&feature.name)),
+        );
         columns.extend(features.iter().copied().flat_map(columns_of));
         let weighted = features.iter().filter_map(|&feature| match &feature.source {
             Source::Column { column, weights, .. } => Some((weights.as_deref()?, column.as_str())),
@@ -105,14 +106,16 @@ impl<'a> Towers<'a> {
     pub(super) fn id_column(&self, side: usize) -> Result<&'a str> {
         let name = SIDES[side];
         let columns = self.model.columns();
-        let keys =
-            columns.iter().filter(|it| it.kind == ColumnKind::Key).map(|it| it.name.as_str());
+        let keys = columns
+            .iter()
+            .filter(|column| column.kind == ColumnKind::Key)
+            .map(|column| column.name.as_str());
         let is_named = |column: &&str| {
             let rest = column.to_lowercase().replace(['_', '.', '-'], "");
             matches!(rest.strip_prefix(name), Some("" | "id"))
                 && self.side_of(column) != Some(1 - side)
         };
-        let own = Vec::from_iter(keys.clone().filter(|it| self.side_of(it) == Some(side)));
+        let own = Vec::from_iter(keys.clone().filter(|key| self.side_of(key) == Some(side)));
         let only = own.first().copied().filter(|_| own.len() == 1);
         keys.clone().find(is_named).or(only).ok_or_else(|| {
             let known = Vec::from_iter(keys).join(", ");
@@ -134,7 +137,9 @@ impl<'a> Towers<'a> {
                 let name = column.name.as_str();
                 let batch = source(name).map(|rows| &rows.chunk.batch);
                 let batch = batch.filter(|_| self.sides.contains_key(name));
-                match batch.and_then(|it| Some((it, it.schema_ref().column_with_name(name)?))) {
+                match batch
+                    .and_then(|batch| Some((batch, batch.schema_ref().column_with_name(name)?)))
+                {
                     Some((batch, (at, field))) => (field.clone(), batch.column(at).slice(0, count)),
                     None => (
                         Field::new(name, DataType::Null, true),
@@ -154,7 +159,8 @@ impl<'a> Towers<'a> {
     }
 
     fn differ(&self, side: usize, a: &Predictions, b: &Predictions) -> bool {
-        let [a, b] = [a, b].map(|it| it.values[self.outputs[side]].iter().map(|x| x.to_bits()));
+        let [a, b] = [a, b]
+            .map(|predictions| predictions.values[self.outputs[side]].iter().map(|x| x.to_bits()));
         a.ne(b)
     }
 
@@ -172,7 +178,7 @@ impl<'a> Towers<'a> {
             if changed == [true, true] {
                 return Err(self.inseparable(&format!("both vectors depend on {column:?}")));
             }
-            self.sides.insert(column, changed.iter().position(|&it| it));
+            self.sides.insert(column, changed.iter().position(|&has_changed| has_changed));
         }
         Ok(full)
     }
@@ -205,7 +211,7 @@ impl<'a> Towers<'a> {
     pub(super) fn check_columns(&self, present: &[Vec<&str>]) -> Result<()> {
         for column in self.columns() {
             let absent_from =
-                match (self.side_of(column), [0, 1].map(|it| present[it].contains(&column))) {
+                match (self.side_of(column), [0, 1].map(|side| present[side].contains(&column))) {
                     (_, [false, false]) => "neither the users nor the items have it",
                     (Some(0), [false, _]) => "the users lack it",
                     (Some(1), [_, false]) => "the items lack it",
@@ -223,7 +229,8 @@ impl<'a> Towers<'a> {
     /// Checks that rows made of a user and an item get the scores that the search computes.
     pub(super) fn check_pairs(&self, samples: [&Rows; 2]) -> Result<()> {
         for feature in &self.features {
-            let sides = Vec::from_iter(columns_of(feature).into_iter().map(|it| self.side_of(it)));
+            let sides =
+                Vec::from_iter(columns_of(feature).into_iter().map(|column| self.side_of(column)));
             if sides.contains(&Some(0)) && sides.contains(&Some(1)) {
                 return Err(self.inseparable(&format!("the cross {:?} uses both", feature.name)));
             }
@@ -245,7 +252,11 @@ impl<'a> Towers<'a> {
                 return Err(self.depends_on_other(side));
             }
         }
-        let score = self.model.outputs().iter().position(|it| it.name == "score" && it.width == 1);
+        let score = self
+            .model
+            .outputs()
+            .iter()
+            .position(|output| output.name == "score" && output.width == 1);
         let [users, items] = self.outputs.map(|at| pairs.values[at].chunks(self.dim()));
         for ((user, item), score) in
             users.zip(items).zip(score.iter().flat_map(|&at| &pairs.values[at]))

@@ -161,7 +161,9 @@ impl Args {
         let model = Predictor::load(&self.common.model)?;
         let outputs = self.outputs(&model)?;
         let empty = model.report(&model.tally());
-        if self.fail_on_drift && empty.features.iter().all(|it| it.training_missing.is_none()) {
+        if self.fail_on_drift
+            && empty.features.iter().all(|feature| feature.training_missing.is_none())
+        {
             let problem = "--fail-on-drift needs a profile of the training data, and this export \
                            has none; export the model again with --data";
             bail!(Exit::Usage(problem.into()));
@@ -208,7 +210,8 @@ impl Args {
         }
         let position = |name: &str| {
             all.iter().position(|output| output.name == name).ok_or_else(|| {
-                let known = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
+                let known =
+                    Vec::from_iter(all.iter().map(|output| output.name.as_str())).join(", ");
                 Exit::Usage(format!("--outputs: the model has no output {name:?}; it has {known}"))
             })
         };
@@ -299,24 +302,30 @@ impl Summary {
             ("Rows:", count(*rows)),
             ("Time:", format!("{:.1} s", self.seconds)),
         ];
-        let head = output::table(&[], lines.into_iter().map(|(name, it)| vec![name.into(), it]));
+        let head =
+            output::table(&[], lines.into_iter().map(|(name, value)| vec![name.into(), value]));
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
         let percent = |share: f64| format!("{:.1}%", 100.0 * share);
-        let verdict = |it: &Drift| {
-            let drifted = it.psi.map(|_| if it.drifted { "yes" } else { "no" }.into());
-            [or_dash(it.psi.map(|psi| format!("{psi:.3}"))), or_dash(drifted)]
+        let verdict = |drift: &Drift| {
+            let drifted = drift.psi.map(|_| if drift.drifted { "yes" } else { "no" }.into());
+            [or_dash(drift.psi.map(|psi| format!("{psi:.3}"))), or_dash(drifted)]
         };
-        let features = features.iter().map(|it| {
-            let keys = or_dash(it.unseen.map(|_| count(it.unseen_keys)));
-            let cells =
-                [it.name.clone(), keys, or_dash(it.unseen.map(percent)), percent(it.missing)];
-            [&cells[..], &verdict(it)].concat()
+        let features = features.iter().map(|feature| {
+            let keys = or_dash(feature.unseen.map(|_| count(feature.unseen_keys)));
+            let cells = [
+                feature.name.clone(),
+                keys,
+                or_dash(feature.unseen.map(percent)),
+                percent(feature.missing),
+            ];
+            [&cells[..], &verdict(feature)].concat()
         });
         let titles = ["FEATURE", ">UNSEEN KEYS", ">UNSEEN", ">MISSING", ">PSI", "DRIFTED"];
         let mut parts = vec![head, output::table(&titles, features)];
         if !scores.is_empty() {
-            let scores =
-                scores.iter().map(|it| [vec![it.name.clone()], verdict(it).into()].concat());
+            let scores = scores
+                .iter()
+                .map(|score| [vec![score.name.clone()], verdict(score).into()].concat());
             parts.push(output::table(&["OUTPUT", ">PSI", "DRIFTED"], scores));
         }
         parts.join("\n\n")

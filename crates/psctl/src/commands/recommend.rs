@@ -77,16 +77,16 @@ struct Summary {
 }
 
 pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    output::properties(format, &args.recommend(format).map_err(with_flags)?, |it| {
+    output::properties(format, &args.recommend(format).map_err(with_flags)?, |summary| {
         vec![
-            ("Model", format!("{}, version {}", it.job, it.version)),
-            ("Output", it.to.clone()),
-            ("Columns", it.columns.join(", ")),
-            ("Users", count(it.users as u64)),
-            ("Items", count(it.items as u64)),
-            ("Excluded pairs", count(it.excluded_pairs as u64)),
-            ("Rows", count(it.rows as u64)),
-            ("Time", format!("{:.1} s", it.seconds)),
+            ("Model", format!("{}, version {}", summary.job, summary.version)),
+            ("Output", summary.to.clone()),
+            ("Columns", summary.columns.join(", ")),
+            ("Users", count(summary.users as u64)),
+            ("Items", count(summary.items as u64)),
+            ("Excluded pairs", count(summary.excluded_pairs as u64)),
+            ("Rows", count(summary.rows as u64)),
+            ("Time", format!("{:.1} s", summary.seconds)),
         ]
     })
 }
@@ -139,12 +139,14 @@ impl Args {
             let positions =
                 |of: fn(&Match) -> u32| UInt32Array::from_iter_values(matches.iter().map(of));
             sink.write(vec![
-                take(&users.ids, &positions(|it| it.user), None)?,
-                take(&items.ids, &positions(|it| it.item), None)?,
+                take(&users.ids, &positions(|matched| matched.user), None)?,
+                take(&items.ids, &positions(|matched| matched.item), None)?,
                 Arc::new(Int32Array::from_iter_values(
-                    matches.iter().map(|it| it.rank.cast_signed()),
+                    matches.iter().map(|matched| matched.rank.cast_signed()),
                 )),
-                Arc::new(Float32Array::from_iter_values(matches.iter().map(|it| it.score))),
+                Arc::new(Float32Array::from_iter_values(
+                    matches.iter().map(|matched| matched.score),
+                )),
             ])?;
             rows += matches.len();
             bar.set("ranked", end as u64, users.ids.len() as u64, "users");

@@ -133,17 +133,21 @@ fn array(
             Ok(Arc::new(BooleanArray::new(bits.collect(), nulls)))
         }
         Datatype::Int(_) => {
-            primitive::<Int64Type>(values, nulls, |it| if let Element::Int(x) = it { x } else { 0 })
+            primitive::<Int64Type>(
+                values,
+                nulls,
+                |element| if let Element::Int(x) = element { x } else { 0 },
+            )
         }
-        Datatype::Unsigned(_) => primitive::<UInt64Type>(values, nulls, |it| {
-            if let Element::Unsigned(x) = it { x } else { 0 }
+        Datatype::Unsigned(_) => primitive::<UInt64Type>(values, nulls, |element| {
+            if let Element::Unsigned(x) = element { x } else { 0 }
         }),
         Datatype::Float(8) => primitive::<Float64Type>(values, nulls, float),
         Datatype::Float(2) => {
-            primitive::<Float16Type>(values, nulls, |it| Half::from_f64(float(it)))
+            primitive::<Float16Type>(values, nulls, |element| Half::from_f64(float(element)))
         }
         Datatype::Float(_) | Datatype::Bfloat16 => {
-            primitive::<Float32Type>(values, nulls, |it| float(it) as f32)
+            primitive::<Float32Type>(values, nulls, |element| float(element) as f32)
         }
     }
 }

@@ -50,15 +50,15 @@ const NAMES: [(&str, Datatype); 14] = [
 
 impl Datatype {
     pub(crate) fn parse(name: &str) -> Result<Self> {
-        NAMES.iter().find(|it| it.0 == name).map(|it| it.1).ok_or_else(|| {
+        NAMES.iter().find(|entry| entry.0 == name).map(|entry| entry.1).ok_or_else(|| {
             let name = quote(name);
-            let names = NAMES.map(|it| it.0).join(", ");
+            let names = NAMES.map(|entry| entry.0).join(", ");
             Error::invalid(format!("{name} is not a datatype; use one of {names}"))
         })
     }
 
     pub(crate) fn name(self) -> &'static str {
-        NAMES.iter().find(|it| it.1 == self).map_or("", |it| it.0)
+        NAMES.iter().find(|entry| entry.1 == self).map_or("", |entry| entry.0)
     }
 
     /// Returns the size of an element in bytes, or `None` if it varies.
@@ -103,8 +103,9 @@ impl Datatype {
     /// Converts `element` to the variant of this datatype, or returns `None` if it does not fit.
     #[inline]
     pub(super) fn convert(self, element: Element, text: &mut Vec<u8>) -> Option<Element> {
-        let integer =
-            |range: RangeInclusive<i128>| integer(element, text).filter(|it| range.contains(it));
+        let integer = |range: RangeInclusive<i128>| {
+            integer(element, text).filter(|value| range.contains(value))
+        };
         Some(match (self, element) {
             _ if self.holds(element) => element,
             // pandas marks a missing value of any type with NaN.

@@ -45,7 +45,10 @@ async fn versions_change_under_load_without_a_failure() {
     }
     done.store(true, Ordering::Relaxed);
     for response in load.join().unwrap() {
-        let at = versions.iter().position(|it| response.json()["model_version"] == **it).unwrap();
+        let at = versions
+            .iter()
+            .position(|version| response.json()["model_version"] == **version)
+            .unwrap();
         response.assert_logits(&[at as f32]);
     }
     server.terminate();
@@ -78,8 +81,10 @@ async fn versions_can_be_pinned_and_damage_is_refused() {
     assert_eq!(admin(&mut server, "POST", "/pin").json()["pinned"], true);
     let damaged = job.save(&[("user", "ada", 4.0)], 0.1, true).await;
     let files = server.path().join("checkpoints/tiny").join(&damaged).read_dir().unwrap();
-    let file =
-        files.map(|it| it.unwrap().path()).find(|it| !it.ends_with("manifest.json")).unwrap();
+    let file = files
+        .map(|entry| entry.unwrap().path())
+        .find(|path| !path.ends_with("manifest.json"))
+        .unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();

@@ -72,16 +72,24 @@ async fn malformed_requests_get_a_code_and_a_cause() {
     let mut client = connect(&server).await;
     type Change = fn(&mut ModelInferRequest);
     let cases: [(Change, Code, &str); 10] = [
-        (|it| it.model_name = "other".into(), Code::NotFound, "other"),
-        (|it| it.model_version = "1".into(), Code::NotFound, "version"),
-        (|it| it.inputs[0].shape = vec![i64::MAX, 4], Code::InvalidArgument, "user"),
-        (|it| it.inputs[0].datatype = "é".repeat(50_000), Code::InvalidArgument, "user"),
-        (|it| it.inputs[2].name = "cost".into(), Code::InvalidArgument, "price"),
-        (|it| it.raw_input_contents[1].truncate(3), Code::InvalidArgument, "tags"),
-        (|it| it.raw_input_contents.truncate(2), Code::InvalidArgument, "price"),
-        (|it| it.raw_input_contents.push(Bytes::new()), Code::InvalidArgument, "no input"),
-        (|it| it.inputs.resize(60_000, Tensor::default()), Code::OutOfRange, "too many"),
-        (|it| it.raw_input_contents[1] = vec![0; 4 << 20].into(), Code::OutOfRange, "bytes"),
+        (|request| request.model_name = "other".into(), Code::NotFound, "other"),
+        (|request| request.model_version = "1".into(), Code::NotFound, "version"),
+        (|request| request.inputs[0].shape = vec![i64::MAX, 4], Code::InvalidArgument, "user"),
+        (|request| request.inputs[0].datatype = "é".repeat(50_000), Code::InvalidArgument, "user"),
+        (|request| request.inputs[2].name = "cost".into(), Code::InvalidArgument, "price"),
+        (|request| request.raw_input_contents[1].truncate(3), Code::InvalidArgument, "tags"),
+        (|request| request.raw_input_contents.truncate(2), Code::InvalidArgument, "price"),
+        (
+            |request| request.raw_input_contents.push(Bytes::new()),
+            Code::InvalidArgument,
+            "no input",
+        ),
+        (|request| request.inputs.resize(60_000, Tensor::default()), Code::OutOfRange, "too many"),
+        (
+            |request| request.raw_input_contents[1] = vec![0; 4 << 20].into(),
+            Code::OutOfRange,
+            "bytes",
+        ),
     ];
     for (change, code, word) in cases {
         let mut request = raw();

@@ -197,7 +197,7 @@ pub(crate) fn assert_logits(scores: &[f32], logits: &[f32]) {
 }
 
 pub(crate) fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect()
+    bytes.as_chunks().0.iter().map(|chunk| f32::from_le_bytes(*chunk)).collect()
 }
 
 /// Returns an input with one element of `data` per row.

@@ -96,8 +96,9 @@ impl ShardState {
         headroom: u64,
     ) -> Vec<(&'a Update, u64)> {
         let evicting = |update: &Update| self.table(update.variable).filter(|table| table.evicts());
-        let is_valid =
-            |it: &Update| self.check(it.variable, &it.change, FiniteCheck::Required).is_ok();
+        let is_valid = |update: &Update| {
+            self.check(update.variable, &update.change, FiniteCheck::Required).is_ok()
+        };
         if self.surely_fits(push, headroom)
             || !push.updates.iter().any(|update| evicting(update).is_some())
             || push.rejection.is_some()
@@ -105,9 +106,12 @@ impl ShardState {
         {
             return Vec::new();
         }
-        let is_ignored = |it: &Update| it.change.is_gradient() && self.is_frozen(it.variable);
+        let is_ignored =
+            |update: &Update| update.change.is_gradient() && self.is_frozen(update.variable);
         let updates = push.updates.iter().filter(|update| !is_ignored(update));
-        let growth = Vec::from_iter(updates.map(|it| (it, self.growth(it.variable, &it.change))));
+        let growth = Vec::from_iter(
+            updates.map(|update| (update, self.growth(update.variable, &update.change))),
+        );
         if growth.iter().map(|(_, bytes)| bytes).sum::<u64>() <= headroom {
             return Vec::new();
         }

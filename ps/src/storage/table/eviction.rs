@@ -86,8 +86,8 @@ impl Lifecycle {
     /// Returns the LSN up to which rows have the given age. The newest mark stands for the present,
     /// so nothing expires in a table that is only read.
     fn expired_at(&self, age: Option<Age>) -> Lsn {
-        let age =
-            age.filter(|age| self.storage.expire_after.is_some_and(|it| it.has_unit_of(*age)));
+        let age = age
+            .filter(|age| self.storage.expire_after.is_some_and(|limit| limit.has_unit_of(*age)));
         let limit =
             age.zip(self.marks.last()).and_then(|(age, now)| now.time.checked_sub(age.count()));
         let mark = limit.and_then(|limit| self.marks.iter().rfind(|mark| mark.time <= limit));
@@ -327,7 +327,10 @@ impl Table {
         let rows = state.as_ref().map(|state| state.rows);
         let v1::TableState { evicted_lsn, removed, marks, counters, .. } =
             state.unwrap_or_default();
-        let lsns = marks.iter().map(|it| it.lsn).chain(counters.iter().map(|it| it.lsn));
+        let lsns = marks
+            .iter()
+            .map(|mark| mark.lsn)
+            .chain(counters.iter().map(|generation| generation.lsn));
         let is_valid = lsns.chain([evicted_lsn]).all(|lsn| lineage.contains(Lsn(lsn)))
             && marks.is_sorted_by(|one, next| one.lsn < next.lsn && one.time < next.time)
             && self.lifecycle.counters.start_loading(&counters, newer_than);

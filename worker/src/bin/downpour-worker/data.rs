@@ -25,7 +25,7 @@ impl Data {
         let given = [&options.train, &options.eval_data, &options.test];
         let paths = given.map(|paths| paths.as_ref().map(Paths::new));
         let [train, validation, test] = given.map(|wanted| {
-            given.iter().position(|it| *it == wanted).and_then(|first| paths[first].clone())
+            given.iter().position(|other| *other == wanted).and_then(|first| paths[first].clone())
         });
         Self { train, validation, test, only_scores: false }
     }

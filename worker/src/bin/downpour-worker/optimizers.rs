@@ -55,7 +55,7 @@ impl Options {
             pattern::require_match(one.pattern, variables.keys().map(String::as_str))
                 .map_err(usage)?;
             for (name, spec) in
-                variables.iter_mut().filter(|it| pattern::matches(one.pattern, it.0))
+                variables.iter_mut().filter(|variable| pattern::matches(one.pattern, variable.0))
             {
                 *spec = one.apply(*spec);
                 spec.validate()

@@ -144,11 +144,12 @@ impl Setup {
         let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
         let checked = creates.then(|| check(options, None)).transpose()?;
         // Labels that do not suit a new job may suit the objective of an existing one.
-        let (checked, bad_labels) = match checked.as_ref().map(|it| check_data(it, options)) {
-            Some(Err(error)) if options.fresh => return Err(error),
-            Some(Err(error)) => (None, Some(error)),
-            _ => (checked, None),
-        };
+        let (checked, bad_labels) =
+            match checked.as_ref().map(|checked| check_data(checked, options)) {
+                Some(Err(error)) if options.fresh => return Err(error),
+                Some(Err(error)) => (None, Some(error)),
+                _ => (checked, None),
+            };
         let coordinators = required(&options.coordinators, "--coordinators")?;
         if let Some(dir) = &options.tls_dir {
             downpour_client::tls::install(Some(dir))?;
@@ -406,11 +407,14 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
 
 /// Checks that the model's reports will have the monitored metric.
 fn check_monitor(local: &LocalSetup, validation: Option<&Validation>) -> anyhow::Result<()> {
-    let Some(monitor) = validation.and_then(|it| it.monitor.as_ref()) else { return Ok(()) };
+    let Some(monitor) = validation.and_then(|validation| validation.monitor.as_ref()) else {
+        return Ok(());
+    };
     let empty_report = if local.predictor.is_some() {
         serde_json::to_value(Scorer::new(&local.schema, None).report())?
     } else {
-        let names = RANKING_CUTOFFS.map(|k| ["hr", "ndcg", "recall"].map(|it| format!("{it}@{k}")));
+        let names =
+            RANKING_CUTOFFS.map(|k| ["hr", "ndcg", "recall"].map(|metric| format!("{metric}@{k}")));
         names.into_iter().flatten().map(|name| (name, serde_json::Value::Null)).collect()
     };
     monitor.check(&empty_report).map_err(|error| Usage(error.to_string()).into())

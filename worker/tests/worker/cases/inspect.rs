@@ -77,7 +77,7 @@ fn starting_schemas_of_the_bundled_data_learn() {
     let case = Case::start("common");
     for (set, auc_min) in [("adult", 0.89), ("census-income", 0.93)] {
         let (train, test) =
-            ["train", "test"].map(|it| format!("{DATASETS}/{set}/{it}.parquet")).into();
+            ["train", "test"].map(|split| format!("{DATASETS}/{set}/{split}.parquet")).into();
         inspect(&case, &format!("{train} --write-schema $PWD/{set}.toml"));
         let trained = case.ok(&format!(
             "downpour-worker train --job {set} --model deepfm --hidden 32 --shards 2 --schema \
@@ -126,7 +126,8 @@ fn memory_estimate_holds_for_20_million_keys() {
     let cluster = Cluster::connect(&addresses, CancellationToken::new()).unwrap();
     let job = cluster.job("ids").open().unwrap();
     let schema = Schema::load(case.path("ids.toml")).unwrap();
-    let tables = schema.features().iter().map(|it| job.table(&it.table, Table::dim(4)).unwrap());
+    let tables =
+        schema.features().iter().map(|feature| job.table(&feature.table, Table::dim(4)).unwrap());
     let tables: Vec<_> = tables.collect();
     let mut steps = job.manual_loop(OnNonFinite::Stop).unwrap();
     let files = downpour_data::open(&[case.path("ids.csv").to_str().unwrap()], &schema).unwrap();

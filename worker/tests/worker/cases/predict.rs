@@ -10,7 +10,7 @@ fn train_and_evaluate(case: &Case, data: &str) -> Vec<f32> {
     case.ok(&format!("downpour-worker evaluate --config run.toml --data {data} --scores logits"));
     case.read("logits")
         .lines()
-        .map(|it| 1.0 / (1.0 + (-it.parse::<f32>().unwrap()).exp()))
+        .map(|logit| 1.0 / (1.0 + (-logit.parse::<f32>().unwrap()).exp()))
         .collect()
 }
 
@@ -20,7 +20,8 @@ fn predict(case: &Case, export: &str, flags: &str) -> (Vec<String>, Vec<f32>, Va
     let report = case.ok(&format!("psctl predict --model model {flags} --to out.csv -o json"));
     let text = case.read("out.csv");
     let rows = text.lines().skip(1).map(|line| line.split_once(',').unwrap());
-    let (kept, scores) = rows.map(|(kept, it)| (kept.into(), it.parse::<f32>().unwrap())).unzip();
+    let (kept, scores) =
+        rows.map(|(kept, score)| (kept.into(), score.parse::<f32>().unwrap())).unzip();
     (kept, scores, report.json())
 }
 
@@ -45,11 +46,11 @@ fn unseen_keys_can_score_like_missing_ones_and_are_counted() {
     let case = Case::start("unseen-keys");
     // Three rows have unknown users, and the last has none.
     let initial = train_and_evaluate(&case, "unseen.csv");
-    assert!(initial[..3].iter().all(|it| (it - initial[3]).abs() > 1e-4), "{initial:?}");
+    assert!(initial[..3].iter().all(|score| (score - initial[3]).abs() > 1e-4), "{initial:?}");
     let (_, scores, report) =
         predict(&case, "unseen-keys --unseen zero", "--data unseen.csv --keep item");
     assert_close(&scores, &[initial[3]; 4]);
     let unseen =
-        |at: usize| ["name", "unseen_keys"].map(|it| report["features"][at][it].to_string());
+        |at: usize| ["name", "unseen_keys"].map(|field| report["features"][at][field].to_string());
     assert_eq!([unseen(0), unseen(1)], [["\"user\"", "3"], ["\"item\"", "0"]]);
 }

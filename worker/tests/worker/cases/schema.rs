@@ -84,7 +84,11 @@ fn only_one_of_two_racing_schemas_starts() {
     let workers = ["--worker-index 1", "--worker-index 2 --schema reordered.toml"].map(start);
     let mut outputs = workers.map(|worker| worker.wait_with_output().unwrap());
     outputs.sort_by_key(|output| output.status.code());
-    assert_eq!(outputs.each_ref().map(|it| it.status.code()), [Some(0), Some(1)], "{outputs:?}");
+    assert_eq!(
+        outputs.each_ref().map(|output| output.status.code()),
+        [Some(0), Some(1)],
+        "{outputs:?}"
+    );
     assert_contains(&String::from_utf8_lossy(&outputs[1].stderr), "the order of the numbers");
 }
 

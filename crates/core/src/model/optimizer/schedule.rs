@@ -96,7 +96,7 @@ impl Schedule {
     pub fn counts_epochs(&self) -> bool {
         [Some(self.warm_up), self.then.length()]
             .iter()
-            .any(|it| matches!(it, Some(Length::Epochs(_))))
+            .any(|length| matches!(length, Some(Length::Epochs(_))))
     }
 
     /// Returns true if both schedules are equal, apart from a final rate, which follows the base
@@ -203,7 +203,7 @@ impl FromStr for Length {
         let length = match number("epoch").map(str::parse::<f64>) {
             Some(Ok(0.0)) => Some(Length::Steps(0)),
             Some(epochs) => {
-                epochs.ok().filter(|it| it.is_finite() && *it > 0.0).map(Length::Epochs)
+                epochs.ok().filter(|epochs| epochs.is_finite() && *epochs > 0.0).map(Length::Epochs)
             }
             None => number("step").unwrap_or(text).parse().ok().map(Length::Steps),
         };

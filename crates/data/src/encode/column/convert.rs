@@ -42,8 +42,9 @@ impl<'a> Column<'a> {
             {
                 let is_signed = field.extension_type_name() == Some(INT128);
                 let integer = |bytes: Option<&[u8]>| {
-                    let low =
-                        bytes.and_then(|it| it.try_into().ok()).map_or(0, u128::from_le_bytes);
+                    let low = bytes
+                        .and_then(|bytes| bytes.try_into().ok())
+                        .map_or(0, u128::from_le_bytes);
                     i256::from_parts(low, -i128::from(is_signed && low.cast_signed() < 0))
                 };
                 Values::Decimal(array.as_fixed_size_binary().iter().map(integer).collect(), 0)
@@ -53,7 +54,7 @@ impl<'a> Column<'a> {
                 let per_second = ticks_per_second(*unit) as f64;
                 let ticks = &data.buffer::<i64>(0)[..array.len()];
                 Values::Float(
-                    ticks.iter().map(|it| *it as f64 / per_second).collect(),
+                    ticks.iter().map(|tick| *tick as f64 / per_second).collect(),
                     Width::Double,
                 )
             }
@@ -201,7 +202,9 @@ fn moments(array: &ArrayRef, unit: TimeUnit, has_date: bool) -> Values<'static> 
         _ => data.buffer::<i64>(0)[..rows].to_vec(),
     };
     let per_second = ticks_per_second(unit);
-    Values::Moment(ticks.iter().map(|it| Moment::from_ticks(*it, per_second, has_date)).collect())
+    Values::Moment(
+        ticks.iter().map(|tick| Moment::from_ticks(*tick, per_second, has_date)).collect(),
+    )
 }
 
 fn ticks_per_second(unit: TimeUnit) -> i64 {

@@ -52,13 +52,15 @@ impl Unlabeled {
         let files =
             Files { structs, ..Files::new(listing, Some(wanted)) }.task_size(TASK_ROWS.1, u64::MAX);
 
-        let all = files.listing.files.iter().filter(|it| !(it.columns.is_empty() && it.exact));
+        let all =
+            files.listing.files.iter().filter(|file| !(file.columns.is_empty() && file.exact));
         let mut all = Vec::from_iter(all);
         // Writers guess the types of a file without rows.
         if all.iter().any(|file| file.rows > 0) {
             all.retain(|file| file.rows > 0 || !file.exact);
         }
-        let mut kept = Vec::from_iter(keep.iter().map(|&it| Field::new(it, DataType::Null, true)));
+        let mut kept =
+            Vec::from_iter(keep.iter().map(|&name| Field::new(name, DataType::Null, true)));
         for group in all.chunks(1024) {
             let found = in_parallel(group, |file| files.fields(file, keep))?;
             for (file, fields) in group.iter().zip(found) {
@@ -91,7 +93,11 @@ impl Unlabeled {
             Content::Libfm if libfm::is_column(name) => true,
             _ => names(file).contains(&name),
         };
-        Ok(columns.iter().copied().filter(|name| files.iter().any(|it| has(it, name))).collect())
+        Ok(columns
+            .iter()
+            .copied()
+            .filter(|name| files.iter().any(|file| has(file, name)))
+            .collect())
     }
 
     #[must_use]

@@ -47,7 +47,9 @@ pub(super) fn run(
     env: BTreeMap<String, String>,
     (job, worker): (String, String),
 ) {
-    shared.changed.wait_while(&mut shared.state.lock(), |it| !it.is_active && it.outcome.is_none());
+    shared
+        .changed
+        .wait_while(&mut shared.state.lock(), |state| !state.is_active && state.outcome.is_none());
     let is_active = shared.state.lock().is_active;
     match is_active.then(|| Client::new(env)) {
         Some(Ok(client)) => {
@@ -95,7 +97,8 @@ impl Sender<'_> {
 
     fn run(mut self, cluster: &Cluster) {
         loop {
-            let (request, trains, outcome) = self.state(|it| (it.requested, it.trains, it.outcome));
+            let (request, trains, outcome) =
+                self.state(|state| (state.requested, state.trains, state.outcome));
             let Ok(sent) = cluster.block_on(Box::pin(self.send(trains, outcome))) else { return };
             let mut state = self.shared.state.lock();
             match &sent {
@@ -118,7 +121,7 @@ impl Sender<'_> {
                     return;
                 }
             }
-            let is_idle = |it: &mut State| (it.requested, it.trains) == (request, trains);
+            let is_idle = |state: &mut State| (state.requested, state.trains) == (request, trains);
             let pause = if polls { POLL_INTERVAL } else { INTERVAL * (1 + self.known.slowdown) };
             self.shared.changed.wait_while_for(&mut state, is_idle, pause);
         }
@@ -130,14 +133,16 @@ impl Sender<'_> {
         let mut status = self.status().await;
         if let Ok(status) = &status {
             let workers = self.workers(status);
-            let rate = |it: &SessionView| it.progress.as_ref().map(|it| it.samples_per_s);
-            let rates = workers.others().map(|it| rate(it).filter(|rate| *rate > 0.0));
-            self.state(|it| it.others_rate = rates.sum());
+            let rate = |session: &SessionView| {
+                session.progress.as_ref().map(|progress| progress.samples_per_s)
+            };
+            let rates = workers.others().map(|session| rate(session).filter(|rate| *rate > 0.0));
+            self.state(|state| state.others_rate = rates.sum());
             let follows = !workers.has(MLFLOW_WRITER) && !workers.may_take(MLFLOW_WRITER);
             let slowdown = if follows { workers.all().count() / WORKERS_PER_INTERVAL } else { 0 };
             self.known.slowdown = slowdown as u32;
         }
-        let known = self.state(|it| it.run.clone());
+        let known = self.state(|state| state.run.clone());
         let run = match (known, &mut status) {
             (Some(run), _) => run,
             (None, Ok(status)) => match self.find_or_create(status, trains).await? {
@@ -146,7 +151,7 @@ impl Sender<'_> {
             },
             (None, Err(_)) => return status.map(|_| false),
         };
-        self.state(|it| it.run = Some(run.clone()));
+        self.state(|state| state.run = Some(run.clone()));
         if trains && !self.known.is_started {
             self.client.post("runs/update", json!({"run_id": run, "status": "RUNNING"})).await?;
             self.known.is_started = true;
@@ -157,9 +162,9 @@ impl Sender<'_> {
             self.take_roles(status, &run).await?;
         }
         self.send_params(&run).await?;
-        self.send_metrics(&run, |it| &mut it.metrics, 0).await?;
+        self.send_metrics(&run, |state| &mut state.metrics, 0).await?;
         if let Some(first_step) = self.known.first_step {
-            self.send_metrics(&run, |it| &mut it.curves, first_step).await?;
+            self.send_metrics(&run, |state| &mut state.curves, first_step).await?;
         }
         if let Some(outcome) = outcome.filter(|_| trains)
             && status.is_none_or(|status| self.workers(&status).ends_run(outcome))
@@ -181,7 +186,7 @@ impl Sender<'_> {
     }
 
     fn workers<'a>(&'a self, status: &'a JobStatus) -> Workers<'a> {
-        Workers { status, name: &self.worker, session: self.state(|it| it.session) }
+        Workers { status, name: &self.worker, session: self.state(|state| state.session) }
     }
 
     /// Sets a label, unless it has changed since `status`. Updates `status`.
@@ -231,7 +236,7 @@ impl Sender<'_> {
                 let creates = trains && self.has_role(status, MLFLOW_OWNER).await?;
                 let labels = BTreeMap::from_iter(status.labels.clone());
                 let found = self.client.run_of_job(&self.job, &labels).await?;
-                self.state(|it| it.is_responsive = true);
+                self.state(|state| state.is_responsive = true);
                 match found {
                     None if creates => self.create(tags).await?,
                     found => found,
@@ -239,7 +244,7 @@ impl Sender<'_> {
             }
         };
         let Some(Run { id, .. }) = run else { return Ok(None) };
-        self.state(|it| it.is_responsive = true);
+        self.state(|state| state.is_responsive = true);
         if trains {
             self.swap(status, MLFLOW_RUN, &id).await?;
             return Ok(MLFLOW_RUN.text(&status.labels).map(Into::into));
@@ -260,15 +265,16 @@ impl Sender<'_> {
     }
 
     async fn take_roles(&mut self, status: &mut JobStatus, run: &str) -> Result<()> {
-        if self.state(|it| !it.job_params.is_empty()) && self.has_role(status, MLFLOW_OWNER).await?
+        if self.state(|state| !state.job_params.is_empty())
+            && self.has_role(status, MLFLOW_OWNER).await?
         {
-            self.state(|it| {
+            self.state(|state| {
                 // The caller's own parameters take precedence.
-                it.job_params.append(&mut it.params);
-                std::mem::swap(&mut it.params, &mut it.job_params);
+                state.job_params.append(&mut state.params);
+                std::mem::swap(&mut state.params, &mut state.job_params);
             });
         }
-        if self.state(|it| it.curves.is_empty()) {
+        if self.state(|state| state.curves.is_empty()) {
             return Ok(());
         }
         if !self.has_role(status, MLFLOW_WRITER).await? {
@@ -279,14 +285,14 @@ impl Sender<'_> {
             self.known.first_step = Some(last_step.map_or(0, |step| step + 1));
             if last_step.is_some() {
                 // Points that waited for the role may be older than the previous writer's last one.
-                self.state(|it| it.curves.postpone(now_ms()));
+                self.state(|state| state.curves.postpone(now_ms()));
             }
         }
         Ok(())
     }
 
     async fn send_params(&mut self, run: &str) -> Result<()> {
-        let wanted = self.state(|it| it.params.clone());
+        let wanted = self.state(|state| state.params.clone());
         if wanted.is_empty() {
             return Ok(());
         }
@@ -295,7 +301,7 @@ impl Sender<'_> {
         for batch in update.batches {
             self.log_batch(run, batch).await?;
         }
-        self.state(|it| it.params.retain(|name, value| wanted.get(name) != Some(value)));
+        self.state(|state| state.params.retain(|name, value| wanted.get(name) != Some(value)));
         for (name, text) in update.artifacts {
             if let Err(error) = self.client.upload_text(&artifacts, &name, text).await {
                 tracing::warn!("MLflow run {run} lacks the artifact {name}: {error}");
@@ -312,16 +318,17 @@ impl Sender<'_> {
         first_step: u64,
     ) -> Result<()> {
         // Metrics that arrive in the meantime wait for the next interval.
-        let mut left = self.state(|it| buffer(it).len());
+        let mut left = self.state(|state| buffer(state).len());
         while left > 0 {
-            let taken = self.state(|it| buffer(it).take());
+            let taken = self.state(|state| buffer(state).take());
             left = left.saturating_sub(taken.len().max(1));
-            let metrics = taken.iter().filter(|it| it.step >= first_step).map(Metric::to_json);
+            let metrics =
+                taken.iter().filter(|metric| metric.step >= first_step).map(Metric::to_json);
             let metrics = Vec::from_iter(metrics);
             if !metrics.is_empty()
                 && let Err(error) = self.log_batch(run, json!({"metrics": metrics})).await
             {
-                self.state(|it| buffer(it).put_back(taken));
+                self.state(|state| buffer(state).put_back(taken));
                 return Err(error);
             }
         }
@@ -352,23 +359,23 @@ struct Workers<'a> {
 
 impl Workers<'_> {
     fn all(&self) -> impl Iterator<Item = &SessionView> {
-        self.status.sessions.iter().filter(|it| it.kind() == SessionKind::Worker)
+        self.status.sessions.iter().filter(|worker| worker.kind() == SessionKind::Worker)
     }
 
     /// Leaves out older sessions of the same name, which usually belong to killed processes.
     fn others(&self) -> impl Iterator<Item = &SessionView> {
-        self.all().filter(|it| it.name != self.name || it.session > self.session)
+        self.all().filter(|worker| worker.name != self.name || worker.session > self.session)
     }
 
     fn has(&self, role: Label<String>) -> bool {
         let is_named = role.text(&self.status.labels).is_some_and(|name| name == self.name);
-        is_named && self.others().all(|it| it.name != self.name)
+        is_named && self.others().all(|worker| worker.name != self.name)
     }
 
     fn may_take(&self, role: Label<String>) -> bool {
         let holder = role.text(&self.status.labels);
-        self.all().any(|it| it.session == self.session)
-            && self.all().all(|it| Some(it.name.as_str()) != holder)
+        self.all().any(|worker| worker.session == self.session)
+            && self.all().all(|worker| Some(worker.name.as_str()) != holder)
     }
 
     /// Returns true if a worker that leaves with the status `outcome` gives it to the run. Once the

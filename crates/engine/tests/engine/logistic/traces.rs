@@ -40,7 +40,8 @@ struct Span(otlp::Span);
 
 impl Span {
     fn get(&self, key: &str) -> Option<&Value> {
-        let KeyValue { value, .. } = self.0.attributes.iter().find(|it| it.key == key)?;
+        let KeyValue { value, .. } =
+            self.0.attributes.iter().find(|attribute| attribute.key == key)?;
         value.as_ref()?.value.as_ref()
     }
 
@@ -59,7 +60,10 @@ impl Span {
     }
 
     fn failed(&self) -> bool {
-        self.0.status.as_ref().is_some_and(|it| it.code() == otlp::status::StatusCode::Error)
+        self.0
+            .status
+            .as_ref()
+            .is_some_and(|status| status.code() == otlp::status::StatusCode::Error)
     }
 }
 
@@ -87,7 +91,7 @@ impl Trace {
         paths
             .into_iter()
             .zip(spans)
-            .for_each(|(path, it)| by_path.entry(path).or_default().push(it));
+            .for_each(|(path, span)| by_path.entry(path).or_default().push(span));
         Self(by_path)
     }
 
@@ -269,7 +273,8 @@ fn operate(processes: &mut LocalCluster, cluster: &Cluster) -> Result {
         let view = coordinators.job("ctr").await?;
         let nodes = coordinators.cluster().await?.nodes;
         let route = &view.shards[0];
-        let is_free = |node: &&v1::NodeView| route.in_sync.iter().all(|it| it.node.0 != node.node);
+        let is_free =
+            |node: &&v1::NodeView| route.in_sync.iter().all(|replica| replica.node.0 != node.node);
         let to = nodes.iter().find(is_free).unwrap();
         let moving = v1::ShardMove {
             from: route.primary.map(Into::into),
@@ -304,7 +309,7 @@ fn checkpoint_move_and_failover_are_always_traced() -> Result {
         ("OTEL_SERVICE_NAME", "ranking"),
     ];
     let Some(traces) = collect("http", &variables, operate)? else { return Ok(()) };
-    let named = |name: &'static str| traces.iter().filter(move |it| it.root().0.name == name);
+    let named = |name: &'static str| traces.iter().filter(move |trace| trace.root().0.name == name);
     assert_eq!(["step", "checkpoint", "move"].map(|name| named(name).count()), [0, 1, 1]);
 
     let checkpoint = named("checkpoint").next().unwrap();
@@ -334,10 +339,12 @@ fn checkpoint_move_and_failover_are_always_traced() -> Result {
     assert!(fenced.iter().any(|fence| fence.instance() == from));
 
     let failovers: Vec<_> =
-        named("failover").filter(|it| it.root().text("downpour.from") == to).collect();
+        named("failover").filter(|trace| trace.root().text("downpour.from") == to).collect();
     let [failover] = failovers[..] else { panic!("{failovers:?}") };
     let promotions = failover.all("failover > promote");
     assert_eq!(promotions.len() as i64, failover.root().int("downpour.shard_count"));
-    assert!(promotions.iter().all(|it| it.instance().starts_with("ps-") && it.instance() != to));
+    assert!(
+        promotions.iter().all(|span| span.instance().starts_with("ps-") && span.instance() != to)
+    );
     Ok(())
 }

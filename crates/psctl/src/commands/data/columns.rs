@@ -99,8 +99,9 @@ impl Column {
             return vec![name, type_name, "-".into(), "-".into(), "(unsupported)".into()];
         }
         let frequent = self.frequent.iter().take(FREQUENT_MAX.1);
-        let frequent: Vec<String> =
-            frequent.map(|it| format!("{} ({})", shorten(&it.value), percent(it.share))).collect();
+        let frequent: Vec<String> = frequent
+            .map(|entry| format!("{} ({})", shorten(&entry.value), percent(entry.share)))
+            .collect();
         let distinct = approximate(self.distinct, self.distinct_exact);
         vec![name, type_name, percent(self.missing_share), distinct, frequent.join(", ")]
     }
@@ -113,9 +114,13 @@ pub(super) fn text(columns: &[Column]) -> String {
     let mut rows = Vec::new();
     for column in columns {
         let name = printable(&column.name);
-        rows.extend(column.quantiles.iter().map(|it| it.cells(name.clone(), column.format)));
+        rows.extend(
+            column.quantiles.iter().map(|quantiles| quantiles.cells(name.clone(), column.format)),
+        );
         for (spread, of) in [(&column.lengths, "length"), (&column.weights, "weight")] {
-            rows.extend(spread.iter().map(|it| it.cells(format!("{name} ({of})"), number)));
+            rows.extend(
+                spread.iter().map(|quantiles| quantiles.cells(format!("{name} ({of})"), number)),
+            );
         }
     }
     if rows.is_empty() {

@@ -171,7 +171,7 @@ impl Args {
             Shape::Dense(_) if self.tables => false,
             _ => {
                 self.variable.is_empty()
-                    || self.variable.iter().any(|it| pattern::matches(it, name))
+                    || self.variable.iter().any(|pattern| pattern::matches(pattern, name))
             }
         }
     }
@@ -198,7 +198,7 @@ impl Args {
             clip_row_norm: set
                 .clip_row_norm
                 .filter(|_| is_table)
-                .map(|it| (it != 0.0).then_some(it)),
+                .map(|norm| (norm != 0.0).then_some(norm)),
             frozen: (set.freeze || set.unfreeze).then_some(set.freeze),
         };
         let name = variable.spec.name.clone();

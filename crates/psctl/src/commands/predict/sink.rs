@@ -45,12 +45,13 @@ enum Place {
 impl Destination {
     pub(super) fn new(to: &str, replace: bool) -> anyhow::Result<Self> {
         let usage = |problem: &str| Exit::Usage(format!("--to {to}: {problem}"));
-        let delimiter = match to.rsplit_once('.').map(|it| it.1.to_ascii_lowercase()).as_deref() {
-            Some("parquet" | "parq" | "pq") => None,
-            Some("csv") => Some(','),
-            Some("tsv") => Some('\t'),
-            _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
-        };
+        let delimiter =
+            match to.rsplit_once('.').map(|parts| parts.1.to_ascii_lowercase()).as_deref() {
+                Some("parquet" | "parq" | "pq") => None,
+                Some("csv") => Some(','),
+                Some("tsv") => Some('\t'),
+                _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
+            };
         // Only the folder is resolved, so that --force replaces a link and not the file behind it.
         let (folder, name) = to.split_at(to.rfind('/').map_or(0, |slash| slash + 1));
         let folder = if folder.is_empty() && !Location::is_uri(name) { "." } else { folder };
@@ -220,10 +221,11 @@ impl Writer {
             Self::Text(file, delimiter) => {
                 let options = FormatOptions::new().with_display_error(false);
                 let columns =
-                    batch.columns().iter().map(|it| ArrayFormatter::try_new(it, &options));
+                    batch.columns().iter().map(|column| ArrayFormatter::try_new(column, &options));
                 let columns = columns.collect::<Result<Vec<_>, _>>()?;
                 for row in 0..batch.num_rows() {
-                    let fields = columns.iter().map(|it| Ok(it.value(row).try_to_string()?));
+                    let fields =
+                        columns.iter().map(|column| Ok(column.value(row).try_to_string()?));
                     write_line(file, *delimiter, fields)?;
                 }
             }

@@ -236,7 +236,8 @@ impl SetArgs {
         ];
         let given = given.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
         let storage = variable.spec.storage().with(given);
-        variable.set_storage(storage.map_err(|it| Exit::Usage(format!("table {name:?}: {it}")))?);
+        variable
+            .set_storage(storage.map_err(|error| Exit::Usage(format!("table {name:?}: {error}")))?);
         Ok(())
     }
 }

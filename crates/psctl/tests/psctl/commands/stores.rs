@@ -29,8 +29,11 @@ fn bad_location_is_refused_and_failed_restore_leaves_no_job() {
     operator.assert_fails("checkpoint create adult", "failed: on server");
 
     for checkpoint in fs::read_dir(copy.join("adult")).unwrap() {
-        let files = fs::read_dir(checkpoint.unwrap().path()).unwrap().map(|it| it.unwrap().path());
-        for file in files.filter(|file| file.extension().is_some_and(|it| it == "safetensors")) {
+        let files =
+            fs::read_dir(checkpoint.unwrap().path()).unwrap().map(|entry| entry.unwrap().path());
+        for file in files
+            .filter(|file| file.extension().is_some_and(|extension| extension == "safetensors"))
+        {
             let mut bytes = fs::read(&file).unwrap();
             *bytes.last_mut().unwrap() ^= 1;
             fs::write(file, bytes).unwrap();

@@ -16,7 +16,7 @@ fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
     let numbers = schema.numbers().len() as u64;
     let labels = schema.labels().len() as u64;
     let row = VariableShape::Table(if name == "lr" { 1 } else { 2 });
-    let tables = schema.features().iter().map(|it| (it.table.clone(), row.clone()));
+    let tables = schema.features().iter().map(|feature| (feature.table.clone(), row.clone()));
     let mut variables = BTreeMap::from_iter(tables);
     variables.insert("net/numbers".into(), VariableShape::Dense(vec![numbers, labels]));
     let mut width = schema.features().len() as u64 + numbers;
@@ -61,7 +61,7 @@ fn weights_of_changed_inputs_and_labels_start_fresh() {
         let target = model("deepfm", &SCHEMA.replace(old, new), &[3]);
         let plan = plan(&WarmStart::default(), &current, &target).unwrap();
         assert_eq!(fresh(&plan), expected, "{new}");
-        assert!(plan.fresh.values().all(|it| it.contains(reason)), "{:?}", plan.fresh);
+        assert!(plan.fresh.values().all(|message| message.contains(reason)), "{:?}", plan.fresh);
     }
 }
 
