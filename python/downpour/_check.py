@@ -66,6 +66,11 @@ def paths(name: str, value: object) -> list[str]:
     return [_native.restore_slashes(one) for one in found]
 
 
+def source(name: str, value: object) -> str:
+    """Returns the name of a job, a checkpoint or an export, which the engine tells apart."""
+    return _native.restore_slashes(os.path.expanduser(path(name, value)))
+
+
 def address(name: str, value: object) -> str | None:
     """Returns coordinators separated by commas. The default is `DOWNPOUR_COORDINATORS`."""
     if value is None:

@@ -200,7 +200,7 @@ class Cluster:
             _check.instance("warm_start_variables", pattern, str)
             for pattern in warm_start_variables
         ]
-        source = None if warm_start is None else _check.path("warm_start", warm_start)
+        source = None if warm_start is None else _check.source("warm_start", warm_start)
         if consistency is not None:
             _native.check_consistency(_check.instance("consistency", consistency, str))
         options = {

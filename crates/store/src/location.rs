@@ -9,14 +9,12 @@ use std::{env, fmt, fs};
 const FILE: &str = "file://";
 /// The schemes of the stores that data can be read from.
 const BUCKET_SCHEMES: [&str; 6] = ["s3", "s3a", "gs", "az", "abfs", "abfss"];
-/// Linux follows this many symbolic links in one path, and then assumes that they form a cycle.
-const LINKS_MAX: u32 = 40;
 
 /// A directory, or a prefix in an S3 bucket, that holds checkpoints, an export or other results.
 ///
 /// A process turns what its user wrote into a location with [`Location::parse`], and sends the
-/// [`uri`](Location::uri) to other processes, which read it with [`Location::from_uri`]. All
-/// spellings of one directory have the same URI, so URIs can be compared as text.
+/// [`uri`](Location::uri) to other processes, which read it with [`Location::from_uri`]. The
+/// relative and absolute spellings of a path have the same URI, so URIs can be compared as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
     uri: String,
@@ -49,8 +47,8 @@ impl Location {
     /// Parses what a user wrote: a relative or absolute path, a path that starts with `~/`,
     /// `file:///directory` or `s3://bucket/prefix`.
     ///
-    /// A path is made absolute, and its symbolic links are resolved on this machine. It need not
-    /// exist, and creating it does not change the result.
+    /// A path is made absolute, and need not exist. Its symbolic links stay, because the servers
+    /// may share the path but not its target.
     ///
     /// # Errors
     /// Fails if `text` is empty, has another scheme, or is a mistyped URI such as `s3:/bucket`.
@@ -65,10 +63,9 @@ impl Location {
         let absolute = std::path::absolute(path).map_err(|error| {
             invalid(&format!("is relative to a working directory that cannot be read ({error})"))
         })?;
-        let mut links_left = LINKS_MAX;
-        let real = resolve(&absolute, &mut links_left);
-        let real = real.to_str().ok_or_else(|| invalid("leads to a path that is not UTF-8"))?;
-        Ok(Self { uri: format!("{FILE}{real}") })
+        let path = normalize(&absolute);
+        let path = path.to_str().ok_or_else(|| invalid("leads to a path that is not UTF-8"))?;
+        Ok(Self { uri: format!("{FILE}{path}") })
     }
 
     /// Parses `file:///directory` or `s3://bucket/prefix`. The result depends on neither the file
@@ -197,24 +194,23 @@ fn expand_home(text: &str) -> Option<PathBuf> {
     }
 }
 
-/// Removes `.`, `..` and symbolic links from an absolute path. Unlike [`fs::canonicalize`], this
-/// accepts paths and links whose targets do not exist yet.
-fn resolve(path: &Path, links_left: &mut u32) -> PathBuf {
-    let mut real = PathBuf::from("/");
+/// Removes `.` and `..` from an absolute path.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::from("/");
     for component in path.components() {
         match component {
-            Component::ParentDir => _ = real.pop(),
-            Component::Normal(name) => match fs::read_link(real.join(name)) {
-                Ok(target) if *links_left > 0 => {
-                    *links_left -= 1;
-                    real = resolve(&real.join(target), links_left);
+            Component::ParentDir => {
+                // The parent of a link is that of its target.
+                if normal.is_symlink() {
+                    normal = fs::canonicalize(&normal).unwrap_or(normal);
                 }
-                _ => real.push(name),
-            },
+                normal.pop();
+            }
+            Component::Normal(name) => normal.push(name),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
     }
-    real
+    normal
 }
 
 #[cfg(test)]
@@ -233,14 +229,10 @@ mod tests {
         let root = directory.path().canonicalize().unwrap().display().to_string();
         symlink("a/b", format!("{root}/link")).unwrap();
         let expected = format!("file://{root}/a/b");
-        let spellings = ["$/a/b", "$//a/./b/", "file://$/a/c/../b", "$/link", "$/link/../b"];
-        for exists in [false, true] {
-            if exists {
-                fs::create_dir_all(format!("{root}/a/b")).unwrap();
-            }
-            for spelling in spellings {
-                assert_eq!(uri(&spelling.replace('$', &root)), expected, "{spelling}");
-            }
+        let spellings = ["$/a/b", "$//a/./b/", "file://$/a/c/../b", "$/link/../b"];
+        fs::create_dir_all(format!("{root}/a/b")).unwrap();
+        for spelling in spellings {
+            assert_eq!(uri(&spelling.replace('$', &root)), expected, "{spelling}");
         }
         assert_eq!(Location::from_uri(&expected).unwrap().to_string(), format!("{root}/a/b"));
     }
@@ -256,10 +248,11 @@ mod tests {
     }
 
     #[test]
-    fn cycle_of_links_ends() {
+    fn symbolic_link_keeps_its_name() {
         let directory = tempfile::tempdir().unwrap();
-        symlink("loop/loop", directory.path().join("loop")).unwrap();
-        assert!(uri(&format!("{}/loop", directory.path().display())).ends_with("/loop"));
+        symlink(".", directory.path().join("link")).unwrap();
+        let path = format!("{}/link/job", directory.path().display());
+        assert_eq!(uri(&path), format!("file://{path}"));
     }
 
     #[test]

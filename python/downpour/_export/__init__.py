@@ -27,7 +27,8 @@ def export(
     job: "Job", path: str, given: tuple[Any, ...], options: dict[str, Any]
 ) -> dict[str, Any]:
     """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
-    directory = _check.location("path", path).directory()
+    destination = _check.location("path", path)
+    directory = destination.directory()
     if directory and _is_in_use(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
     if job.checkpoints is None and not job._cluster._is_on_this_machine():
@@ -47,9 +48,10 @@ def export(
             _store(job, graph)
         location = job.checkpoints or _native.Location(f"{scratch}/checkpoints").uri()
         source = {"location": location, "job": job._native.name(), "checkpoint": job.save(location)}
+        target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
             try:
-                result = _native.export(options | source | {"path": path, "graph": graph}, progress)
+                result = _native.export(options | source | target, progress)
             except CheckpointError as error:
                 raise CheckpointError(f"cannot export job {job.name!r}: {error}") from None
     exported: dict[str, Any] = json.loads(result)
