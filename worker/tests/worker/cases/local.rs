@@ -47,3 +47,9 @@ fn local_rejects_flags_that_do_not_suit_its_cluster() {
         assert_contains(&refused.stderr, problem);
     }
 }
+
+#[test]
+fn local_prints_the_help_of_the_worker() {
+    let help = Case::without_cluster("common").ok("psctl local -- train --help");
+    assert_contains(&help.stdout, "--batch-size");
+}

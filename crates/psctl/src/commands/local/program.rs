@@ -1,6 +1,7 @@
 //! Runs one copy of a program per worker, and supervises the copies.
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -70,6 +71,7 @@ impl<'a> Program<'a> {
     }
 
     /// Lets the worker check its options, which is much faster than starting the cluster.
+    /// Exits the process for `--help`.
     fn check_options(&self) -> anyhow::Result<()> {
         let mut command = Command::new(&self.path);
         command.arg("--check-options").args(&self.args).stdin(Stdio::null());
@@ -77,6 +79,11 @@ impl<'a> Program<'a> {
             command.output().with_context(|| format!("cannot start {}", self.path.display()))?;
         let error = String::from_utf8_lossy(&output.stderr);
         match output.status.code() {
+            // The worker has printed its help.
+            Some(0) if !output.stdout.is_empty() => {
+                std::io::stdout().write_all(&output.stdout)?;
+                std::process::exit(0)
+            }
             Some(2) => {
                 // The usage line would name another program than the user ran.
                 let error = error.split("\n\nUsage:").next().unwrap_or_default().trim();
