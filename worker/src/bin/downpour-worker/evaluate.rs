@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use downpour::Paths;
@@ -24,18 +24,20 @@ pub(crate) fn run(
         ([], None) => bail!(Usage("--data is required: specify the files to evaluate on".into())),
         (data, _) => &data.to_vec(),
     };
-    for (flag, output) in [("--scores", scores), ("--report", report)] {
-        let Some(output) = output.and_then(|path| path.canonicalize().ok()) else { continue };
-        if data.iter().any(|input| Path::new(input).canonicalize().is_ok_and(|path| path == output))
-        {
-            let name = output.display();
-            bail!(Usage(format!("{flag} {name}: this file is an input; choose another name")));
-        }
-    }
     let data = &Paths::new(data);
     let inputs =
         Data { test: Some(data.clone()), only_scores: scores.is_some(), ..Data::default() };
     let setup = Setup::new(options, Purpose::Evaluate, &inputs, None)?;
+    let files = data.files(&setup.schema)?;
+    let others = options.schema.iter().chain(&options.config).map(PathBuf::as_path);
+    let inputs = Vec::from_iter(files.files().map(Path::new).chain(others));
+    for (flag, output) in [("--scores", scores), ("--report", report)] {
+        if let Some(output) = output.filter(|output| is_one_of(output, &inputs)) {
+            setup.job.finish()?;
+            let name = output.display();
+            bail!(Usage(format!("{flag} {name}: this file is an input; choose another name")));
+        }
+    }
     if let Some(path) = scores {
         let file = File::create(path)
             .with_context(|| format!("cannot write --scores {}", path.display()))?;
@@ -60,4 +62,10 @@ pub(crate) fn run(
     }
     setup.job.finish()?;
     Ok(())
+}
+
+/// Returns true if `file` exists, and one of `others` leads to the same file.
+fn is_one_of(file: &Path, others: &[&Path]) -> bool {
+    let Ok(file) = file.canonicalize() else { return false };
+    others.iter().any(|other| other.canonicalize().is_ok_and(|other| other == file))
 }

@@ -373,7 +373,7 @@ impl Options {
                 merged[name] = value.clone();
             }
         }
-        Ok(Self { fresh: self.fresh, ..serde_json::from_value(merged)? })
+        Ok(Self { fresh: self.fresh, config: self.config, ..serde_json::from_value(merged)? })
     }
 
     pub(crate) fn seed(&self) -> u64 {

@@ -39,6 +39,14 @@ fn unlabeled_rows_are_scored_and_keep_their_ids() {
     assert_eq!(ids, Vec::from_iter((1..=5).map(|n| format!("1800000000000000000{n}"))));
     assert_close(&scores, &expected);
     assert!(scores[0] > 0.7 && scores[1] < 0.3, "{scores:?}");
+
+    for (flag, input) in [("--scores", "day1.csv"), ("--report", "run.toml")] {
+        let before = case.read(input);
+        let evaluate = "downpour-worker evaluate --config run.toml --data day1.c*";
+        let refused = case.run(&format!("{evaluate} {flag} {input}"));
+        super::assert_contains(&refused.stderr, "this file is an input");
+        assert_eq!(case.read(input), before);
+    }
 }
 
 #[test]
