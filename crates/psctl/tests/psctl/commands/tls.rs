@@ -344,8 +344,10 @@ async fn new_ca_takes_over_without_a_restart() {
     let mut segments = Segments::default();
     segments.raw(&Hello { session: 1, lane: 0 }.to_bytes());
     segments.frame(Kind::Pull, 1, &v1::PullRequest::default());
-    open.write_all_buf(segments.outgoing()).await.unwrap();
-    assert!(open.read_u8().await.is_err());
+    // The server checks its peer before each read, so it may have closed the connection already.
+    let sent = open.write_all_buf(segments.outgoing()).await;
+    let response = open.read_u8().await;
+    assert!(response.is_err(), "sent: {sent:?}, received: {response:?}");
 }
 
 #[tokio::test]
