@@ -118,6 +118,8 @@ mod tests {
             blocks: 0,
         };
         let manifest = Manifest {
+            life: String::new(),
+            writer_epoch: 0,
             checkpoint: CheckpointName::at(1, 0),
             created_ms: 1,
             job: downpour_probe::job("saved", 1, 1),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use downpour_checkpoint::store::{InvalidLocation, Location};
 use downpour_core::cluster::rebalance;
 use downpour_core::model::spec::check_name;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
@@ -16,7 +17,7 @@ use crate::leader::liveness::Timeouts;
 use crate::leader::nonfinite::STEPS_MAX;
 use crate::leader::recovery::RecoveryTimeouts;
 use crate::raft;
-use crate::service::Timing;
+use crate::service::{Settings, Timing};
 
 const MEMBERS_MAX: usize = 5;
 const COMPACT_BYTES: u64 = 64 << 20;
@@ -97,6 +98,10 @@ pub struct Config {
     /// without transferring data (primaries), or also move replicas (all)
     #[arg(long, value_enum, value_name = "MODE")]
     pub auto_rebalance: AutoRebalance,
+    /// Directories and s3://bucket/prefix locations under which jobs may write checkpoints. Give
+    /// every coordinator the same list (default: any location)
+    #[arg(long, value_name = "LOCATION,...", value_delimiter = ',')]
+    pub checkpoint_locations: Vec<String>,
     /// Directory with ca.crt, tls.crt and tls.key for mutual TLS; the certificate needs the role
     /// `coordinator` and is reloaded when it changes (default: no TLS)
     #[arg(long, value_name = "DIR")]
@@ -145,6 +150,7 @@ impl Default for Config {
             transfers_per_server: 4,
             moves_max: 64,
             auto_rebalance: AutoRebalance::Off,
+            checkpoint_locations: Vec::new(),
             tls_dir: None,
             dashboard: None,
             common: Common { listen: "127.0.0.1:7070".into(), ..Common::default() },
@@ -158,6 +164,9 @@ impl Options for Config {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
         problems.extend(self.dashboard.iter().filter_map(|at| check_host_port("dashboard", at)));
+        if let Err(error) = self.service() {
+            problems.push(Problem::new("checkpoint_locations", error.to_string()));
+        }
         let mut check = |field, wrong: bool, problem: &str| {
             if wrong {
                 problems.push(Problem::new(field, problem));
@@ -215,6 +224,12 @@ impl Options for Config {
 }
 
 impl Config {
+    /// Returns the settings of the gRPC service.
+    pub(crate) fn service(&self) -> Result<Settings, InvalidLocation> {
+        let locations = self.checkpoint_locations.iter().map(|text| Location::parse(text));
+        Ok(Settings { timing: self.timing(), locations: locations.collect::<Result<_, _>>()? })
+    }
+
     /// Parses `peers` into `host:port` by member ID. The map is empty for a single coordinator.
     ///
     /// # Errors

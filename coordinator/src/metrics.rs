@@ -111,7 +111,7 @@ impl ClusterMetrics {
             ),
             checkpoint_last_success: metrics.gauge_by(
                 "downpour_coordinator_checkpoint_last_success_timestamp_seconds",
-                "Start time of the job's newest complete checkpoint; absent if there is none",
+                "Time up to which the job is saved, in its schedule's location if it has one",
                 &["job"],
             ),
             checkpoint_failed: metrics.gauge_by(
@@ -167,14 +167,15 @@ impl ClusterMetrics {
             shards += job.view.shards.len();
             under_replicated +=
                 job.view.shards.iter().filter(|route| live_replicas(route) < wanted).count();
+            let location = job.checkpoints.scheduled();
             for (checkpoint, start_time) in [
-                (&job.checkpoints.complete, &self.checkpoint_last_success),
-                (&job.checkpoints.failed, &self.checkpoint_failed),
+                (&location.complete, &self.checkpoint_last_success),
+                (&location.failed, &self.checkpoint_failed),
             ] {
                 if let Some(checkpoint) = checkpoint {
                     start_time
                         .with_label_values(&[name])
-                        .set((checkpoint.created_ms / 1000) as i64);
+                        .set((checkpoint.current_ms() / 1000) as i64);
                 }
             }
         }

@@ -1,6 +1,5 @@
 //! Starts, runs and shuts down one coordinator.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,8 +24,8 @@ use crate::raft::log::{self, Admission, Disk, Identity, Log};
 use crate::raft::peers::{Group, PeerQueues, PeerTransport, Receiver};
 use crate::raft::sled_disk::SledDisk;
 use crate::raft::{Driver, Fatal, Handle};
-use crate::service::Service;
 use crate::service::watch::Watches;
+use crate::service::{Service, random};
 
 /// Time allowed for connections to close after their streams have ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,8 +94,12 @@ pub async fn run_on<D: Disk>(
         crate::leader::checkpointer::run(handle.clone(), liveness.clone(), stop.clone()),
     );
     node.shutdown.spawn("retention", crate::leader::retention::run(handle.clone(), stop.clone()));
-    let recovering =
-        crate::leader::recovery::run(handle.clone(), config.recovery_timeouts(), stop.clone());
+    let recovering = crate::leader::recovery::run(
+        handle.clone(),
+        liveness.clone(),
+        config.recovery_timeouts(),
+        stop.clone(),
+    );
     node.shutdown.spawn("recovery", recovering);
     let traces = Traces::new(handle.clone(), liveness.clone());
     if downpour_node::trace::is_enabled() {
@@ -119,7 +122,7 @@ pub async fn run_on<D: Disk>(
         group.clone(),
         placer,
         watches,
-        config.timing(),
+        config.service()?,
         closed.clone(),
     );
     let receiver = Receiver::service(peers, closed.clone());
@@ -150,11 +153,6 @@ pub async fn run_on<D: Disk>(
     }
     queues.close();
     result
-}
-
-/// Returns a random nonzero number. Each `RandomState` has its own key, seeded by the OS.
-fn random() -> u64 {
-    RandomState::new().hash_one(std::process::id()) | 1
 }
 
 async fn leave(handle: &Handle, ended: oneshot::Receiver<Result<(), Fatal>>) -> anyhow::Result<()> {

@@ -8,10 +8,12 @@ mod operator;
 mod task_queue;
 pub mod watch;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
+use downpour_checkpoint::store::Location;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, ServerRef, ShardId, list};
 use downpour_core::model::spec::check_range;
@@ -26,12 +28,12 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
-use crate::leader::store_checks;
+use crate::leader::{ownership, restore, store_checks};
 use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
@@ -46,6 +48,13 @@ const ROLLED_BACK_MAX: u64 = 64;
 /// once decoded. The largest valid requests are commands, and heartbeats with about 30 bytes per
 /// primary shard.
 const REQUEST_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
+/// How long a new schedule waits for its location. Workers must be able to join while it is down.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns a random nonzero number. Each `RandomState` has its own key, seeded by the OS.
+pub(crate) fn random() -> u64 {
+    RandomState::new().hash_one(()) | 1
+}
 
 /// Returns the minimum interval between two wakeups of all `waiters`. It limits them to 10,000
 /// wakeups per second in total, however fast the state changes, and delays none in a small cluster.
@@ -68,6 +77,15 @@ pub struct Timing {
     pub isolation_ms: u64,
 }
 
+/// The options of a coordinator that its service applies.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// See [`Timing`].
+    pub timing: Timing,
+    /// The locations under which jobs may write. Empty allows all.
+    pub locations: Arc<[Location]>,
+}
+
 /// The gRPC service of one coordinator.
 #[derive(Clone, Debug)]
 pub struct Service {
@@ -77,6 +95,7 @@ pub struct Service {
     placer: Placer,
     watches: Watches,
     timing: Timing,
+    locations: Arc<[Location]>,
     stop: CancellationToken,
 }
 
@@ -94,11 +113,11 @@ impl Service {
         group: Group,
         placer: Placer,
         watches: Watches,
-        timing: Timing,
+        Settings { timing, locations }: Settings,
         stop: CancellationToken,
     ) -> (Guarded<CoordinatorServer<Service>>, Guarded<OperatorServer<Service>>) {
         let guard = MembershipGuard(handle.clone());
-        let service = Service { handle, liveness, group, placer, watches, timing, stop };
+        let service = Service { handle, liveness, group, placer, watches, timing, locations, stop };
         let operator = OperatorServer::new(service.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -217,9 +236,10 @@ impl Service {
             Failure::Store(StoreError::Store { .. }) => {
                 Status::failed_precondition(format!("on the coordinator: {failure}"))
             }
-            Failure::Store(_) | Failure::Incomplete(..) | Failure::Server(_) => {
-                Status::failed_precondition(failure.to_string())
-            }
+            Failure::Store(_)
+            | Failure::Incomplete(..)
+            | Failure::Server(_)
+            | Failure::TakenOver { .. } => Status::failed_precondition(failure.to_string()),
         }
     }
 }
@@ -234,7 +254,9 @@ impl Coordinator for Service {
     ) -> RpcResult<v1::RegisterServerResponse> {
         let mut request = request.into_inner();
         self.check_name_is_free(&request).await?;
-        (request.isolation_ms, request.lease_ms) = (self.timing.isolation_ms, self.timing.lease_ms);
+        request.isolation_ms = self.timing.isolation_ms;
+        request.lease_ms = self.timing.lease_ms;
+        request.cluster = random();
         let reply = self.propose(Body::RegisterServer(request)).await?;
         let Reply::Registered(server) = reply else { return Err(mismatch()) };
         // Use the committed value: this may be a retry of a request to a leader with other options.
@@ -247,7 +269,12 @@ impl Coordinator for Service {
         info!(%server, "server registered");
         let heartbeat_ms = self.timing.heartbeat_ms;
         let server = Some(server.into());
-        Ok(Response::new(v1::RegisterServerResponse { server, heartbeat_ms, isolation_ms }))
+        Ok(Response::new(v1::RegisterServerResponse {
+            server,
+            heartbeat_ms,
+            isolation_ms,
+            cluster: cluster.id,
+        }))
     }
 
     /// Records a heartbeat and grants a lease. The lease is safe because leadership is confirmed
@@ -339,7 +366,7 @@ impl Coordinator for Service {
         request: Request<v1::CreateJobRequest>,
     ) -> RpcResult<v1::CreateJobResponse> {
         if let Some(spec) = &request.get_ref().spec {
-            Caller::of(&request).check_job(&spec.name)?;
+            self.check_name(&Caller::of(&request), &spec.name)?;
         }
         let reply = self.propose(Body::CreateJob(request.into_inner())).await?;
         let Reply::Created { job, created } = reply else { return Err(mismatch()) };
@@ -460,10 +487,20 @@ impl Coordinator for Service {
         request: Request<v1::CreateCheckpointRequest>,
     ) -> RpcResult<v1::CreateCheckpointResponse> {
         let request = self.for_job(request, |request| request.job).await?;
-        let v1::CreateCheckpointRequest { job, uri, incremental, request_id, barrier_timeout_ms } =
-            request;
+        let v1::CreateCheckpointRequest {
+            job,
+            mut uri,
+            incremental,
+            request_id,
+            barrier_timeout_ms,
+        } = request;
         let job = command::job(job)?;
         let request_id = command::request_id(request_id)?;
+        if !uri.is_empty() {
+            uri = self.writable(&uri)?;
+            let cleared = checkpointer::make_way(&self.handle, &self.liveness, job, &uri).await;
+            cleared.map_err(|failure| self.failure(failure))?;
+        }
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
         let start_request =
@@ -496,6 +533,14 @@ impl Coordinator for Service {
         }))
     }
 
+    async fn report_stopped(
+        &self,
+        request: Request<v1::ReportStoppedRequest>,
+    ) -> RpcResult<v1::ReportStoppedResponse> {
+        self.propose(Body::StopReplicas(request.into_inner())).await?;
+        Ok(Response::new(v1::ReportStoppedResponse {}))
+    }
+
     async fn schedule_checkpoints(
         &self,
         request: Request<v1::ScheduleCheckpointsRequest>,
@@ -504,13 +549,25 @@ impl Coordinator for Service {
             self.read().await?;
             let handle = self.handle.clone();
             let liveness = Arc::clone(&self.liveness);
-            let uri = request.into_inner().schedule.unwrap_or_default().uri;
+            let uri = self.writable(&request.into_inner().schedule.unwrap_or_default().uri)?;
             // Use a task, so that the test object is deleted even if the caller goes away.
             let checked = tokio::spawn(store_checks::check_location(handle, liveness, uri)).await;
             let checked = checked.map_err(|error| Status::unavailable(error.to_string()))?;
             checked.map_err(|failure| self.failure(failure))?;
         } else {
-            let request = self.for_job(request, |request| request.job).await?;
+            let caller = Caller::of(&request);
+            let mut request = self.for_job(request, |request| request.job).await?;
+            let job = command::job(request.job)?;
+            access::check_schedule(&caller, request.schedule.as_ref())?;
+            if let Some(schedule) = request.schedule.as_mut().filter(|new| !new.uri.is_empty()) {
+                schedule.uri = self.writable(&schedule.uri)?;
+                let claiming = ownership::announce(&self.handle, job, &schedule.uri);
+                match tokio::time::timeout(CLAIM_TIMEOUT, claiming).await {
+                    // The first checkpoint tries again, and reports a failure of the store.
+                    Ok(Ok(()) | Err(Failure::Store(_))) | Err(_) => {}
+                    Ok(Err(failure)) => return Err(self.failure(failure)),
+                }
+            }
             self.propose(Body::ScheduleCheckpoints(request)).await?;
         }
         Ok(Response::new(v1::ScheduleCheckpointsResponse {}))
@@ -520,18 +577,30 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::RestoreJobRequest>,
     ) -> RpcResult<v1::RestoreJobResponse> {
-        let (caller, v1::RestoreJobRequest { job, name, .. }) =
-            (Caller::of(&request), request.get_ref());
-        caller.check_job(job)?;
-        caller.check_job(if name.is_empty() { job } else { name })?;
+        self.check_restore(&Caller::of(&request), request.get_ref())?;
+        let mut request = request.into_inner();
+        request.uri = access::location(&request.uri)?.uri().into();
+        let keeps_name = request.name.is_empty() || request.name == request.job;
+        let record_in = self.writable(&request.uri).ok();
+        let record_in = record_in.filter(|_| keeps_name && !request.read_only);
         // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
-        let restoring =
-            checkpointer::restore(&self.handle, &self.liveness, request.into_inner()).await;
+        let restoring = restore::command(&self.handle, &self.liveness, request).await;
         let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch()) };
         info!(%job, %checkpoint, "restoring job from checkpoint");
+        // A rejected restore must leave the location alone, so the claim comes after the commit. If
+        // the leader fails in between, the caller's retry finds the job and gets here again.
+        if let Some(uri) = record_in {
+            match ownership::announce(&self.handle, job, &uri).await {
+                // The location may be a read-only copy.
+                Err(Failure::Store(error)) => warn!(%job, %error, "cannot record the restore"),
+                // "Not found" would tell the caller that there is no checkpoint.
+                Ok(()) | Err(Failure::NoJob(_)) => {}
+                Err(failure) => return Err(self.failure(failure)),
+            }
+        }
         Ok(Response::new(v1::RestoreJobResponse { job: job.0, checkpoint: checkpoint.to_string() }))
     }
 
@@ -562,8 +631,8 @@ impl Coordinator for Service {
             request => self.brief_reply(&cluster, request),
         };
         reply.jobs.retain(|job| {
-            let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
-            spec.is_some_and(|spec| caller.may_access(&spec.name))
+            let job = job.view.as_ref().and_then(|view| cluster.job(JobId(view.job)));
+            job.is_some_and(|job| caller.may_access(job.view.owner()))
         });
         Ok(Response::new(reply))
     }

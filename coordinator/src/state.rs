@@ -17,6 +17,8 @@
 //! - [`members`]: membership of the coordinator group.
 //! - [`deletions`]: checkpoint deletion and pins.
 //! - [`barriers`]: checkpoint barriers.
+//! - [`locations`]: a job's claims and checkpoints in each location.
+//! - [`stopping`]: the shards of stopping servers.
 //!
 //! [`snapshot`] encodes the state, and [`size`] keeps that encoding within one message.
 
@@ -28,6 +30,7 @@ pub mod deletions;
 mod events;
 mod jobs;
 pub mod learners;
+mod locations;
 pub mod lost;
 pub mod members;
 pub mod moves;
@@ -38,6 +41,7 @@ pub mod routes;
 mod sessions;
 mod size;
 mod snapshot;
+mod stopping;
 mod task_queues;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -82,6 +86,8 @@ struct Counters {
 /// The public part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cluster {
+    /// The random ID of the cluster, or 0 until the first server registers.
+    pub id: u64,
     /// Log index of the last applied entry.
     pub version: u64,
     /// Servers by node ID.
@@ -124,6 +130,8 @@ pub struct Job {
     /// The job as clients and servers see it. Copies of the job share it, because most commands
     /// leave it unchanged.
     pub view: Arc<JobView>,
+    /// The random ID of the job's life. A restore takes it from the checkpoint.
+    pub life: String,
     /// Key-value labels for operators and tools.
     pub labels: BTreeMap<String, String>,
     /// Open sessions.
@@ -249,6 +257,12 @@ impl State {
     pub fn apply(&mut self, index: u64, command: Command) -> Outcome {
         debug_assert!(index > self.cluster.version);
         self.cluster.version = index;
+        let outcome = self.dispatch(command);
+        self.reconcile_stopped_shards();
+        outcome
+    }
+
+    fn dispatch(&mut self, command: Command) -> Outcome {
         match command {
             Command::RegisterServer(registration) => self.register_server(registration),
             Command::MarkDead(servers) => self.mark_dead(&servers),
@@ -272,6 +286,9 @@ impl State {
             Command::BeginCheckpoint(start) => self.begin_checkpoint(start),
             Command::ShardsSaved(job, name, saved) => self.shards_saved(job, &name, saved),
             Command::EndCheckpoint(end) => self.end_checkpoint(end),
+            Command::CancelCheckpoint(job, name) => self.cancel_checkpoint(job, &name),
+            Command::UpdateLocation(update) => self.update_location(update),
+            Command::StopReplicas(job, server, shards) => self.stop_replicas(job, server, &shards),
             Command::ScheduleCheckpoints(job, schedule) => self.schedule_checkpoints(job, schedule),
             Command::RestoreJob(restore) => self.restore_job(restore),
             Command::Rollback(rollback) => self.roll_back(rollback),

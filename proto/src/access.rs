@@ -45,6 +45,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/Heartbeat", &[Server]),
     ("Coordinator/ChangeInSync", &[Server]),
     ("Coordinator/ReportSaved", &[Server]),
+    ("Coordinator/ReportStopped", &[Server]),
     ("Coordinator/GetCluster", &Role::ALL),
     ("Coordinator/Watch", &[Server, Worker, Operator, Reader]),
     ("Coordinator/OpenSession", READ),
@@ -62,6 +63,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/ScheduleCheckpoints", TRAIN),
     // A server that stops with the last replica of a shard saves it first.
     ("Coordinator/CreateCheckpoint", &[Server, Worker, Operator]),
+    ("Operator/CancelCheckpoint", &[Server, Operator]),
     ("Operator/SetConsistency", TRAIN),
     ("Operator/SetOptimizers", TRAIN),
     ("Operator/GetEvents", &[Coordinator, Server, Operator, Reader]),

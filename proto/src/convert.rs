@@ -1,5 +1,6 @@
 //! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
+mod checkpoints;
 pub mod clock;
 pub mod delta;
 mod storage;
@@ -40,14 +41,6 @@ fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-impl v1::CheckpointSchedule {
-    /// Returns true if the schedule starts checkpoints. An operator's schedule may disable them.
-    #[must_use]
-    pub fn is_enabled(&self) -> bool {
-        self.every_ms > 0 || self.every_steps > 0 || self.every_epochs > 0
-    }
 }
 
 impl From<RowFormat> for v1::RowFormat {
@@ -413,6 +406,7 @@ pub fn job_view<'a>(
         restore: view.requests.restore.as_ref().map(Into::into),
         rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
         paused: view.requests.paused,
+        temporary: view.requests.temporary,
         evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
         eviction_reasons: (view.requests.eviction_reasons.clone().into_iter())
             .map(|(session, reason)| v1::EvictionReason { session: session.0, reason })
@@ -453,6 +447,7 @@ impl TryFrom<v1::JobView> for JobView {
                 restore: view.restore.map(Into::into),
                 rollbacks: view.rollbacks.into_iter().map(Into::into).collect(),
                 paused: view.paused,
+                temporary: view.temporary,
                 evicted: (view.evicted.into_iter().take(JobRequests::EVICTED_MAX))
                     .map(SessionId)
                     .collect(),

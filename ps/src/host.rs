@@ -3,6 +3,7 @@
 pub(crate) mod checkpoint;
 pub(crate) mod coordinators;
 pub(crate) mod eviction;
+mod final_save;
 pub(crate) mod for_job;
 pub(crate) mod hosted;
 #[cfg(downpour_sim)]

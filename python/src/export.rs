@@ -1,5 +1,6 @@
 //! Exports a checkpoint, for `Job.export`.
 
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -20,6 +21,35 @@ use crate::wait::{wait, wait_polling};
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// A temporary directory that the next export deletes if this process is killed.
+#[pyclass(module = "downpour._native")]
+pub(crate) struct Scratch {
+    #[pyo3(get)]
+    path: PathBuf,
+    directory: Option<downpour_predict::Scratch>,
+}
+
+#[pymethods]
+impl Scratch {
+    #[new]
+    fn new(parent: PathBuf) -> PyResult<Self> {
+        let directory = downpour_predict::Scratch::new(&parent).map_err(|error| {
+            let problem = format!("cannot write to {}: {}", parent.display(), error.kind());
+            std::io::Error::new(error.kind(), problem)
+        })?;
+        Ok(Self { path: directory.path().into(), directory: Some(directory) })
+    }
+
+    #[staticmethod]
+    fn sweep(parent: PathBuf) {
+        downpour_predict::Scratch::sweep(&parent);
+    }
+
+    fn close(&mut self) {
+        drop(self.directory.take());
+    }
+}
 
 /// The checkpoint to export, and the arguments of `Job.export`.
 #[derive(FromPyObject)]

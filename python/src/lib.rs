@@ -61,6 +61,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<data::Paths>()?;
     module.add_class::<data::Reader>()?;
     module.add_class::<data::Schema>()?;
+    module.add_class::<export::Scratch>()?;
     module.add_class::<job::Job>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;

@@ -22,7 +22,7 @@ pub(crate) const OTHERS: [&str; 3] = ["trainer", "tuner", "zombie"];
 pub(crate) const SHARDS: u32 = 4;
 pub(crate) const CHECKPOINTS: &str = "s3://simulated/checkpoints";
 
-const COORDINATOR_PORT: u16 = 7070;
+pub(crate) const COORDINATOR_PORT: u16 = 7070;
 const SERVER_PORT: u16 = 7170;
 /// Interval between replica consistency checks, short enough for several checks per simulated
 /// minute.
@@ -80,7 +80,7 @@ pub(crate) fn start(sim: &mut Sim<'_>, shared: &Rc<Shared>) {
             async move {
                 system::register_process(name, drift);
                 if !down {
-                    server(name, node).await?;
+                    server(name, addresses(), node).await?;
                     return Err(format!("{name} exited unexpectedly").into());
                 }
                 std::future::pending().await
@@ -108,10 +108,14 @@ async fn coordinator(
     downpour_coordinator::server::run_on(open, config, listener, Node::default()).await
 }
 
-async fn server(name: &str, node: Node) -> anyhow::Result<()> {
+pub(crate) async fn server(
+    name: &str,
+    coordinators: Vec<String>,
+    node: Node,
+) -> anyhow::Result<()> {
     let mut config = downpour_ps::Config {
         name: name.into(),
-        coordinators: addresses(),
+        coordinators,
         data_threads: 2,
         check_interval_ms: CHECK_INTERVAL_MS,
         ..Default::default()

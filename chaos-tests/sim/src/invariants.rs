@@ -4,6 +4,7 @@ pub(crate) mod acknowledged;
 pub(crate) mod checkpoints;
 pub(crate) mod coordinators;
 pub(crate) mod epochs;
+pub(crate) mod handover;
 pub(crate) mod isolated;
 pub(crate) mod min_in_sync;
 pub(crate) mod moves;

@@ -16,7 +16,7 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, isolated, min_in_sync, moves, replicas,
+    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, replicas,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -108,6 +108,7 @@ fn simulate(run: Run) -> Outcome {
     if shared.violations.borrow().is_empty() {
         acknowledged::check(&shared);
         moves::check(&shared);
+        handover::check(&shared);
     }
     let observed = shared.observed.borrow();
     let violations = shared.violations.borrow();

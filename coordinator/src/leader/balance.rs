@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::cluster::placement::replacement;
 use downpour_core::cluster::rebalance::{
     self, Change, Options, Plan, Server, Shard, Step, Traffic,
 };
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{Incarnation, JobId, NodeId, ServerRef, ShardId};
-use downpour_core::routing::ShardRoute;
+use downpour_core::routing::{Move, ShardRoute};
 use parking_lot::Mutex;
 
 use crate::leader::capacity::{ClusterHeadroom, capacity};
@@ -100,6 +101,51 @@ pub fn evacuations(
     to_rebalance_plan(cluster, &servers, &shards, plan, |_, from| {
         format!("{from} is being drained")
     })
+}
+
+/// Plans moves off the servers that keep failing to load a shard from a checkpoint, to servers with
+/// fewer replicas. A restore places its shards on the servers that have registered by then, which
+/// may lack the memory for them.
+///
+/// Only loaded shards move. Reassigning one that is being loaded could give it two primaries.
+#[must_use]
+pub fn room_for_restores(cluster: &Cluster, liveness: &Mutex<Liveness>) -> Vec<Placement> {
+    let mut placements = Vec::new();
+    for (&id, job) in &cluster.jobs {
+        let view = &job.view;
+        let failures = liveness.lock().file_failures(view);
+        let stuck = failures.iter().filter_map(|failure| {
+            let shard = ShardId(failure.shard);
+            let is_load = view.requests.restore_of(shard)?.checkpoint == failure.checkpoint;
+            view.route(shard)?.primary.filter(|_| is_load && !failure.permanent)
+        });
+        let stuck: BTreeSet<ServerRef> = stuck.collect();
+        if stuck.is_empty() {
+            continue;
+        }
+        let mut candidates = cluster.candidates();
+        for (shard, route) in (0..).map(ShardId).zip(&view.shards) {
+            let Some(from) = route.primary.filter(|from| stuck.contains(from)) else { continue };
+            let report = liveness.lock().last_report(id, shard);
+            let is_loaded = report.is_some_and(|report| report.epoch == route.epoch.0);
+            if !is_loaded || route.moving.is_some() || route.learner.is_some() {
+                continue;
+            }
+            let to = replacement(&candidates, &candidates, &route.in_sync, None);
+            let position = |server| candidates.iter().position(|other| other.server == server);
+            if let Some((source, target)) = position(from).zip(to.and_then(position))
+                && candidates[source].replicas > candidates[target].replicas + 1
+            {
+                candidates[source].replicas -= 1;
+                candidates[target].replicas += 1;
+                let action = PlacementAction::Move(Move { from, to: candidates[target].server });
+                let reason = "its server cannot load the other shards of a checkpoint";
+                placements.push(Placement::of((id, shard, route), action, reason));
+            }
+        }
+    }
+    placements.truncate(LIST_MAX);
+    placements
 }
 
 /// Returns the live servers and their shards in the planner's input format.

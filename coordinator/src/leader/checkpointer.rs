@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::claim::Takeover;
 use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
-use downpour_checkpoint::name::{CheckpointName, MANIFEST};
+use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, ShardId, list};
-use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -23,14 +23,16 @@ use tracing::{info, warn};
 
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
-use crate::leader::store_checks::ask_servers;
+use crate::leader::ownership;
 use crate::raft::{Error as RaftError, Handle, unix_ms};
-use crate::state::checkpoints::{epoch_after, missing};
+use crate::state::checkpoints::missing;
+use crate::state::command::Body;
 use crate::state::command::deleting::{CHECKPOINTS_MAX, CheckpointEntry, CheckpointList};
-use crate::state::command::saving::{BeginCheckpoint, ERROR_BYTES_MAX, EndCheckpoint};
-use crate::state::command::{Body, RestoreJob};
+use crate::state::command::saving::{
+    BeginCheckpoint, ERROR_BYTES_MAX, EndCheckpoint, LocationChange,
+};
 use crate::state::deletions::CheckpointRef;
-use crate::state::{Cluster, Job, Rejection};
+use crate::state::{Cluster, Job};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time without progress after which a checkpoint is aborted. Extended by the time needed to save
@@ -42,6 +44,12 @@ const STORED_BYTES_PER_S_MIN: u64 = 10 << 20;
 /// Age at which leftovers of deleted or aborted checkpoints are removed. By then no server is still
 /// writing to them.
 const SWEEP_AGE: Duration = CHECKPOINT_TIMEOUT.saturating_mul(4);
+/// The number of younger leftovers that are kept. Every listing reads them, so frequent checkpoints
+/// would otherwise get slower for an hour.
+const LEFTOVERS_MAX: usize = 16;
+/// Interval at which the leader records that an idle job still equals its checkpoint, so that
+/// monitoring does not report the checkpoint as overdue.
+const UNCHANGED_INTERVAL_MS: u64 = 5 * 60 * 1000;
 /// Timeout of the final attempt to write the manifest of an overdue checkpoint.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for the servers' files to become visible to the leader.
@@ -72,6 +80,17 @@ pub enum Failure {
     /// A server cannot use the checkpoint location.
     #[error("{0}")]
     Server(String),
+    /// The job is no longer the writer of the location.
+    #[error(
+        "another cluster has taken over the checkpoints of job {job:?} in {uri}; save this job to \
+         another location, or delete it to resume from those checkpoints"
+    )]
+    TakenOver {
+        /// The job's name.
+        job: String,
+        /// The location.
+        uri: String,
+    },
 }
 
 /// The latest complete checkpoint of each job and location that awaits retention.
@@ -121,6 +140,14 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
             let known = seen.ages(id, Instant::now());
             let task_queue = cluster.task_queues.get(&id).map(AsRef::as_ref);
             let due = due(job, task_queue, (unix_ms(), known), (clock, shard_bytes));
+            let due = match due {
+                Some(Action::Start { .. }) if is_unchanged(&cluster, job, &liveness) => {
+                    let saved = job.checkpoints.scheduled().complete.unwrap_or_default();
+                    let is_stale = unix_ms() > saved.current_ms() + UNCHANGED_INTERVAL_MS;
+                    is_stale.then_some(Action::RecordUnchanged)
+                }
+                due => due,
+            };
             let Some(due) = due.or_else(|| refused.map(|_| Action::Abort)) else { continue };
             let handle = handle.clone();
             let liveness = Arc::clone(&liveness);
@@ -169,7 +196,8 @@ impl Observations {
                 .as_ref()
                 .map(|checkpoint_spec| &checkpoint_spec.checkpoint);
             let saved = job.checkpoints.open.as_ref().map_or(0, |open| open.saved.len());
-            let complete = job.checkpoints.complete.as_ref().map(|complete| &complete.checkpoint);
+            let complete = job.checkpoints.scheduled().complete;
+            let complete = complete.as_ref().map(|complete| &complete.checkpoint);
             let there = [(open, 0), (open, saved), (complete, 0)];
             for (seen, (checkpoint, saved)) in self.0.entry(id).or_default().iter_mut().zip(there) {
                 let same = |seen: &Observation| {
@@ -205,6 +233,25 @@ enum Action {
     Start {
         incremental: bool,
     },
+    /// A checkpoint is due, but it would equal the last one.
+    RecordUnchanged,
+}
+
+/// Returns true if the job, as its servers last reported it, equals its last scheduled checkpoint.
+fn is_unchanged(cluster: &Cluster, job: &Job, liveness: &Mutex<Liveness>) -> bool {
+    let v1::CheckpointLocation { complete, failed, .. } = job.checkpoints.scheduled();
+    let Some(complete) = complete else { return false };
+    // Only a complete checkpoint clears a failure from the job's status.
+    if failed.is_some_and(|failed| failed.created_ms > complete.created_ms) {
+        return false;
+    }
+    let lsns: Vec<u64> = {
+        let liveness = liveness.lock();
+        let shards = (0..job.view.spec.shards).map(ShardId);
+        let reports = shards.filter_map(|shard| liveness.last_report(job.view.job, shard));
+        reports.map(|report| report.last_lsn).collect()
+    };
+    cluster.digest(job, lsns.into_iter()) == complete.digest
 }
 
 /// Returns the reported size of the job's largest shard, in bytes.
@@ -245,7 +292,14 @@ fn due(
         };
     }
     let schedule = checkpoints.schedule.as_ref().filter(|schedule| schedule.is_enabled())?;
-    let due = is_due(checkpoints, schedule, (now_ms, known.complete), clock)
+    let location = checkpoints.scheduled();
+    if location.taken_over {
+        return None;
+    }
+    // A resume would otherwise undo a restore from another location.
+    let lacks_restore = job.view.requests.restore.is_some() && job.base(&schedule.uri).is_none();
+    let due = is_due(&location, schedule, (now_ms, known.complete), clock)
+        || (lacks_restore && !failed_recently(&location, now_ms))
         || is_epoch_checkpoint_due(job, task_queue, schedule.every_epochs, now_ms)
         || is_final_checkpoint_due(job, task_queue, now_ms);
     let begin = Action::Start { incremental: schedule.full_every > 1 };
@@ -266,7 +320,10 @@ async fn execute(
             let error = match finish_or_time_out(late, finish(handle, id, completed)).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(error)) => error,
-                Err(Failure::Store(error)) if error.is_refusal() => error.to_string(),
+                Err(Failure::Store(error)) if error.is_refusal() || error.is_full() => {
+                    error.to_string()
+                }
+                Err(error @ Failure::TakenOver { .. }) => error.to_string(),
                 Err(Failure::Store(error @ StoreError::Missing(_)))
                     if known.stalled > VISIBILITY_TIMEOUT =>
                 {
@@ -295,6 +352,11 @@ async fn execute(
                 )
             };
             end(handle, job, error).await
+        }
+        Action::RecordUnchanged => {
+            let Some(saved) = job.checkpoints.scheduled().complete else { return Ok(()) };
+            let unchanged = LocationChange::Unchanged(saved.checkpoint);
+            ownership::update(handle, id, &saved.uri, unchanged).await
         }
         Action::Start { incremental } => {
             let nonce = mix64(unix_ms() ^ id.0 << 48 ^ cluster.version << 20) as u32;
@@ -330,7 +392,7 @@ async fn finish_or_time_out(
 /// The clock of the leader that started it may have been ahead, so the time for which this leader
 /// has known of it also counts.
 fn is_due(
-    checkpoints: &v1::JobCheckpoints,
+    checkpoints: &v1::CheckpointLocation,
     schedule: &v1::CheckpointSchedule,
     (now_ms, known): (u64, Duration),
     clock: u64,
@@ -351,29 +413,31 @@ fn is_due(
 
 /// Returns true if a checkpoint failed within [`FAILURE_BACKOFF`] of now, in either direction,
 /// because another leader's clock may differ.
-fn failed_recently(checkpoints: &v1::JobCheckpoints, now_ms: u64) -> bool {
+fn failed_recently(checkpoints: &v1::CheckpointLocation, now_ms: u64) -> bool {
     let failed_ms = checkpoints.failed.as_ref().map_or(0, |failed| failed.ended_ms);
     now_ms.abs_diff(failed_ms) < FAILURE_BACKOFF.as_millis() as u64
 }
 
 /// Returns true if a multiple of `every` epochs has ended since the last checkpoint started.
 fn is_epoch_checkpoint_due(job: &Job, queue: Option<&TaskQueue>, every: u64, now_ms: u64) -> bool {
-    let saved = job.checkpoints.complete.as_ref().map_or(0, |complete| complete.tasks_done);
+    let location = job.checkpoints.scheduled();
+    let saved = location.complete.as_ref().map_or(0, |complete| complete.tasks_done);
     queue.is_some_and(|queue| {
         let tasks = every.saturating_mul(queue.plan().tasks.into());
         queue.totals().tasks.checked_div(tasks) > saved.checked_div(tasks)
-    }) && !failed_recently(&job.checkpoints, now_ms)
+    }) && !failed_recently(&location, now_ms)
 }
 
 /// Returns true if training has finished, the last checkpoint misses some of it, and no worker is
 /// left. Normally the worker that finishes last requests this checkpoint, but it may have died.
 fn is_final_checkpoint_due(job: &Job, task_queue: Option<&TaskQueue>, now_ms: u64) -> bool {
     let trained = task_queue.filter(|one| one.is_finished() && one.finished_by().is_some());
-    let saved = job.checkpoints.complete.as_ref().map_or(0, |complete| complete.tasks_done);
+    let location = job.checkpoints.scheduled();
+    let saved = location.complete.as_ref().map_or(0, |complete| complete.tasks_done);
     let mut sessions = job.sessions.values();
     trained.is_some_and(|task_queue| task_queue.totals().tasks > saved)
         && sessions.all(|session| session.kind != v1::SessionKind::Worker)
-        && !failed_recently(&job.checkpoints, now_ms)
+        && !failed_recently(&location, now_ms)
 }
 
 /// Parameters of a checkpoint to start.
@@ -419,28 +483,33 @@ pub async fn begin(
             format!("job {:?} has no variables yet: there is nothing to save", job.view.spec.name);
         return Err(Failure::Invalid(problem));
     }
-    let created_ms = created_ms(job, unix_ms());
+    // A request that will be rejected must not take the location over.
+    job.check_no_open_checkpoint().map_err(RaftError::Rejected)?;
+    let prepared = async {
+        let catalog = Catalog::new(match request.uri {
+            "" => open(uri, Access::Write).await?,
+            _ => Store::connect(uri, Access::Write).await?,
+        });
+        let claim = ownership::claim(handle, &catalog, job, Takeover::Save).await?;
+        Ok((claim.names_from_ms, base(&catalog, job, uri, incremental).await?))
+    };
+    let ((names_from_ms, base), error) = match prepared.await {
+        // A scheduled checkpoint must start even if the store is broken, so that its failure is
+        // recorded.
+        Err(Failure::Store(error)) if request.uri.is_empty() => ((0, None), Some(error)),
+        prepared => (prepared?, None),
+    };
+    // Another checkpoint may have started and ended while the store was read.
+    let created_ms = created_ms(handle.cluster().job(id).unwrap_or(job), unix_ms());
+    let created_ms = created_ms.max(names_from_ms);
     let name = CheckpointName::at(created_ms, nonce);
-    // A scheduled checkpoint must start even if the store is broken, so that its failure is
-    // recorded.
-    let catalog = Catalog::new(match request.uri {
-        "" => open(uri, Access::Write).await?,
-        _ => Store::connect(uri, Access::Write).await?,
-    });
     let mut checkpoint_spec = v1::CheckpointSpec {
         uri: uri.into(),
         checkpoint: name.to_string(),
         ..v1::CheckpointSpec::default()
     };
     let mut chain = Vec::new();
-    let chain_max = match schedule.full_every {
-        0 | 1 => CHAIN_MAX,
-        full_every => full_every as usize,
-    };
-    if incremental
-        && let Some(base) = base(&catalog, job, uri).await?
-        && base.chain.len() + 1 < chain_max
-    {
+    if let Some(base) = base {
         checkpoint_spec.newer_than = base.files.iter().map(|file| file.lsn.0).collect();
         chain = base.chain.iter().chain([&base.checkpoint]).map(ToString::to_string).collect();
     }
@@ -455,6 +524,9 @@ pub async fn begin(
     };
     handle.propose(Body::BeginCheckpoint(begin)).await?;
     info!(job = %id, checkpoint = %name, uri, builds_on = length, "checkpoint started");
+    if let Some(error) = error {
+        end_named(handle, id, name.to_string(), format!("on the coordinator: {error}")).await?;
+    }
     Ok((name, length))
 }
 
@@ -472,16 +544,39 @@ fn created_ms(job: &Job, now_ms: u64) -> u64 {
 }
 
 /// Returns the base for an incremental checkpoint. Returns `None`, which forces a full checkpoint,
-/// if the base or any of its own bases is deleted or damaged.
-async fn base(catalog: &Catalog, job: &Job, uri: &str) -> Result<Option<Manifest>, StoreError> {
+/// if one is due, or if the base or any of its own bases is deleted or damaged.
+async fn base(
+    catalog: &Catalog,
+    job: &Job,
+    uri: &str,
+    incremental: bool,
+) -> Result<Option<Manifest>, StoreError> {
     let Some(base) = job.base(uri).and_then(|name| CheckpointName::new(name).ok()) else {
         return Ok(None);
     };
+    // A full checkpoint would wait for the servers that have stopped.
+    let is_needed = job.checkpoints.unchanged_shards(base.as_str()).next().is_some();
+    let chain_max = match job.checkpoints.schedule.as_ref().map(|schedule| schedule.full_every) {
+        _ if is_needed => CHAIN_MAX,
+        _ if !incremental => return Ok(None),
+        None | Some(0 | 1) => CHAIN_MAX,
+        Some(full_every) => full_every as usize,
+    };
     match catalog.base(&job.view.spec.name, &base).await {
-        Ok(manifest) => Ok(Some(manifest)),
-        Err(StoreError::Missing(_) | StoreError::Structure { .. }) => Ok(None),
+        Ok(manifest) if was_skipped(job, &manifest) => Ok(None),
+        Ok(manifest) => Ok((manifest.chain.len() + 1 < chain_max).then_some(manifest)),
+        Err(error) if error.is_damage() => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Returns true if a later rollback had to use an older checkpoint, so that this one is damaged.
+fn was_skipped(job: &Job, manifest: &Manifest) -> bool {
+    let rollbacks = job.view.requests.rollbacks.iter();
+    let older = rollbacks.filter(|rollback| *rollback.checkpoint < *manifest.checkpoint.as_str());
+    older.flat_map(|rollback| &rollback.shards).any(|(shard, &epoch)| {
+        manifest.files.get(shard.0 as usize).is_some_and(|file| file.lsn.epoch() < epoch)
+    })
 }
 
 /// Writes the manifest, completes the checkpoint and requests retention. Confirms leadership first.
@@ -497,6 +592,11 @@ async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(),
     let catalog = Catalog::new(open(uri, Access::Read).await?);
     if let Some(problem) = commit_manifest(&catalog, &manifest).await? {
         return end(handle, job, problem).await;
+    }
+    // This check comes last, so that any later writer has seen the manifest.
+    let claim = ownership::claim(handle, &catalog, job, Takeover::Save).await?;
+    if claim.epoch != manifest.writer_epoch {
+        return end(handle, job, format!("the job had no valid claim on {uri}; try again")).await;
     }
     end(handle, job, String::new()).await?;
     // The checkpoint may have been aborted meanwhile and shards rolled back to the previous one,
@@ -530,6 +630,9 @@ async fn apply_retention(
     let Some(job) = cluster.job(id) else { return Ok(()) };
     let catalog = Catalog::new(open(uri, Access::Read).await?);
     let name = &job.view.spec.name;
+    if !ownership::may_delete(&catalog, name, cluster.id).await? {
+        return Ok(());
+    }
     let mut kept = Vec::new();
     let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == uri);
     if let Some(schedule) = schedule.filter(|one| one.keep > 0) {
@@ -540,6 +643,9 @@ async fn apply_retention(
         kept = sorted.kept;
     }
     let before = CheckpointName::at(unix_ms().saturating_sub(SWEEP_AGE.as_millis() as u64), 0);
+    let names = catalog.names(name).await?.into_iter().rev();
+    let mut ended = names.filter(|other| other < latest && kept.binary_search(other).is_err());
+    let before = ended.nth(LEFTOVERS_MAX - 1).filter(|nth| *nth > before).unwrap_or(before);
     catalog.sweep(name, &before, &kept).await?;
     Ok(())
 }
@@ -618,149 +724,54 @@ async fn mark_for_deletion(
     Ok(())
 }
 
-async fn end(handle: &Handle, job: &Job, mut error: String) -> Result<(), Failure> {
-    let Some(checkpoint_spec) = &job.view.requests.checkpoint else { return Ok(()) };
-    let id = job.view.job;
+async fn end(handle: &Handle, job: &Job, error: String) -> Result<(), Failure> {
+    let Some(open) = &job.view.requests.checkpoint else { return Ok(()) };
+    end_named(handle, job.view.job, open.checkpoint.clone(), error).await
+}
+
+/// Aborts the job's open checkpoint if a server cannot store it and `uri` is another location, so
+/// that a full disk does not block a save to a healthy one.
+pub(crate) async fn make_way(
+    handle: &Handle,
+    liveness: &Mutex<Liveness>,
+    id: JobId,
+    uri: &str,
+) -> Result<(), Failure> {
+    let cluster = handle.cluster();
+    let Some(job) = cluster.job(id) else { return Ok(()) };
+    let Some(open) = job.view.requests.checkpoint.as_ref() else { return Ok(()) };
+    let failures = liveness.lock().file_failures(&job.view);
+    match failures.into_iter().find(|failure| failure.checkpoint == open.checkpoint) {
+        Some(failure) if open.uri != uri => end(handle, job, failure.problem).await,
+        _ => Ok(()),
+    }
+}
+
+async fn end_named(
+    handle: &Handle,
+    id: JobId,
+    checkpoint: String,
+    mut error: String,
+) -> Result<(), Failure> {
     if !error.is_empty() {
-        warn!(job = %id, checkpoint = checkpoint_spec.checkpoint, error, "checkpoint failed");
+        warn!(job = %id, checkpoint, error, "checkpoint failed");
     }
     while error.len() > ERROR_BYTES_MAX {
         error.pop();
     }
-    let checkpoint = checkpoint_spec.checkpoint.clone();
     let end = EndCheckpoint { job: id.0, checkpoint, error, ended_ms: unix_ms() };
     handle.propose(Body::EndCheckpoint(end)).await?;
     Ok(())
 }
 
-/// Builds the command that restores a job from a checkpoint.
-///
-/// Reads the manifests and checks that the files exist; servers verify their contents. The
-/// checkpoint is pinned first, so it either still exists when the command is applied or the command
-/// is rejected.
-///
-/// # Errors
-/// Fails if the checkpoint or one of its bases is missing, or a server cannot read it.
-pub async fn restore(
-    handle: &Handle,
-    liveness: &Mutex<Liveness>,
-    request: v1::RestoreJobRequest,
-) -> Result<(RestoreJob, CheckpointName), Failure> {
-    let v1::RestoreJobRequest {
-        uri,
-        job,
-        checkpoint,
-        older_than,
-        name,
-        replace,
-        replicas,
-        if_version,
-        keep_task_queue,
-    } = request;
-    let named =
-        |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
-    if !checkpoint.is_empty() && !older_than.is_empty() {
-        return Err(Failure::Invalid("older_than: cannot be combined with checkpoint".into()));
-    }
-    let damaged = if older_than.is_empty() { None } else { Some(named(older_than)?) };
-    // A caller that gets "not found" may start from scratch, so report a different error if a known
-    // checkpoint's store is missing.
-    let none = |error| match (error, newest_in_location(&handle.cluster(), &uri, &job)) {
-        (gone @ StoreError::Missing(_), Some(known)) => Failure::Incomplete(known, gone),
-        (error, _) => error.into(),
-    };
-    let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
-    let newest = checkpoint.is_empty();
-    let checkpoint = if newest {
-        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
-    } else {
-        named(checkpoint)?
-    };
-    handle.propose(Body::Pin(CheckpointList::of(&uri, &job, [&checkpoint]))).await?;
-    let manifest = match catalog.manifest(&job, &checkpoint).await {
-        Err(StoreError::Missing(gone)) if newest => {
-            let problem = format!("{gone} was deleted during the restore");
-            return Err(RaftError::Rejected(Rejection::RetryLater(problem)).into());
-        }
-        manifest => manifest?,
-    };
-    // Verify the files before any job is replaced.
-    let complete = async {
-        catalog.check_files(&manifest).await?;
-        catalog.chain(manifest).await
-    };
-    let chain = match complete.await {
-        Err(gone @ StoreError::Missing(_)) => return Err(Failure::Incomplete(checkpoint, gone)),
-        chain => chain?,
-    };
-    let Some(manifest) = chain.last() else {
-        return Err(Failure::Invalid("chain: is empty".into()));
-    };
-    let object = catalog.object(&job, &checkpoint, MANIFEST)?;
-    let check = v1::StoreCheck { uri: uri.clone(), object, ..v1::StoreCheck::default() };
-    ask_servers(handle, liveness, check).await?;
-    let mut spec = JobSpec { ..manifest.job.clone() };
-    if !name.is_empty() {
-        spec.name = name;
-    }
-    if replicas > 0 {
-        spec.replicas = replicas;
-        spec.min_in_sync = spec.min_in_sync.min(replicas);
-    }
-    let mut variables = manifest.variables.clone();
-    let mut consistency = manifest.consistency.clone();
-    let task_queue = if keep_task_queue {
-        let cluster = handle.read().await?;
-        let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
-        if let Some(view) = replaced.map(|job| &job.view) {
-            // Returning to the best weights must not undo later changes of the settings.
-            for (saved, now) in variables.iter_mut().zip(&view.variables) {
-                if saved.is_same_variable(now) && saved.history.revision < now.history.revision {
-                    saved.clone_from(now);
-                }
-            }
-            if view.variables.len() == variables.len() {
-                consistency = view.consistency.clone();
-            }
-        }
-        let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
-        task_queue.map(|task_queue| task_queue.with_best_restored())
-    } else {
-        manifest.task_queue.clone()
-    };
-    let checkpoint_spec = v1::RestoreSpec {
-        uri,
-        job,
-        checkpoint: manifest.checkpoint.to_string(),
-        epoch: epoch_after(manifest).0,
-    };
-    let command = RestoreJob {
-        spec: Some((&spec).into()),
-        variables: variables.iter().map(Into::into).collect(),
-        initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
-        labels: manifest.labels.clone(),
-        high_water: manifest.sessions.high_water,
-        request: Some(checkpoint_spec),
-        replace,
-        if_version,
-        task_queue: task_queue.as_ref().map(Into::into),
-        consistency: Some((&consistency).into()),
-    };
-    Ok((command, manifest.checkpoint.clone()))
-}
-
-/// Returns the newest checkpoint of the named job, if the committed state places it in this
-/// location.
+/// Returns the newest checkpoint that the committed state knows the named job to have in `uri`.
 pub(crate) fn newest_in_location(
     cluster: &Cluster,
     uri: &str,
     name: &str,
 ) -> Option<CheckpointName> {
     let job = cluster.jobs.values().find(|job| job.view.spec.name == name)?;
-    let (known, job_name, checkpoint) = job.newest_checkpoint()?;
-    let here = CheckpointRef::new(uri, name, checkpoint)
-        == CheckpointRef::new(known, job_name, checkpoint);
-    here.then(|| CheckpointName::new(checkpoint).ok())?
+    CheckpointName::new(job.base(uri)?).ok()
 }
 
 /// Opens a store on a blocking thread, because that accesses the disk or reads certificates.

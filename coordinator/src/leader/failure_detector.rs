@@ -4,11 +4,12 @@
 //! dead without waiting for the failure timeout. A false positive costs only a failover, because
 //! primary epochs fence the old primary.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use downpour_core::id::{ServerRef, list};
+use downpour_core::id::{JobId, ServerRef, list};
 use downpour_proto::transport::net::TcpStream;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -44,6 +45,8 @@ pub(super) struct FailureDetector<'a> {
     metrics: &'a ClusterMetrics,
     /// Time of the last attempt to transfer leadership because no server was reachable.
     transferred_at: Option<Instant>,
+    /// When this leader first saw each temporary job without a session.
+    unused_since: BTreeMap<JobId, Instant>,
 }
 
 impl<'a> FailureDetector<'a> {
@@ -53,7 +56,14 @@ impl<'a> FailureDetector<'a> {
         timeouts: Timeouts,
         metrics: &'a ClusterMetrics,
     ) -> Self {
-        Self { handle, liveness, timeouts, metrics, transferred_at: None }
+        Self {
+            handle,
+            liveness,
+            timeouts,
+            metrics,
+            transferred_at: None,
+            unused_since: BTreeMap::new(),
+        }
     }
 
     /// Marks overdue servers dead and closes expired sessions. Returns `Break` if this member
@@ -64,7 +74,7 @@ impl<'a> FailureDetector<'a> {
         cluster: &Cluster,
         now: Instant,
     ) -> ControlFlow<()> {
-        let Self { handle, liveness, timeouts, metrics, transferred_at } = *self;
+        let Self { handle, liveness, timeouts, metrics, transferred_at, .. } = *self;
         let (dead, expired, isolated) = {
             let mut liveness = liveness.lock();
             let term = status.is_leader().then_some(status.term);
@@ -96,7 +106,26 @@ impl<'a> FailureDetector<'a> {
             propose(handle, Body::CloseSessions(SessionList { sessions: sessions.collect() }))
                 .await;
         }
+        self.delete_temporary_jobs(status, cluster, now).await;
         ControlFlow::Continue(())
+    }
+
+    /// Deletes the temporary jobs of processes that were killed. A new job gets the session timeout
+    /// to be opened.
+    async fn delete_temporary_jobs(&mut self, status: &Status, cluster: &Cluster, now: Instant) {
+        let before = std::mem::take(&mut self.unused_since);
+        for (&id, job) in &cluster.jobs {
+            if !(status.is_leader() && job.view.requests.temporary && job.sessions.is_empty()) {
+                continue;
+            }
+            let since = before.get(&id).copied().unwrap_or(now);
+            self.unused_since.insert(id, since);
+            if now - since > self.timeouts.session {
+                warn!(job = job.view.spec.name, "deleting a temporary job that has no session");
+                let request = v1::DeleteJobRequest { job: id.0, if_version: 0 };
+                propose(self.handle, Body::DeleteJob(request)).await;
+            }
+        }
     }
 
     async fn mark_dead(&self, cluster: &Cluster, dead: Vec<ServerRef>, reason: &str) {

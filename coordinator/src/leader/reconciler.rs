@@ -37,6 +37,8 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive load checks that must find an imbalance before rebalancing starts.
 const IMBALANCED_CHECKS_MIN: u32 = 3;
+/// Interval between checks for servers that cannot load their shards.
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings for shard moves.
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +113,7 @@ pub async fn run(
     let mut placing = KeyedTasks::new();
     let mut commits = handle.watch_cluster();
     let mut transferring = false;
+    let mut restores_checked = Instant::now();
     loop {
         // A commit may have ended a transfer, and the next one should not wait for a tick.
         let commit = async {
@@ -138,6 +141,10 @@ pub async fn run(
         if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {
             let placements = load_checks.due((leads, now), &cluster, &liveness, options);
             place(&mut placing, &placer, placements);
+        }
+        if leads.is_some() && !busy && now - restores_checked >= RESTORE_CHECK_INTERVAL {
+            restores_checked = now;
+            place(&mut placing, &placer, balance::room_for_restores(&cluster, &liveness));
         }
         if leads.is_none()
             || planned.replace((leads, cluster.version)) == Some((leads, cluster.version))

@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
-use downpour_core::id::JobId;
+use downpour_checkpoint::{Error as StoreError, Malformed};
+use downpour_core::id::{JobId, ShardId};
 use downpour_core::sim_bugs::{Bug, planted};
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
@@ -21,11 +23,13 @@ use tracing::{info, warn};
 
 use crate::leader::checkpointer::{Failure, open};
 use crate::leader::keyed_tasks::KeyedTasks;
+use crate::leader::liveness::Liveness;
 use crate::raft::Handle;
-use crate::state::Cluster;
 use crate::state::checkpoints::epoch_after;
+use crate::state::command::deleting::CheckpointList;
 use crate::state::command::{Body, RollbackShards, ShardRecoveryEntry};
-use crate::state::lost::{LastReplica, LostShard, lost, place};
+use crate::state::lost::{LastReplica, LostShard, ShardRecovery, lost, place};
+use crate::state::{Cluster, Job};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -57,7 +61,12 @@ impl RecoveryTimeouts {
 }
 
 /// Recovers lost shards whenever this member is the leader, until `stop` is canceled.
-pub async fn run(handle: Handle, timeouts: RecoveryTimeouts, stop: CancellationToken) {
+pub async fn run(
+    handle: Handle,
+    liveness: Arc<Mutex<Liveness>>,
+    timeouts: RecoveryTimeouts,
+    stop: CancellationToken,
+) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // When this leader first saw each lost shard. A new leader restarts the wait.
@@ -87,15 +96,19 @@ pub async fn run(handle: Handle, timeouts: RecoveryTimeouts, stop: CancellationT
                 ready.entry(lost.job).or_default().push(lost);
             }
         }
+        let corrupt =
+            cluster.jobs.iter().filter_map(|(&id, job)| Some((id, corrupt(job, &liveness)?)));
+        let lost = ready.into_iter().map(|(id, lost)| (id, Shards::Lost(lost)));
+        let ready: BTreeMap<JobId, Shards> = corrupt.chain(lost).collect();
         last_errors.lock().retain(|job, _| ready.contains_key(job));
-        for (job, lost) in ready {
+        for (job, shards) in ready {
             let handle = handle.clone();
             let last_errors = last_errors.clone();
             jobs.spawn(job, async move {
-                let Err(error) = roll_back(&handle, job, &lost).await else { return };
+                let Err(error) = roll_back(&handle, job, &shards).await else { return };
                 let error = error.to_string();
                 if last_errors.lock().get(&job) != Some(&error) {
-                    warn!(%job, shards = lost.len(), error, "cannot recover lost shards from a checkpoint");
+                    warn!(%job, error, "cannot recover lost shards from a checkpoint");
                     last_errors.lock().insert(job, error);
                 }
             });
@@ -103,7 +116,29 @@ pub async fn run(handle: Handle, timeouts: RecoveryTimeouts, stop: CancellationT
     }
 }
 
-async fn roll_back(handle: &Handle, id: JobId, shards: &[LostShard]) -> Result<(), Failure> {
+/// The shards of a job that need a checkpoint.
+enum Shards {
+    Lost(Vec<LostShard>),
+    /// The server of a rolled-back shard has found that its file in `checkpoint` is corrupt.
+    Corrupt {
+        shard: ShardRecovery,
+        checkpoint: String,
+    },
+}
+
+/// Returns a shard whose rollback cannot finish. Only servers read enough to verify a checksum.
+fn corrupt(job: &Job, liveness: &Mutex<Liveness>) -> Option<Shards> {
+    let failures = liveness.lock().file_failures(&job.view);
+    failures.into_iter().filter(|failure| failure.damaged).find_map(|failure| {
+        let shard = ShardId(failure.shard);
+        let server = job.reloading_server(shard)?;
+        let epoch = job.view.route(shard)?.epoch;
+        let shard = ShardRecovery { shard, epoch, server, marked_dead_at: 0 };
+        Some(Shards::Corrupt { shard, checkpoint: failure.checkpoint })
+    })
+}
+
+async fn roll_back(handle: &Handle, id: JobId, shards: &Shards) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     let spec = &job.view.spec;
@@ -115,13 +150,26 @@ async fn roll_back(handle: &Handle, id: JobId, shards: &[LostShard]) -> Result<(
         );
         return Err(Failure::Invalid(problem));
     };
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
-    let name = CheckpointName::new(checkpoint).map_err(|bad| Failure::Invalid(bad.to_string()))?;
-    let chain = catalog.chain(catalog.manifest(job_name, &name).await?).await?;
-    let Some(manifest) = chain.last() else {
-        return Err(Failure::Invalid("chain: is empty".into()));
+    let (tried, newest, recoveries) = match shards {
+        Shards::Lost(lost) => {
+            (checkpoint, usable(uri, job_name, checkpoint).await, place(&cluster, lost))
+        }
+        Shards::Corrupt { shard, checkpoint } => {
+            let corrupt = Malformed::new(format!("shard {}", shard.shard), "a file is corrupt");
+            (checkpoint.as_str(), Err(corrupt.in_object(checkpoint)), vec![*shard])
+        }
     };
-    catalog.check_files(manifest).await?;
+    let ((uri, manifest), unusable) = match newest {
+        Ok(manifest) => ((uri, manifest), None),
+        // A store that does not answer may still have the checkpoint, so it is waited for.
+        Err(error) if !error.is_damage() => return Err(error.into()),
+        Err(error) => match fallback(job, tried).await? {
+            Some(older) => (older, Some(error)),
+            None => return Err(error.into()),
+        },
+    };
+    let job_name = &manifest.job.name;
+    let name = &manifest.checkpoint;
     if manifest.job.shards != spec.shards || manifest.job.seed != spec.seed {
         let problem = format!("checkpoint {name} has a different shard count or seed than the job");
         return Err(Failure::Invalid(problem));
@@ -133,18 +181,27 @@ async fn roll_back(handle: &Handle, id: JobId, shards: &[LostShard]) -> Result<(
         );
         return Err(Failure::Invalid(problem));
     }
-    let recoveries = place(&cluster, shards);
     if recoveries.is_empty() {
         return Err(Failure::Invalid("no live server can accept the lost shards".into()));
     }
-    warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
-        "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
+    if let Some(error) = &unusable {
+        warn!(job = %id, checkpoint = tried, %error, "skipping an unusable checkpoint");
+        handle.propose(Body::Pin(CheckpointList::of(uri, job_name, [name]))).await?;
+        // Retention may have deleted the checkpoint before it was pinned.
+        usable(uri, job_name, name.as_str()).await?;
+    }
+    let intact = Vec::from_iter(job.checkpoints.unchanged_shards(name.as_str()));
+    if recoveries.iter().any(|recovery| intact.binary_search(&recovery.shard.0).is_err()) {
+        warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
+            "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
+    }
     let command = RollbackShards {
         job: id.0,
         uri: uri.into(),
         job_name: job_name.into(),
-        checkpoint: checkpoint.into(),
-        epoch_min: epoch_after(manifest).0,
+        checkpoint: name.to_string(),
+        instead_of: unusable.map(|_| checkpoint.into()),
+        epoch_min: epoch_after(&manifest).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
         labels: manifest.labels.clone(),
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
@@ -153,6 +210,50 @@ async fn roll_back(handle: &Handle, id: JobId, shards: &[LostShard]) -> Result<(
     handle.propose(Body::Rollback(command)).await?;
     info!(job = %id, "rollback committed");
     Ok(())
+}
+
+/// Returns the manifest of a checkpoint whose files all exist.
+async fn usable(uri: &str, job: &str, checkpoint: &str) -> Result<Manifest, StoreError> {
+    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    let name = CheckpointName::new(checkpoint).map_err(|bad| bad.in_object(uri))?;
+    let manifest = catalog.manifest(job, &name).await?;
+    catalog.check_files(&manifest).await?;
+    Ok(manifest)
+}
+
+/// Returns the location and the manifest of the newest usable checkpoint before `tried` that the
+/// job has saved anywhere or was restored from.
+async fn fallback<'a>(
+    job: &'a Job,
+    tried: &str,
+) -> Result<Option<(&'a str, Manifest)>, StoreError> {
+    let mut candidates = Vec::new();
+    for location in &job.checkpoints.locations {
+        let Some(last) = &location.complete else { continue };
+        let catalog = match open(&location.uri, Access::Read).await {
+            Err(StoreError::Missing(_)) => continue,
+            store => Catalog::new(store?),
+        };
+        for (name, manifest) in catalog.list(&job.view.spec.name).await? {
+            let is_own = manifest.is_ok_and(|manifest| {
+                manifest.life == job.life && manifest.writer_epoch == location.writer_epoch
+            });
+            if is_own && *name.as_str() <= *last.checkpoint {
+                candidates.push((name.to_string(), &location.uri, &job.view.spec.name));
+            }
+        }
+    }
+    let restore = job.view.requests.restore.iter();
+    candidates.extend(restore.map(|from| (from.checkpoint.clone(), &from.uri, &from.job)));
+    candidates.retain(|(checkpoint, ..)| checkpoint.as_str() < tried);
+    candidates.sort_unstable();
+    for (checkpoint, uri, name) in candidates.into_iter().rev() {
+        match usable(uri, name, &checkpoint).await {
+            Err(error) if error.is_damage() => {}
+            manifest => return Ok(Some((uri, manifest?))),
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

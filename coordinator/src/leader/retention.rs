@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use crate::leader::checkpointer::{newest_in_location, open};
 use crate::leader::keyed_tasks::KeyedTasks;
+use crate::leader::ownership::may_delete;
 use crate::raft::Handle;
 use crate::state::Cluster;
 use crate::state::command::Body;
@@ -48,7 +49,8 @@ pub async fn run(handle: Handle, stop: CancellationToken) {
             let handle = handle.clone();
             let known = newest_in_location(&cluster, &uri, &job_name).is_some();
             tasks.spawn((uri.clone(), job_name.clone()), async move {
-                match delete(&uri, &job_name, &names, known).await {
+                let own = handle.cluster().id;
+match delete(own, &uri, &job_name, &names, known).await {
                     Ok(()) => {
                         let gone = CheckpointList::of(&uri, &job_name, &names);
                         // If this is not committed, a later iteration repeats the deletion.
@@ -80,6 +82,7 @@ fn pending_deletions(cluster: &Cluster) -> PendingDeletions {
 /// Deletes the named checkpoints. `known` is true if the job has other checkpoints in this
 /// location.
 async fn delete(
+    cluster: u64,
     uri: &str,
     job_name: &str,
     names: &[CheckpointName],
@@ -90,6 +93,11 @@ async fn delete(
     // in the real directory.
     if known && catalog.names(job_name).await?.is_empty() {
         return Err(StoreError::Missing(catalog.store().full_name(job_name)));
+    }
+    // The new writer may have resumed from one of them, and its retention covers the others.
+    if !may_delete(&catalog, job_name, cluster).await? {
+        info!(job = job_name, uri, "checkpoints not deleted: another cluster writes there now");
+        return Ok(());
     }
     let needed = catalog.delete_all(job_name, names).await?;
     for name in names {
@@ -135,7 +143,7 @@ mod tests {
             pending_deletions.values().flatten().map(CheckpointName::as_str).collect();
         assert_eq!(names, [newer.as_str(), older.as_str()], "newest first");
         for ((uri, job_name), names) in &pending_deletions {
-            delete(uri, job_name, names, false).await.expect("deleted");
+            delete(0, uri, job_name, names, false).await.expect("deleted");
         }
         assert_eq!(listed().await, 0);
         // Stale leaders try to write the manifests after the deletion.
@@ -152,7 +160,7 @@ mod tests {
         let names = [CheckpointName::at(1, 0)];
         let root = format!("file://{}", directory.path().display());
         for uri in [format!("{root}/mount"), root] {
-            let deleted = delete(&uri, "ctr", &names, true).await;
+            let deleted = delete(0, &uri, "ctr", &names, true).await;
             assert!(matches!(deleted, Err(StoreError::Missing(_))), "{uri}: {deleted:?}");
         }
         assert_eq!(

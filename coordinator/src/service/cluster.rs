@@ -133,6 +133,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
         chain: open.chain.clone(),
         created_ms: open.created_ms,
         clock: open.clock,
+        writer_epoch: open.writer_epoch,
         barrier_timeout_ms: open.barrier_timeout_ms,
         awaited: open.awaited.clone(),
         spec: open
@@ -145,5 +146,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
         complete: checkpoints.complete.clone(),
         failed: checkpoints.failed.clone(),
         schedule: checkpoints.schedule.clone(),
+        locations: checkpoints.locations.clone(),
+        stopped: checkpoints.stopped.clone(),
     }
 }

@@ -191,6 +191,15 @@ impl Operator for Service {
         Ok(Response::new(v1::PauseJobResponse { changed }))
     }
 
+    async fn cancel_checkpoint(
+        &self,
+        request: Request<v1::CancelCheckpointRequest>,
+    ) -> RpcResult<v1::CancelCheckpointResponse> {
+        let reply = self.propose(Body::CancelCheckpoint(request.into_inner())).await?;
+        let Reply::Changed(canceled) = reply else { return Err(mismatch()) };
+        Ok(Response::new(v1::CancelCheckpointResponse { canceled }))
+    }
+
     async fn evict_session(
         &self,
         request: Request<v1::EvictSessionRequest>,

@@ -10,7 +10,7 @@ use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1;
 
-use super::{Job, Outcome, Rejection, Reply, State};
+use super::{Cluster, Job, Outcome, Rejection, Reply, State};
 
 impl State {
     /// Records that a session has finished its started work and waits at this checkpoint's barrier.
@@ -45,17 +45,23 @@ impl State {
     /// Copies the job's current labels, initialized variables, consistency modes and task queue
     /// into the open checkpoint.
     pub(super) fn capture(&mut self, id: JobId) {
-        let task_queue = self.captured_task_queue(id);
-        let job = self.job_mut(id);
+        let Some(mut open) = self.job_mut(id).checkpoints.open.take() else { return };
+        self.cluster.capture(&self.cluster.jobs[&id], &mut open);
+        self.job_mut(id).checkpoints.open = Some(open);
+    }
+}
+
+impl Cluster {
+    /// See [`State::capture`].
+    pub(super) fn capture(&self, job: &Job, open: &mut v1::OpenCheckpoint) {
         let initialized = job.dense.iter().filter(|(_, dense)| dense.initialized);
         let label =
             |(key, value): (&String, &String)| v1::Label { key: key.clone(), value: value.clone() };
-        let Some(open) = &mut job.checkpoints.open else { return };
         open.initialized = initialized.map(|(variable, _)| variable.0).collect();
         open.labels = job.labels.iter().map(label).collect();
         open.consistency = (job.view.consistency != Consistency::default())
             .then(|| v1::Consistency::from(&job.view.consistency));
-        open.task_queue = task_queue;
+        open.task_queue = self.captured_task_queue(job.view.job);
     }
 }
 

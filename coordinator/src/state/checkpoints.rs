@@ -17,6 +17,7 @@ use prost::Message as _;
 
 use super::deletions::CheckpointRef;
 use super::jobs::check_version;
+use super::locations::digest;
 use super::lost::RollbackProgress;
 use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, task_queue_bytes};
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
@@ -36,11 +37,7 @@ impl State {
             start;
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
-        if let Some(open) = &job.view.requests.checkpoint {
-            let problem =
-                format!("checkpoint {} of job {id} is already in progress", open.checkpoint);
-            return Err(Rejection::Conflict(problem));
-        }
+        job.check_no_open_checkpoint()?;
         if !request.newer_than.is_empty() && request.newer_than.len() != shards {
             let problem = format!(
                 "newer_than: must be empty or have one entry for each of the {shards} shards"
@@ -52,7 +49,7 @@ impl State {
         let bases = chain.iter().map(|base| CheckpointRef::new(&request.uri, name, base));
         self.check_deletions(&request.uri, bases)?;
         let labels: usize = job.labels.iter().map(|(key, value)| label_bytes(key, value)).sum();
-        let tasks = self.captured_task_queue_bytes(id);
+        let tasks = self.cluster.captured_task_queue_bytes(id);
         let modes = v1::Consistency::from(&job.view.consistency).encoded_len();
         let sessions = awaited.len() * AWAITED_BYTES;
         self.check_size_limit(
@@ -70,7 +67,18 @@ impl State {
         };
         let version = self.cluster.version;
         let job = self.job_mut(id);
+        // The servers of these shards may have exited, and the base has all that they held.
+        let base = chain.last().filter(|_| barrier_timeout_ms == 0).map_or("", String::as_str);
+        let unchanged = job.checkpoints.unchanged_shards(base).filter_map(|shard| {
+            let lsn = request.newer_than.get(shard as usize)?.0;
+            Some(v1::ShardSaved { shard, lsn, newer_than: lsn, ..v1::ShardSaved::default() })
+        });
+        let saved = unchanged.collect();
+        job.mark_stopped_shards(&request.checkpoint);
+        let writer_epoch = job.location_mut(&request.uri).writer_epoch;
         job.checkpoints.open = Some(v1::OpenCheckpoint {
+            writer_epoch,
+            saved,
             spec: Some((&request).into()),
             created_ms,
             chain,
@@ -139,16 +147,30 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Aborts the named checkpoint if it is in progress. Replies whether it has been canceled.
+    pub(super) fn cancel_checkpoint(&mut self, id: JobId, checkpoint: &str) -> Outcome {
+        let view = &self.job(id)?.view;
+        if view.requests.checkpoint.as_ref().is_some_and(|open| open.checkpoint == checkpoint) {
+            let text = format!("checkpoint {checkpoint} of job {} canceled", view.spec.name);
+            self.record_event("checkpoint", text);
+            self.job_mut(id).view_mut().version = self.cluster.version;
+            self.abort_checkpoint(id, "it was canceled", None);
+            // The schedule pauses from this time on, which leaves room for another checkpoint.
+            let now_ms = self.now_ms;
+            let v1::JobCheckpoints { failed, locations, .. } = &mut self.job_mut(id).checkpoints;
+            let here = locations.first_mut().and_then(|location| location.failed.as_mut());
+            failed.iter_mut().chain(here).for_each(|failed| failed.ended_ms = now_ms);
+        }
+        let mut ended = self.job(id)?.checkpoints.ended();
+        Ok(Reply::Changed(ended.any(|ended| ended.checkpoint == checkpoint && ended.canceled)))
+    }
+
     pub(super) fn schedule_checkpoints(
         &mut self,
         id: JobId,
         schedule: Option<v1::CheckpointSchedule>,
     ) -> Outcome {
-        let known = self.job(id)?.checkpoints.schedule.as_ref();
-        let by_operator = |one: &v1::CheckpointSchedule| one.by_operator;
-        // Every worker sends its schedule at startup, which must not override an operator's.
-        if known.is_some_and(by_operator) && schedule.as_ref().is_some_and(|one| !by_operator(one))
-        {
+        if !self.job(id)?.accepts_schedule(schedule.as_ref()) {
             return Ok(Reply::Done);
         }
         let is_meaningful = |one: &v1::CheckpointSchedule| one.is_enabled() || one.by_operator;
@@ -170,6 +192,8 @@ impl State {
             if_version,
             task_queue,
             consistency,
+            life,
+            temporary,
         } = job_restore;
         let same = self.cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
         if let Some(job) = same {
@@ -178,6 +202,7 @@ impl State {
             // Treat a retry after a lost response as success. If the job has since been used or has
             // lost a shard, a replace request restores it again.
             let untouched = job.sessions.is_empty()
+                && job.checkpoints.locations.iter().all(|location| !location.taken_over)
                 && view.sessions.high_water == high_water
                 && view.shards.iter().all(|route| route.primary.is_some());
             if restored_from.as_ref() == Some(&request)
@@ -232,9 +257,14 @@ impl State {
                 variables,
                 shards: plan.into_iter().map(route).collect(),
                 sessions: ClosedSessions { high_water, open: [].into() },
-                requests: JobRequests { restore: Some(request), ..JobRequests::default() },
+                requests: JobRequests {
+                    restore: Some(request),
+                    temporary,
+                    ..JobRequests::default()
+                },
                 consistency,
             }),
+            life,
             labels,
             sessions: [].into(),
             checkpoints: v1::JobCheckpoints { schedule, ..v1::JobCheckpoints::default() },
@@ -258,6 +288,23 @@ fn first_route() -> ShardRoute {
 }
 
 impl Job {
+    /// Rejects a new checkpoint while another one is in progress.
+    pub(crate) fn check_no_open_checkpoint(&self) -> Result<(), Rejection> {
+        let Some(open) = &self.view.requests.checkpoint else { return Ok(()) };
+        Err(Rejection::Conflict(format!(
+            "checkpoint {} of job {name:?} is already in progress; wait for it, or run `psctl \
+             checkpoint cancel {name}`",
+            open.checkpoint,
+            name = self.view.spec.name,
+        )))
+    }
+
+    /// Every worker sends its schedule at startup, which must not override an operator's.
+    pub(super) fn accepts_schedule(&self, wanted: Option<&v1::CheckpointSchedule>) -> bool {
+        wanted.is_none_or(|wanted| wanted.by_operator)
+            || self.checkpoints.schedule.as_ref().is_none_or(|known| !known.by_operator)
+    }
+
     /// Ends the open checkpoint, if any, and returns it. It is complete if `error` is empty and
     /// failed otherwise.
     pub(super) fn end_checkpoint(
@@ -278,13 +325,19 @@ impl Job {
             error,
             chain: open.chain.len() as u32,
             clock: open.clock,
+            digest: digest(&open, open.saved.iter().map(|saved| saved.lsn)),
+            unchanged_ms: 0,
+            canceled: ended_ms.is_none(),
             tasks_done: open.task_queue.map_or(0, |task_queue| task_queue.tasks_done),
         };
-        let slot = match ended.error.is_empty() {
-            true => &mut self.checkpoints.complete,
-            false => &mut self.checkpoints.failed,
-        };
-        *slot = Some(ended);
+        let location = self.location_mut(&ended.uri);
+        if ended.error.is_empty() {
+            location.complete = Some(ended.clone());
+            self.checkpoints.complete = Some(ended);
+        } else {
+            location.failed = Some(ended.clone());
+            self.checkpoints.failed = Some(ended);
+        }
         Some(checkpoint_ref)
     }
 
@@ -345,6 +398,8 @@ impl Job {
             checkpoint: name(&request.checkpoint)?,
             created_ms: open.created_ms,
             job: self.view.spec.clone(),
+            life: self.life.clone(),
+            writer_epoch: open.writer_epoch,
             variables: self.view.variables.clone(),
             // Use the list from the start of the checkpoint: a variable initialized later may be
             // missing from shards that were saved earlier.
@@ -380,16 +435,19 @@ impl Job {
     }
 
     /// Returns the base for an incremental checkpoint in this location: the job's last complete
-    /// checkpoint, or else the one that it was restored from.
+    /// checkpoint there, or else the one that it was restored from.
     #[must_use]
     pub fn base(&self, uri: &str) -> Option<&str> {
-        let complete = self.checkpoints.complete.as_ref().filter(|complete| complete.uri == uri);
-        let restored_from = || {
-            let request = self.view.requests.restore.as_ref();
-            request.filter(|request| request.uri == uri && request.job == self.view.spec.name)
-        };
-        (complete.map(|complete| complete.checkpoint.as_str()))
-            .or_else(|| restored_from().map(|request| request.checkpoint.as_str()))
+        let location = self.checkpoints.location(uri);
+        let complete = location.and_then(|location| location.complete.as_ref());
+        complete.map(|complete| complete.checkpoint.as_str()).or_else(|| self.restored_from(uri))
+    }
+
+    /// Returns the checkpoint that the job was restored from, if it is one of its own in `uri`.
+    #[must_use]
+    pub fn restored_from(&self, uri: &str) -> Option<&str> {
+        let request = self.view.requests.restore.as_ref()?;
+        (request.uri == uri && request.job == self.view.spec.name).then_some(&request.checkpoint)
     }
 }
 

@@ -5,6 +5,7 @@
 //! validated form, which handlers check before proposing and the state machine applies.
 
 pub mod deleting;
+mod restoring;
 pub mod saving;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Location;
-use downpour_core::cluster::checkpoint::{RestoreSpec, Rollback};
+use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{
     JobId, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
@@ -29,7 +30,8 @@ use crate::state::learners::LearnerAssignment;
 use crate::state::lost::{RollbackPlan, ShardRecovery};
 use crate::state::moves::{Placement, PlacementAction};
 use deleting::{CheckpointList, Checkpoints};
-use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint};
+pub use restoring::{JobRestore, RestoreJob};
+use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint, UpdateLocation};
 
 /// Maximum size of an encoded command, in bytes.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
@@ -57,7 +59,7 @@ pub struct LoggedCommand {
     #[prost(
         oneof = "Body",
         tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
-                23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+                23, 24, 25, 26, 27, 28, 29, 60, 61, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -119,6 +121,12 @@ pub enum Body {
     Rollback(RollbackShards),
     #[prost(message, tag = "26")]
     ReachBarrier(v1::RenewSessionRequest),
+    #[prost(message, tag = "27")]
+    CancelCheckpoint(v1::CancelCheckpointRequest),
+    #[prost(message, tag = "28")]
+    UpdateLocation(UpdateLocation),
+    #[prost(message, tag = "29")]
+    StopReplicas(v1::ReportStoppedRequest),
     #[prost(message, tag = "80")]
     StartMember(v1::JoinRequest),
     #[prost(message, tag = "81")]
@@ -209,34 +217,6 @@ pub struct ServerList {
     pub servers: Vec<v1::ServerRef>,
 }
 
-/// Command that creates a job from the contents of a checkpoint manifest.
-#[derive(Clone, PartialEq, Message)]
-#[allow(missing_docs)]
-pub struct RestoreJob {
-    #[prost(message, optional, tag = "1")]
-    pub spec: Option<v1::JobSpec>,
-    #[prost(message, repeated, tag = "2")]
-    pub variables: Vec<v1::Variable>,
-    #[prost(uint32, repeated, tag = "3")]
-    pub initialized: Vec<u32>,
-    #[prost(btree_map = "string, string", tag = "4")]
-    pub labels: BTreeMap<String, String>,
-    /// Sessions with IDs up to this value are closed.
-    #[prost(uint64, tag = "5")]
-    pub high_water: u64,
-    #[prost(message, optional, tag = "6")]
-    pub request: Option<v1::RestoreSpec>,
-    #[prost(bool, tag = "7")]
-    pub replace: bool,
-    /// See [`v1::RestoreJobRequest`].
-    #[prost(uint64, tag = "8")]
-    pub if_version: u64,
-    #[prost(message, optional, tag = "60")]
-    pub task_queue: Option<v1::TaskQueueRecord>,
-    #[prost(message, optional, tag = "110")]
-    pub consistency: Option<v1::Consistency>,
-}
-
 /// Command that rolls back lost shards of a job to a checkpoint.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
@@ -261,6 +241,9 @@ pub struct RollbackShards {
     pub initialized: Vec<u32>,
     #[prost(message, optional, tag = "60")]
     pub task_queue: Option<v1::TaskQueueRecord>,
+    /// See [`RollbackPlan::instead_of`].
+    #[prost(string, optional, tag = "61")]
+    pub instead_of: Option<String>,
 }
 
 /// Log encoding of [`ShardRecovery`].
@@ -367,6 +350,12 @@ pub enum Command {
     ShardsSaved(JobId, String, Vec<v1::ShardSaved>),
     /// Completes or aborts a checkpoint.
     EndCheckpoint(CheckpointEnd),
+    /// Aborts the named checkpoint if it is in progress.
+    CancelCheckpoint(JobId, String),
+    /// Changes what a job knows of a location.
+    UpdateLocation(UpdateLocation),
+    /// Records that a server's replicas of these shards accept no more pushes.
+    StopReplicas(JobId, ServerRef, Vec<ShardId>),
     /// Sets a job's checkpoint schedule. `None` clears it, so that workers can set it again.
     ScheduleCheckpoints(JobId, Option<v1::CheckpointSchedule>),
     /// Creates a job from a checkpoint.
@@ -409,22 +398,6 @@ pub enum ConsistencyChange {
     Variable(VariableId, Mode),
 }
 
-/// Validated form of [`RestoreJob`].
-#[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs)]
-pub struct JobRestore {
-    pub spec: JobSpec,
-    pub variables: Vec<Variable>,
-    pub initialized: Vec<VariableId>,
-    pub labels: BTreeMap<String, String>,
-    pub high_water: u64,
-    pub request: RestoreSpec,
-    pub replace: bool,
-    pub if_version: Option<u64>,
-    pub task_queue: Option<TaskQueue>,
-    pub consistency: Consistency,
-}
-
 /// See [`v1::RegisterServerRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -437,6 +410,7 @@ pub struct Registration {
     pub exclusive_name: bool,
     pub isolation_ms: u64,
     pub lease_ms: u64,
+    pub cluster: u64,
 }
 
 /// See [`v1::ChangeInSyncRequest`].
@@ -567,6 +541,19 @@ impl TryFrom<Body> for Command {
                 Command::ShardsSaved(job, report.checkpoint, report.saved)
             }
             Body::EndCheckpoint(end) => Command::EndCheckpoint(end.try_into()?),
+            Body::CancelCheckpoint(request) => {
+                check_checkpoint(&request.checkpoint)?;
+                Command::CancelCheckpoint(job(request.job)?, request.checkpoint)
+            }
+            Body::UpdateLocation(update) => {
+                check_uri(&update.uri)?;
+                Command::UpdateLocation(update)
+            }
+            Body::StopReplicas(report) => Command::StopReplicas(
+                job(report.job)?,
+                convert::server("server", report.server)?,
+                report.shards.into_iter().map(ShardId).collect(),
+            ),
             Body::ScheduleCheckpoints(request) => {
                 let job = job(request.job)?;
                 if let Some(schedule) = &request.schedule {
@@ -686,50 +673,6 @@ fn node(node: u32) -> Result<NodeId, Invalid> {
     if node == 0 { Err(Invalid::new("node", "is required")) } else { Ok(NodeId(node)) }
 }
 
-impl TryFrom<RestoreJob> for JobRestore {
-    type Error = Invalid;
-
-    fn try_from(restore: RestoreJob) -> Result<Self, Invalid> {
-        let missing = |field| move || Invalid::new(field, "is required");
-        let RestoreJob {
-            spec,
-            variables,
-            initialized,
-            labels,
-            high_water,
-            request,
-            replace,
-            if_version,
-            task_queue,
-            consistency,
-        } = restore;
-        let request: RestoreSpec = request.ok_or_else(missing("request"))?.into();
-        check_uri(&request.uri)?;
-        check_name("request.job", &request.job)?;
-        check_checkpoint(&request.checkpoint)?;
-        // These values come from an untrusted file, so they must leave the counters space to grow.
-        check_range("request.epoch", request.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
-        check_range("high_water", high_water, 0, SESSION_MAX)?;
-        let variables = variables.into_iter().map(Variable::try_from);
-        let variables = variables.collect::<Result<Vec<_>, _>>()?;
-        for (variable, id) in variables.iter().zip(1..) {
-            check_range("variables.id", variable.id.0.into(), id, id)?;
-        }
-        Ok(JobRestore {
-            spec: spec.ok_or_else(missing("spec"))?.try_into()?,
-            variables,
-            initialized: initialized.into_iter().map(VariableId).collect(),
-            labels,
-            high_water,
-            request,
-            replace,
-            if_version: nonzero(if_version),
-            task_queue: task_queue.map(TaskQueue::try_from).transpose()?,
-            consistency: consistency.unwrap_or_default().try_into()?,
-        })
-    }
-}
-
 impl TryFrom<RollbackShards> for RollbackPlan {
     type Error = Invalid;
 
@@ -744,6 +687,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             labels,
             initialized,
             task_queue,
+            instead_of,
         } = rollback;
         check_uri(&uri)?;
         check_name("job_name", &job_name)?;
@@ -755,7 +699,16 @@ impl TryFrom<RollbackShards> for RollbackPlan {
         let job = job(id)?;
         let epoch_min = PrimaryEpoch(epoch_min);
         let task_queue = task_queue.map(TaskQueue::try_from).transpose()?;
-        Ok(RollbackPlan { job, from, epoch_min, shards, labels, initialized, task_queue })
+        Ok(RollbackPlan {
+            job,
+            from,
+            epoch_min,
+            shards,
+            labels,
+            initialized,
+            task_queue,
+            instead_of,
+        })
     }
 }
 
@@ -776,6 +729,7 @@ impl TryFrom<v1::RegisterServerRequest> for Registration {
             exclusive_name: request.exclusive_name,
             isolation_ms: request.isolation_ms,
             lease_ms: request.lease_ms,
+            cluster: request.cluster,
         })
     }
 }

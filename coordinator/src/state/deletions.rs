@@ -104,7 +104,11 @@ impl Cluster {
                 let name = job.view.spec.name.as_str();
                 open.chain.iter().map(move |base| (&*spec.uri, name, base.as_str()))
             });
-            restored_from.chain(rollbacks).chain(bases).chain(job.newest_checkpoint())
+            let name = job.view.spec.name.as_str();
+            let locations = job.checkpoints.locations.iter();
+            let newest = locations.filter_map(|location| location.complete.as_ref());
+            let newest = newest.map(move |ended| (&*ended.uri, name, &*ended.checkpoint));
+            restored_from.chain(rollbacks).chain(bases).chain(newest).chain(job.newest_checkpoint())
         });
         let best = self.task_queues.values().filter_map(|one| one.validation().best.as_ref());
         let used = used.chain(best.map(|best| (&*best.uri, &*best.job, &*best.checkpoint)));
@@ -145,7 +149,8 @@ impl State {
         }
     }
 
-    /// Aborts the job's open checkpoint, if any, and marks it for deletion.
+    /// Aborts the job's open checkpoint, if any, and marks it for deletion. Without `ended_ms`,
+    /// which the leader gives for a failure, the checkpoint counts as canceled.
     pub(super) fn abort_checkpoint(&mut self, id: JobId, error: &str, ended_ms: Option<u64>) {
         if self.cluster.job(id).is_some_and(|job| job.checkpoints.open.is_some())
             && let Some(checkpoint_ref) = self.job_mut(id).end_checkpoint(error.into(), ended_ms)

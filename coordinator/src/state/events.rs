@@ -35,7 +35,9 @@ impl State {
     /// Like [`State::apply`], but names `caller` in the events of the command.
     pub fn apply_for(&mut self, caller: &str, index: u64, command: Command) -> Outcome {
         let replaces = matches!(&command, Command::RestoreJob(restore) if restore.replace);
-        let notable = caller.starts_with("operator:") || (replaces && !caller.is_empty());
+        let notable = caller.starts_with("operator:")
+            || (replaces && !caller.is_empty())
+            || self.replaces_schedule(&command);
         let action = notable.then(|| self.routine_action(&command));
         let outcome = self.apply(index, command);
         if let (Ok(_), Some((kind, text))) = (&outcome, action.flatten()) {
@@ -43,6 +45,14 @@ impl State {
         }
         self.attribute_events(caller);
         outcome
+    }
+
+    fn replaces_schedule(&self, command: &Command) -> bool {
+        let Command::ScheduleCheckpoints(job, wanted) = command else { return false };
+        self.cluster.job(*job).is_some_and(|job| {
+            let known = &job.checkpoints.schedule;
+            known.is_some() && known != wanted && job.accepts_schedule(wanted.as_ref())
+        })
     }
 
     /// Names `caller` in the events of the last applied entry.

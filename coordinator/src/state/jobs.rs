@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::cluster::view::JobView;
+use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, VariableId};
 use downpour_core::model::history::OptimizerHistory;
 use downpour_core::model::spec::{JobSpec, Shape, Variable, VariableSpec};
@@ -69,6 +70,8 @@ impl State {
         };
         let job_state = Job {
             view: Arc::new(view),
+            // The time distinguishes clusters that were started from copies of one data directory.
+            life: format!("{:016x}", mix64(mix64(self.cluster.id ^ job.0) ^ self.now_ms)),
             labels: BTreeMap::new(),
             sessions: BTreeMap::new(),
             checkpoints: downpour_proto::v1::JobCheckpoints::default(),

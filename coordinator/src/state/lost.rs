@@ -9,7 +9,8 @@ use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId, VariableId};
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 
-use super::{Cluster, Outcome, Reply, ServerStatus, State};
+use super::deletions::CheckpointRef;
+use super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
 
 /// Maximum number of shards in one command. Later commands handle the rest.
 const LIST_MAX: usize = 1000;
@@ -71,6 +72,8 @@ pub struct RollbackPlan {
     pub initialized: Vec<VariableId>,
     /// The job's task queue when the checkpoint started.
     pub task_queue: Option<TaskQueue>,
+    /// The job's newest checkpoint, if it is unusable. `from` must then be pinned.
+    pub instead_of: Option<String>,
 }
 
 /// The shards rolled back to one checkpoint since the last full rollback. The task queue is rolled
@@ -150,6 +153,15 @@ pub fn place(cluster: &Cluster, lost: &[LostShard]) -> Vec<ShardRecovery> {
     placed
 }
 
+impl Job {
+    /// Returns the server that a rollback has assigned the shard to, while it has the only replica.
+    pub(crate) fn reloading_server(&self, shard: ShardId) -> Option<ServerRef> {
+        let route = self.view.route(shard)?;
+        let is_reloading = self.view.requests.rollback_epoch(shard) == Some(route.epoch);
+        route.primary.filter(|_| is_reloading && route.in_sync.len() == 1)
+    }
+}
+
 impl State {
     /// Rolls back lost shards to a checkpoint.
     ///
@@ -161,12 +173,27 @@ impl State {
     /// Unfinished initializations are revoked, because some of their values may be lost. An open
     /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
     /// rolled back to this checkpoint, in one command or several, the labels and the task queue are
-    /// rolled back too.
+    /// rolled back too. A shard that was saved when its server stopped loses nothing, so it does
+    /// not count.
     pub(super) fn roll_back(&mut self, plan: RollbackPlan) -> Outcome {
-        let RollbackPlan { job: id, from, epoch_min, shards, labels, initialized, task_queue } =
-            plan;
+        let RollbackPlan {
+            job: id,
+            from,
+            epoch_min,
+            shards,
+            labels,
+            initialized,
+            task_queue,
+            instead_of,
+        } = plan;
         let job = self.job(id)?;
-        let newest = job.newest_checkpoint() == Some((&*from.uri, &*from.job, &*from.checkpoint));
+        let newest = match &instead_of {
+            None => job.newest_checkpoint() == Some((&*from.uri, &*from.job, &*from.checkpoint)),
+            Some(unusable) => {
+                self.check_pinned(&CheckpointRef::new(&from.uri, &*from.job, &*from.checkpoint))?;
+                job.newest_checkpoint().is_some_and(|(.., newest)| newest == unusable)
+            }
+        };
         if !newest || job.initialized_since(&initialized).is_some() {
             return Ok(Reply::Done);
         }
@@ -181,7 +208,12 @@ impl State {
             let had_replica =
                 route.in_sync.iter().any(|replica| replica.node == recovery.server.node);
             // The server may have been cordoned for shutdown since the proposal.
-            if !same || had_replica || !self.cluster.accepts_replicas(recovery.server) {
+            let is_placed = same && !had_replica && self.cluster.accepts_replicas(recovery.server);
+            // After a corrupt file, the shard stays on its server, so it cannot get two primaries.
+            let is_retried = instead_of.is_some()
+                && route.epoch == recovery.epoch
+                && job.reloading_server(recovery.shard) == Some(recovery.server);
+            if !is_placed && !is_retried {
                 continue;
             }
             let new = ShardRoute {
@@ -200,15 +232,18 @@ impl State {
         let version = self.cluster.version;
         let count = routes.len();
         let name = job.view.spec.name.clone();
-        let text = format!(
-            "rolled back {count} lost shard(s) of job {name} to checkpoint {}",
-            from.checkpoint
-        );
+        let checkpoint = &from.checkpoint;
+        let intact = BTreeSet::from_iter(job.checkpoints.unchanged_shards(checkpoint).map(ShardId));
+        let text = if routes.keys().all(|shard| intact.contains(shard)) {
+            format!("reloading {count} stopped shard(s) of job {name} from checkpoint {checkpoint}")
+        } else {
+            format!("rolled back {count} lost shard(s) of job {name} to checkpoint {checkpoint}")
+        };
         self.record_event("failover", text);
         let job = self.job_mut(id);
         let all = job.rollback_progress.record(
             &from.checkpoint,
-            routes.keys().copied(),
+            routes.keys().copied().filter(|shard| !intact.contains(shard)),
             job.view.shards.len(),
         );
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();

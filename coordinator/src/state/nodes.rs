@@ -54,6 +54,7 @@ impl State {
             exclusive_name,
             isolation_ms,
             lease_ms,
+            cluster,
         } = registration;
         let request = format!("register {name} {request_id}");
         if let Some(&CachedResponse::Server(server)) = self.requests.find(&request) {
@@ -104,6 +105,9 @@ impl State {
         };
         let version = self.cluster.version;
         self.cluster.nodes.insert(node, Arc::new(Node { view, version, origin, isolation_ms }));
+        if self.cluster.id == 0 {
+            self.cluster.id = cluster;
+        }
         self.cluster.lease_ms = self.cluster.lease_ms.max(lease_ms);
         self.requests.insert(request, CachedResponse::Server(server));
         self.reconcile_routes();

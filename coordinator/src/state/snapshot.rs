@@ -46,6 +46,8 @@ struct Snapshot {
     lease_ms: u64,
     #[prost(message, optional, tag = "101")]
     deletions: Option<DeletionsRecord>,
+    #[prost(fixed64, tag = "102")]
+    cluster: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -92,6 +94,8 @@ struct JobRecord {
     rollback_checkpoint: String,
     #[prost(uint32, repeated, tag = "101")]
     rolled_back_shards: Vec<u32>,
+    #[prost(string, tag = "102")]
+    life: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -149,6 +153,7 @@ impl State {
                 .then(|| self.cluster.members.as_ref().into()),
             task_queues: self.cluster.task_queues.iter().map(task_queue).collect(),
             lease_ms: self.cluster.lease_ms,
+            cluster: self.cluster.id,
             deletions: Some(self.cluster.deletions.as_ref().into()),
         };
         snapshot.encode_to_vec()
@@ -165,6 +170,7 @@ impl State {
         let lease_ms = snapshot.lease_ms;
         let deletions = Arc::new(snapshot.deletions.unwrap_or_default().into());
         let mut cluster = Cluster {
+            id: snapshot.cluster,
             version,
             lease_ms,
             deletions,
@@ -241,6 +247,7 @@ impl From<&Job> for JobRecord {
         };
         JobRecord {
             view: Some(job.view.as_ref().into()),
+            life: job.life.clone(),
             labels: job.labels.clone(),
             sessions: job.sessions.iter().map(session).collect(),
             dense: job.dense.iter().map(dense).collect(),
@@ -266,6 +273,7 @@ impl TryFrom<JobRecord> for Job {
         };
         Ok(Job {
             view: Arc::new(view),
+            life: record.life,
             labels: record.labels,
             sessions: record.sessions.into_iter().map(session).collect(),
             dense: record.dense.into_iter().map(dense).collect(),

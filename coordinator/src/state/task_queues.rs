@@ -10,7 +10,7 @@ use downpour_proto::v1;
 use prost::Message as _;
 
 use super::size::task_queue_bytes;
-use super::{Job, Outcome, Rejection, Reply, State};
+use super::{Cluster, Job, Outcome, Rejection, Reply, State};
 
 impl State {
     /// Defines the job's task queue. A worker with the same plan joins the existing queue. A
@@ -45,7 +45,9 @@ impl State {
         self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
         self.revise_variables(id, Variable::start_new_data);
         // No checkpoint contains any task of the new queue.
-        if let Some(complete) = &mut self.job_mut(id).checkpoints.complete {
+        let v1::JobCheckpoints { complete, locations, .. } = &mut self.job_mut(id).checkpoints;
+        let completed = locations.iter_mut().filter_map(|location| location.complete.as_mut());
+        for complete in completed.chain(complete) {
             complete.tasks_done = 0;
         }
         Ok(Reply::Done)
@@ -94,10 +96,12 @@ impl State {
             Arc::make_mut(task_queue).release(session);
         }
     }
+}
 
+impl Cluster {
     /// Returns the task queue as a checkpoint stores it, without leases.
     pub(super) fn captured_task_queue(&self, id: JobId) -> Option<v1::TaskQueueRecord> {
-        let task_queue = self.cluster.task_queues.get(&id)?;
+        let task_queue = self.task_queues.get(&id)?;
         Some((&task_queue.without_leases(0)).into())
     }
 

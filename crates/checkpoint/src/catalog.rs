@@ -10,6 +10,7 @@ use downpour_core::id::{Lsn, ShardId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 
+use crate::history::History;
 use crate::manifest::{Manifest, ShardEntry};
 use crate::name::{
     CheckpointName, DELETED, MANIFEST, is_shard_object, job_dir_name, job_from_dir_name,
@@ -22,8 +23,6 @@ use crate::{Error, Malformed, blocking};
 
 /// Maximum size of a manifest. Large enough for 65,536 shards and 4,096 variables.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of concurrent file lookups or directory listings.
-const CONCURRENT_LOOKUPS_MAX: usize = 32;
 /// The number of shard files that a verification or an export reads at the same time.
 pub(crate) const CONCURRENT_READS: usize = 4;
 /// Maximum number of checkpoints that one sweep inspects for leftover files.
@@ -121,7 +120,7 @@ impl Catalog {
         });
         // Read concurrently: there may be thousands of manifests, and object stores have high
         // latency.
-        let mut manifests = stream::iter(manifests).buffered(CONCURRENT_LOOKUPS_MAX);
+        let mut manifests = stream::iter(manifests).buffered(self.store.concurrent_lookups());
         let mut listed = Vec::new();
         while let Some((name, manifest)) = manifests.next().await {
             match manifest {
@@ -174,8 +173,8 @@ impl Catalog {
         Ok(manifest)
     }
 
-    /// Returns the newest checkpoint whose manifest is valid and whose files
-    /// [exist](Catalog::check_files). Logs a warning for each damaged checkpoint it skips.
+    /// Returns the current model: the first checkpoint in the job's [`History`] whose manifest is
+    /// valid and whose files [exist](Catalog::check_files). Logs a warning for each one it skips.
     ///
     /// # Errors
     /// Fails if there is no checkpoint ([`Error::Missing`]), all checkpoints are damaged, or the
@@ -194,22 +193,20 @@ impl Catalog {
         before: Option<&CheckpointName>,
     ) -> Result<Latest, Error> {
         let mut damaged = Vec::new();
-        let names = self.names(job).await?;
-        for name in names.iter().rev().filter(|name| before.is_none_or(|before| *name < before)) {
-            let manifest = match self.manifest(job, name).await {
-                // The checkpoint is still being written, or was deleted.
-                Err(Error::Missing(_)) => continue,
-                manifest => manifest,
-            };
+        let mut history = History::new(self, job, self.newest_claim(job).await?).await?;
+        while let Some((name, manifest)) = history.next().await? {
+            if before.is_some_and(|before| name >= *before) {
+                continue;
+            }
             let found = match manifest {
                 Ok(manifest) => self.check_files(&manifest).await.map(|()| manifest),
                 broken => broken,
             };
             match found {
                 Ok(manifest) => return Ok(Latest { manifest, damaged }),
-                Err(error @ (Error::Missing(_) | Error::Structure { .. } | Error::Size { .. })) => {
+                Err(error) if error.is_damage() => {
                     warn!(job, checkpoint = %name, %error, "checkpoint is damaged; trying an older one");
-                    damaged.push((name.clone(), error));
+                    damaged.push((name, error));
                 }
                 Err(error) => return Err(error),
             }
@@ -315,6 +312,7 @@ impl Catalog {
         for one in &base.chain {
             self.manifest(job, one).await?;
         }
+        self.check_files(&base).await?;
         Ok(base)
     }
 
@@ -381,6 +379,7 @@ impl Catalog {
     /// See [`Catalog::check_files`].
     pub async fn check_own_files(&self, manifest: &Manifest) -> Result<(), Error> {
         let files = (0..).map(ShardId).zip(&manifest.files);
+        let files = files.filter(|(_, entry)| entry.has_file());
         let files = files.map(|(shard, entry)| self.file(manifest, shard, entry));
         self.check_sizes(files.collect::<Result<_, _>>()?).await
     }
@@ -395,14 +394,15 @@ impl Catalog {
             dirs.entry(dir.into()).or_default().push((name.into(), bytes));
         }
         let lists = dirs.into_iter().map(|(dir, files)| self.not_listed(dir, files));
-        let suspects = stream::iter(lists).buffer_unordered(CONCURRENT_LOOKUPS_MAX).concat().await;
+        let suspects =
+            stream::iter(lists).buffer_unordered(self.store.concurrent_lookups()).concat().await;
         // A listing may be stale, or fail on the name of an unrelated file. Check each suspect file
         // directly before reporting an error.
         let check = |(object, bytes): (String, u64)| async move {
             self.store.check_size(&object, bytes).await
         };
         let checks = suspects.into_iter().map(check);
-        stream::iter(checks).buffer_unordered(CONCURRENT_LOOKUPS_MAX).try_collect().await
+        stream::iter(checks).buffer_unordered(self.store.concurrent_lookups()).try_collect().await
     }
 
     /// Returns the objects among `files` that the directory listing does not show with the expected
@@ -469,7 +469,7 @@ impl Catalog {
 
     /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, the
     /// best one, and their bases. All others are surplus. Checkpoints after `latest` may still be
-    /// aborted, so they are retained in addition to `count`.
+    /// aborted, so they are retained in addition to `count`. So are those of other lives than its.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -481,10 +481,13 @@ impl Catalog {
         latest: Option<&CheckpointName>,
     ) -> Result<RetentionPlan, Error> {
         let listed = self.list(job).await?;
-        let complete: BTreeMap<CheckpointName, Manifest> = listed
-            .into_iter()
-            .filter_map(|(name, manifest)| Some((name, manifest.ok()?)))
-            .collect();
+        let readable = listed.into_iter().filter_map(|(name, read)| Some((name, read.ok()?)));
+        let readable: BTreeMap<CheckpointName, Manifest> = readable.collect();
+        let life = latest.map(|latest| readable.get(latest).map(|manifest| manifest.life.clone()));
+        let (complete, spared): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            readable.into_iter().partition(|(_, manifest)| {
+                life.as_ref().is_none_or(|life| life.as_ref() == Some(&manifest.life))
+            });
         let later =
             complete.keys().filter(|name| latest.is_some_and(|latest| *name > latest)).count();
         let newest = complete.values().rev().take(later.saturating_add(count));
@@ -498,13 +501,16 @@ impl Catalog {
             .collect();
         let (kept, surplus): (Vec<_>, Vec<_>) =
             complete.into_iter().partition(|(name, _)| needed.contains(name));
+        let mut kept = Vec::from_iter(kept.into_iter().chain(spared).map(|(name, _)| name));
+        kept.sort_unstable();
         Ok(RetentionPlan {
-            kept: kept.into_iter().map(|(name, _)| name).collect(),
+            kept,
             surplus: surplus.into_iter().rev().map(|(_, manifest)| manifest).collect(),
         })
     }
 
-    /// Deletes the checkpoints that [`Catalog::plan_retention`] reports as surplus.
+    /// Deletes the checkpoints of all lives that [`Catalog::plan_retention`] reports as surplus,
+    /// except the current model and its best checkpoint.
     ///
     /// # Errors
     /// Fails if a store operation fails.
@@ -514,8 +520,17 @@ impl Catalog {
         count: usize,
         used: &[CheckpointName],
     ) -> Result<PruneResult, Error> {
+        let mut used = used.to_vec();
+        match self.latest(job).await {
+            Ok(Latest { manifest, .. }) => {
+                used.extend(manifest.best());
+                used.push(manifest.checkpoint);
+            }
+            Err(Error::Missing(_)) => {}
+            Err(error) => return Err(error),
+        }
         let RetentionPlan { mut kept, surplus } =
-            self.plan_retention(job, count, used, None).await?;
+            self.plan_retention(job, count, &used, None).await?;
         let mut deleted: Vec<_> = surplus.into_iter().map(|manifest| manifest.checkpoint).collect();
         for (name, _) in self.delete_all(job, &deleted).await? {
             deleted.retain(|one| *one != name);
@@ -632,7 +647,7 @@ impl Catalog {
         Ok(format!("{}/{name}", self.job_dir(job)?))
     }
 
-    fn job_dir(&self, job: &str) -> Result<String, Error> {
+    pub(crate) fn job_dir(&self, job: &str) -> Result<String, Error> {
         job_dir_name(job).map_err(|bad| bad.in_object(self.store.uri()))
     }
 
@@ -676,7 +691,9 @@ pub fn chain_files(
             );
             return Err(Malformed::new("chain", problem));
         }
-        chain_files.push((manifest, chain_file));
+        if chain_file.entry.has_file() {
+            chain_files.push((manifest, chain_file));
+        }
     }
     Ok(chain_files)
 }

@@ -366,6 +366,8 @@ mod tests {
             Variable { id: VariableId(id), spec, history: Default::default() }
         };
         let manifest = Manifest {
+            life: String::new(),
+            writer_epoch: 0,
             checkpoint: CheckpointName::at(1, 0),
             created_ms: 1,
             job: JobSpec { name: "ctr".into(), shards: 1, replicas: 1, min_in_sync: 1, seed: 7 },

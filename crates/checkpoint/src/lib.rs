@@ -11,6 +11,9 @@
 //! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
 //! Exports and warm starts use a [`chain::ChainReader`], which yields each row only once.
 //!
+//! A [`claim`] names the one job that may write to a location, and records its restore or fresh
+//! start. The claims define the [`history`] from which a resume or a model server takes its model.
+//!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.
 
@@ -20,8 +23,10 @@
 pub mod catalog;
 pub mod chain;
 mod checksum;
+pub mod claim;
 pub mod export;
 pub mod head;
+pub mod history;
 pub mod layout;
 pub mod manifest;
 pub mod name;
@@ -107,6 +112,19 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns true if a file is missing or corrupt, as opposed to inaccessible.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        use Error::{Checksum, Missing, Size, Structure};
+        matches!(self, Missing(_) | Size { .. } | Checksum { .. } | Structure { .. })
+    }
+
+    /// Returns true if the store has no space left.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        matches!(self, Error::Store { problem, .. } if problem.kind == downpour_store::Kind::Full)
+    }
+
     /// Returns true if the store refuses this process, so that retrying will not help.
     #[must_use]
     pub fn is_refusal(&self) -> bool {

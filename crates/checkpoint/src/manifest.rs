@@ -43,6 +43,10 @@ pub struct Manifest {
     pub created_ms: u64,
     /// The job's specification, including its name, shard count and seed.
     pub job: JobSpec,
+    /// The random ID of the job's life. A fresh start draws a new one, and a restore keeps it.
+    pub life: String,
+    /// The epoch of the [claim](crate::claim::Claim) under which the checkpoint was written.
+    pub writer_epoch: u64,
     /// The job's variables, in order of definition.
     pub variables: Vec<Variable>,
     /// The dense variables that had been initialized.
@@ -82,6 +86,12 @@ pub struct ShardEntry {
 }
 
 impl ShardEntry {
+    /// Returns false for a shard whose server had stopped, and which is as in the base checkpoint.
+    #[must_use]
+    pub fn has_file(&self) -> bool {
+        self.bytes > 0 || self.newer_than == Lsn::ZERO || self.newer_than != self.lsn
+    }
+
     /// Returns the file's name within the checkpoint directory.
     #[must_use]
     pub fn object(&self, shard: ShardId) -> String {
@@ -104,6 +114,10 @@ struct ManifestJson {
     checkpoint: String,
     created_ms: u64,
     job: v1::JobSpec,
+    #[serde(default)]
+    life: String,
+    #[serde(default)]
+    writer_epoch: u64,
     variables: Vec<v1::Variable>,
     initialized: Vec<u32>,
     labels: BTreeMap<String, String>,
@@ -167,6 +181,8 @@ impl Manifest {
             checkpoint: self.checkpoint.to_string(),
             created_ms: self.created_ms,
             job: (&self.job).into(),
+            life: self.life.clone(),
+            writer_epoch: self.writer_epoch,
             variables: self.variables.iter().map(Into::into).collect(),
             initialized: self.initialized.iter().map(|variable| variable.0).collect(),
             labels: self.labels.clone(),
@@ -230,6 +246,8 @@ impl Manifest {
             checkpoint,
             created_ms: text.created_ms,
             job,
+            life: text.life,
+            writer_epoch: text.writer_epoch,
             variables,
             initialized: text.initialized.into_iter().map(VariableId).collect(),
             labels: text.labels,

@@ -4,6 +4,7 @@
 //! <store>/<job>/<checkpoint>/shard-00003.e2.n157.a1.safetensors  epoch 2, record 157, attempt 1
 //! <store>/<job>/<checkpoint>/manifest.json
 //! <store>/<job>/<checkpoint>/deleted                             deletion marker
+//! <store>/<job>/downpour-writer-000004.json                      claim of writer epoch 4
 //! ```
 //!
 //! A file name includes the primary epoch, so a stale primary never writes to the same name as its
@@ -120,6 +121,17 @@ pub fn job_from_dir_name(dir: &str) -> Option<String> {
         _ => dir.replace('@', "/"),
     };
     (job_dir_name(&job).as_deref() == Ok(dir)).then_some(job)
+}
+
+/// Returns the name of the claim of a writer epoch.
+pub(crate) fn claim_object(epoch: u64) -> String {
+    format!("downpour-writer-{epoch:06}.json")
+}
+
+/// The inverse of [`claim_object`].
+pub(crate) fn claim_epoch(name: &str) -> Option<u64> {
+    let epoch: u32 = name.strip_prefix("downpour-writer-")?.strip_suffix(".json")?.parse().ok()?;
+    (claim_object(epoch.into()) == name).then_some(epoch.into())
 }
 
 /// Returns the name of a shard file.

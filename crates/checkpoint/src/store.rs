@@ -146,6 +146,15 @@ impl Store {
         &self.uri
     }
 
+    /// Returns how many small requests to make at once. Buckets have a high latency, whereas each
+    /// request to a directory takes a thread.
+    pub(crate) fn concurrent_lookups(&self) -> usize {
+        match self.backend {
+            Backend::Directory(_) => 2,
+            Backend::Bucket(_) => 32,
+        }
+    }
+
     /// Returns the full URI of `object`, for messages.
     #[must_use]
     pub fn full_name(&self, object: &str) -> String {

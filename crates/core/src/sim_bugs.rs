@@ -47,11 +47,17 @@ pub enum Bug {
     ForgetAdmissionCounts,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
+    /// A coordinator answers the servers of another cluster, which then drop their shards.
+    AcceptOtherCluster,
+    /// A job takes its location back from the cluster that has resumed from it.
+    KeepWritingAfterTakeover,
+    /// The checkpoint with the highest name is the current model, even after a restore.
+    NewestNameWins,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 20] = [
+    pub const ALL: [(&'static str, Bug); 23] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -72,6 +78,9 @@ impl Bug {
         ("forget-removals", Bug::ForgetRemovals),
         ("forget-admission-counts", Bug::ForgetAdmissionCounts),
         ("local-rounding", Bug::LocalRounding),
+        ("accept-other-cluster", Bug::AcceptOtherCluster),
+        ("keep-writing-after-takeover", Bug::KeepWritingAfterTakeover),
+        ("newest-name-wins", Bug::NewestNameWins),
     ];
 }
 

@@ -238,7 +238,8 @@ impl JobBuilder {
                 }
                 (false, Some(checkpoints)) => {
                     let to = &checkpoints.to;
-                    resume::restore(coordinators, &self.name, to, self.replicas).await?;
+                    let read_only = options.kind != SessionKind::Worker;
+                    resume::restore(coordinators, &self.name, to, self.replicas, read_only).await?;
                 }
                 (false, None) => {}
             }

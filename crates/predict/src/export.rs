@@ -142,6 +142,7 @@ pub async fn write(
     });
     let features = Features {
         job: manifest.job.name.clone(),
+        life: manifest.life.clone(),
         checkpoint: manifest.checkpoint.to_string(),
         created_ms: manifest.created_ms,
         seed: manifest.job.seed,

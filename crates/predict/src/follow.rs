@@ -7,6 +7,8 @@ use std::sync::Arc;
 use downpour_checkpoint::Error as CheckpointError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::Change;
+use downpour_checkpoint::claim::Claim;
+use downpour_checkpoint::history::History;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
@@ -22,7 +24,10 @@ use crate::runtime::Network;
 use crate::table::Changes;
 use crate::{Error, Predictor, Result, blocking};
 
-/// Follows the checkpoints of one job.
+/// Follows the current model of one job: its last save or restore.
+///
+/// When the job starts fresh, the follower stays with the trained model until
+/// [`go_to`](Follower::go_to) names a checkpoint of the new life.
 ///
 /// An incremental checkpoint on top of the current version is applied in memory, and shares all
 /// other rows with that version. Any other checkpoint is exported to a temporary directory, which
@@ -77,36 +82,69 @@ impl Follower {
         self.catalog.clone().map_or_else(open, Ok)
     }
 
-    /// Moves to the newest checkpoint, or returns `None` if there is none after the current one.
+    /// Moves to the checkpoint that was last saved or restored. Returns `None` if that is the
+    /// current version.
     ///
     /// # Errors
-    /// Fails if the location cannot be read, or the checkpoint is damaged or belongs to a model
-    /// with other inputs. The current version then stays, and later calls skip that checkpoint.
+    /// Fails if the location cannot be read or the job has started fresh. Also fails if the
+    /// checkpoint is damaged or belongs to a model with other inputs, and later calls then skip it.
+    /// The current version stays after any error.
     pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
         let catalog = self.catalog()?;
-        let mut names = catalog.names(&self.job).await?;
-        let current = self.current.as_ref().map(|model| model.version());
-        names.retain(|name| current.is_none_or(|current| name.as_str() > current));
-        self.refused.retain(|name| names.contains(name));
-        names.retain(|name| !self.refused.contains(name));
-        for name in names.into_iter().rev() {
-            let moved = match catalog.manifest(&self.job, &name).await {
-                // The checkpoint is still being written, or was deleted.
-                Err(CheckpointError::Missing(_)) => continue,
-                Err(error) => Err(error.into()),
+        let job = self.job.clone();
+        let newest = catalog.newest_claim(&job).await?;
+        let mut claim = newest.clone();
+        while let Some(other) = claim.take_if(|claim| !self.may_follow(claim)) {
+            claim = catalog.claim(&job, other.epoch.saturating_sub(1)).await?;
+            claim.take_if(|earlier| earlier.epoch >= other.epoch);
+        }
+        let mut has_other_life = claim != newest;
+        let restored = claim.as_ref().filter(|claim| claim.life_was_restored);
+        let life =
+            restored.map(|claim| claim.life.as_str()).or_else(|| self.life()).map(str::to_owned);
+        let version = self.version().filter(|_| life.as_deref() == self.life());
+        let mut history = History::new(&catalog, &job, claim).await?.since(version);
+        while let Some((name, manifest)) = history.next().await? {
+            let moved = match manifest {
+                _ if self.refused.contains(&name) => continue,
+                Ok(manifest) if life.as_ref().is_some_and(|life| *life != manifest.life) => {
+                    has_other_life = true;
+                    continue;
+                }
                 Ok(manifest) => self.move_to(&catalog, manifest).await,
+                Err(error) => Err(error.into()),
             };
-            let is_transient =
-                |error: &Error| matches!(error, Error::Checkpoint(CheckpointError::Store { .. }));
-            if moved.as_ref().is_err_and(|error| !is_transient(error)) {
-                self.refused.insert(name);
+            match &moved {
+                Ok(_) => self.refused.retain(|refused| *refused > name),
+                Err(error) if is_transient(error) => {}
+                Err(_) => _ = self.refused.insert(name),
             }
             return moved.map(Some);
+        }
+        if has_other_life {
+            let problem = "it has started fresh, so its checkpoints belong to another model; once \
+                           that is trained, pin one of them and unpin it, or serve its export";
+            return Err(Error::model(format!("job {job:?}"), problem));
         }
         Ok(None)
     }
 
-    /// Moves to an older or newer checkpoint.
+    /// Returns the life of the job that the current version comes from.
+    fn life(&self) -> Option<&str> {
+        self.current.as_ref().map(|model| model.shared.features.life.as_str())
+    }
+
+    /// Returns true if `claim` continues the current version's life, or restored another since.
+    fn may_follow(&self, claim: &Claim) -> bool {
+        let is_later = self.version().is_some_and(|version| claim.starts_after(&version));
+        self.life().is_none_or(|life| life == claim.life) || (claim.life_was_restored && is_later)
+    }
+
+    fn version(&self) -> Option<CheckpointName> {
+        CheckpointName::new(self.current.as_ref()?.version()).ok()
+    }
+
+    /// Moves to an older or newer checkpoint, which may belong to another life of the job.
     ///
     /// # Errors
     /// Fails as [`Follower::poll`] does, or if there is no such checkpoint.
@@ -132,6 +170,22 @@ impl Follower {
             .filter(|(_, manifest)| manifest.is_ok())
             .map(|checkpoint| checkpoint.0.to_string())
             .collect())
+    }
+
+    /// Returns the newest checkpoint before `version` that leads to the current model. A checkpoint
+    /// that an operator has rejected by a restore does not.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be read.
+    pub async fn previous(&self, version: &str) -> Result<Option<String>> {
+        match self
+            .catalog()?
+            .latest_before(&self.job, CheckpointName::new(version).ok().as_ref())
+            .await
+        {
+            Err(error) if error.is_damage() => Ok(None),
+            latest => Ok(Some(latest?.manifest.checkpoint.to_string())),
+        }
     }
 
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
@@ -201,8 +255,10 @@ impl Follower {
         let mut options = Options { data: Some(Vec::new()), ..Options::default() };
         if let Some(shared) = self.current.as_ref().map(|model| &model.shared) {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
-            // A Python model's network may be in the export only.
-            options.graph = export::stored_graph(target)?.or_else(|| Some(shared.graph.clone()));
+            // A Python model's network may be in the export only. Another life may have a different
+            // network with the same shapes.
+            let own = || (shared.features.life == target.life).then(|| shared.graph.clone());
+            options.graph = export::stored_graph(target)?.or_else(own);
         }
         // The mapped tables outlive their directory.
         let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
@@ -225,6 +281,14 @@ impl Follower {
             Ok(model)
         })
         .await
+    }
+}
+
+/// Returns true if the store or this machine is at fault, and not the checkpoint.
+fn is_transient(error: &Error) -> bool {
+    match error {
+        Error::Checkpoint(error) => !error.is_damage(),
+        error => matches!(error, Error::Io { .. }),
     }
 }
 

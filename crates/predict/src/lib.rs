@@ -30,6 +30,7 @@ pub mod onnx;
 mod predictor;
 pub mod recommend;
 mod runtime;
+mod scratch;
 mod table;
 pub mod testing;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use export::Interruptible;
 pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor};
+pub use scratch::Scratch;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust/predict.md")]

@@ -103,6 +103,8 @@ impl TinyJob {
             (GRAPH.key().into(), GRAPH.print(Some(&graph()))),
         ];
         let manifest = Manifest {
+            life: String::new(),
+            writer_epoch: 0,
             checkpoint,
             created_ms: self.saved,
             job: JobSpec { name: JOB.into(), shards: 1, replicas: 1, min_in_sync: 1, seed: 7 },

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use downpour_node::config::{self, Program};
 use downpour_node::listen;
 use downpour_node::process::{self, Node};
-use downpour_predict::{Follower, Predictor};
+use downpour_predict::{Follower, Predictor, Scratch};
 use tokio::sync::mpsc;
 use tracing::info;
 
@@ -102,7 +102,7 @@ async fn follow(
     let socket = listen::bind("admin", &config.admin, config.common.insecure).await?;
     let parent = config.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
     let scratch = std::fs::create_dir_all(&parent)
-        .and_then(|()| tempfile::TempDir::with_prefix_in("downpour-serve-", &parent))
+        .and_then(|()| Scratch::new(&parent))
         .with_context(|| format!("cannot write to {} (--scratch-dir)", parent.display()))?;
     let follower = Follower::new(uri, job, base.clone(), scratch.path());
     let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;

@@ -89,12 +89,14 @@ impl Versions {
             Command::Pin(None) => self.pin(&current?).await?,
             Command::RollBack => {
                 let current = current?;
-                let versions = self.list().await?;
-                let previous =
-                    versions.iter().rfind(|version| **version < current).ok_or_else(|| {
-                        conflict(format!("there is no checkpoint before {}", quote(&current)))
-                    })?;
-                self.pin(previous).await?;
+                let previous = match self.follower.previous(&current).await.map_err(unreadable)? {
+                    Some(previous) => Some(previous),
+                    // This leaves the export and the earlier lives of the job.
+                    None => self.list().await?.into_iter().rfind(|version| *version < current),
+                };
+                let none =
+                    || conflict(format!("there is no checkpoint before {}", quote(&current)));
+                self.pin(&previous.ok_or_else(none)?).await?;
             }
             Command::Unpin => {
                 self.pinned = false;
@@ -117,9 +119,7 @@ impl Versions {
 
     /// Returns the versions that can be pinned, oldest first.
     async fn list(&mut self) -> Result<Vec<String>> {
-        let versions = self.follower.versions().await;
-        let mut versions =
-            versions.map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+        let mut versions = self.follower.versions().await.map_err(unreadable)?;
         versions.extend(self.base.as_ref().map(|base| base.version().to_owned()));
         // The names of checkpoints sort by time.
         versions.sort();
@@ -154,6 +154,10 @@ impl Versions {
             loaded.map_err(|error| conflict(format!("cannot load version {name}: {error}")))?;
         Ok(self.followed.insert(predictor).clone())
     }
+}
+
+fn unreadable(error: downpour_predict::Error) -> Error {
+    Error::new(StatusCode::BAD_GATEWAY, error.to_string())
 }
 
 fn conflict(message: impl Into<String>) -> Error {

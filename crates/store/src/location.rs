@@ -107,6 +107,13 @@ impl Location {
         &self.uri
     }
 
+    /// Returns true if `other` is this location or lies under it. Symbolic links are not resolved.
+    #[must_use]
+    pub fn contains(&self, other: &Location) -> bool {
+        let rest = other.uri.strip_prefix(self.uri.strip_suffix('/').unwrap_or(&self.uri));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
     /// Returns the directory or the bucket.
     #[must_use]
     pub fn place(&self) -> Place<'_> {

@@ -137,13 +137,9 @@ impl Identity {
     }
 
     pub(super) fn may_access(&self, job: &str) -> bool {
-        // The temporary job `evaluate-ID.NAME` holds a checkpoint of the job `NAME`.
-        let source = job.strip_prefix("evaluate-").and_then(|rest| Some(rest.split_once('.')?.1));
-        let matches = |pattern: &String| {
-            [job].into_iter().chain(source).any(|name| match pattern.strip_suffix('*') {
-                Some(prefix) => name.starts_with(prefix),
-                None => name == pattern,
-            })
+        let matches = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => job.starts_with(prefix),
+            None => job == pattern,
         };
         self.jobs.is_empty() || self.jobs.iter().any(matches)
     }
@@ -154,14 +150,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_limits_match_names_prefixes_and_evaluations() {
+    fn job_limits_match_only_names_and_prefixes() {
         let name = String::new();
         let jobs = vec!["ctr".into(), "search-*".into()];
         let identity = Identity { name, role: Role::Worker, jobs, expires: SystemTime::now() };
-        for job in ["ctr", "search-", "search-7", "evaluate-1f-2.ctr"] {
+        for job in ["ctr", "search-", "search-7"] {
             assert!(identity.may_access(job), "{job}");
         }
-        for job in ["", "ctr2", "ctr/a", "search", "a.ctr", "evaluate-1f-2", "evaluate-1.a.ctr"] {
+        for job in ["", "ctr2", "ctr/a", "search", "a.ctr", "evaluate-1f-2", "evaluate-1f-2.ctr"] {
             assert!(!identity.may_access(job), "{job}");
         }
     }

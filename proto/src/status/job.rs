@@ -6,7 +6,7 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::protocol::consistency::Consistency;
 use serde::Serialize;
 
-use super::overdue::overdue_warning;
+use super::overdue::unsaved_warning;
 use super::{Checkpoint, Shard, Staleness, Validation};
 use crate::v1;
 
@@ -56,7 +56,7 @@ pub struct Job {
     pub validation: Option<Validation>,
     /// The latest complete checkpoint, or else the one that the job was restored from.
     pub latest_checkpoint: Option<Checkpoint>,
-    /// A warning if scheduled checkpoints are overdue or failing.
+    /// A warning if checkpoints are overdue or failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<String>,
 }
@@ -148,7 +148,7 @@ impl Job {
             data: status.task_queue.as_ref().and_then(DataProgress::new),
             validation: status.task_queue.as_ref().and_then(Validation::new),
             latest_checkpoint: latest_checkpoint(status),
-            unsaved: status.checkpoints.as_ref().and_then(overdue_warning),
+            unsaved: unsaved_warning(status),
         })
     }
 }

@@ -23,6 +23,9 @@ use crate::v1::coordinator_client::CoordinatorClient;
 /// Request metadata key for the Raft log index of the newest membership change that the caller has
 /// seen.
 const METADATA: &str = "downpour-coordinators";
+/// Metadata key for the ID of a cluster: the caller's in a request, and its own in the error of a
+/// leader that belongs to another cluster.
+pub const CLUSTER_METADATA: &str = "downpour-cluster";
 
 /// Maximum number of addresses learned from the group, in addition to the configured ones.
 const LEARNED_MAX: usize = 16;
@@ -109,6 +112,17 @@ impl Group {
         self.version.raise(version);
     }
 
+    /// Makes the coordinators of all other clusters reject the calls of this process.
+    pub fn join_cluster(&self, cluster: u64) {
+        self.version.cluster.store(cluster, Ordering::Relaxed);
+    }
+
+    /// Forgets the cluster and its membership version, so that any coordinator serves this process.
+    pub fn leave_cluster(&self) {
+        self.version.cluster.store(0, Ordering::Relaxed);
+        self.version.index.store(0, Ordering::Relaxed);
+    }
+
     /// Makes a hinted address the presumed leader, and returns true. Returns false instead if the
     /// address is invalid, or if it is new and too many hinted connections are open.
     pub fn accept_hint(&self, hint: String) -> bool {
@@ -176,18 +190,22 @@ pub type Connection = InterceptedService<Channel, MembershipVersion>;
 
 /// The newest Raft membership version that this process has seen. Clones share the value.
 #[derive(Clone, Debug, Default)]
-pub struct MembershipVersion(Arc<AtomicU64>);
+pub struct MembershipVersion {
+    /// The ID of the cluster whose log this is, or 0 if the process is bound to none.
+    cluster: Arc<AtomicU64>,
+    index: Arc<AtomicU64>,
+}
 
 impl MembershipVersion {
     /// Records a membership change at Raft log index `version`.
     pub fn raise(&self, version: u64) {
-        self.0.fetch_max(version, Ordering::Relaxed);
+        self.index.fetch_max(version, Ordering::Relaxed);
     }
 
     /// Returns the highest version seen, or 0 if there is none.
     #[must_use]
     pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.index.load(Ordering::Relaxed)
     }
 
     /// Wraps `channel` so that each call carries the version.
@@ -202,6 +220,10 @@ impl Interceptor for MembershipVersion {
         let version = self.get();
         if version > 0 {
             request.metadata_mut().insert(METADATA, MetadataValue::from(version));
+        }
+        let cluster = self.cluster.load(Ordering::Relaxed);
+        if cluster > 0 {
+            request.metadata_mut().insert(CLUSTER_METADATA, MetadataValue::from(cluster));
         }
         Ok(request)
     }

@@ -110,12 +110,18 @@ async fn register(process: &Process, registration: &Registration) -> anyhow::Res
         });
         match call.await {
             Ok(reply) => {
-                let v1::RegisterServerResponse { server, heartbeat_ms, isolation_ms } =
+                let v1::RegisterServerResponse { server, heartbeat_ms, isolation_ms, cluster } =
                     reply.into_inner();
+                process.coordinators.group.join_cluster(cluster);
                 let me = convert::server("server", server)?;
                 let heartbeat = Duration::from_millis(heartbeat_ms.max(1));
                 let lease = Lease::new(sent, Duration::from_millis(isolation_ms));
                 return Ok(Registered { me, heartbeat, lease });
+            }
+            // The server has no shards now, so it may join any cluster.
+            Err(status) if is_from_other_cluster(&status) => {
+                warn!("the coordinators have founded another cluster; joining it");
+                process.coordinators.group.leave_cluster();
             }
             Err(status) if is_permanent(status.code()) => {
                 anyhow::bail!(
@@ -130,6 +136,10 @@ async fn register(process: &Process, registration: &Registration) -> anyhow::Res
             }
         }
     }
+}
+
+fn is_from_other_cluster(status: &Status) -> bool {
+    status.metadata().contains_key(group::CLUSTER_METADATA)
 }
 
 fn is_permanent(code: Code) -> bool {
@@ -223,6 +233,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
                 let quick = 2 * took < HEARTBEAT_TIMEOUT;
                 time_limit = if quick { HEARTBEAT_TIMEOUT } else { HEARTBEAT_TIMEOUT_MAX };
             }
+            Err(status) if is_from_other_cluster(&status) && host.is_empty() => return,
             Err(status) => {
                 warn!(error = status.message(), "heartbeat failed");
                 if status.code() == Code::DeadlineExceeded {

@@ -9,23 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, ServerRef};
 use downpour_core::routing::ShardRoute;
 use downpour_proto::v1;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::{info, warn};
+use tokio::time::{Instant, timeout};
 
-use crate::host::membership::request_id;
+use crate::host::final_save::save;
 use crate::host::server_state::ServerState;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer that does not respond to a ping within this time is assumed to lose its replicas.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Generous, because the leader opens the checkpoint store before it answers.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The readiness check: fails while a shard that this server could replicate lacks a replica.
 pub(crate) fn check(server: &ServerState) -> Result<(), String> {
@@ -104,6 +99,7 @@ fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) ->
             survivors.contains(peer) && (waited_for || shard.wait_set().is_none())
         };
         if let Some(view) = server.view(replica.key.job).filter(|view| !view.variables.is_empty())
+            && !view.requests.temporary
             && let Some(route) = view.route(replica.key.shard)
             && route.in_sync.contains(&server.me)
             && !route.in_sync.iter().any(survives)
@@ -116,112 +112,6 @@ fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) ->
         replica.frozen.store(true, Ordering::Relaxed);
     }
     jobs
-}
-
-/// Retries until the deadline: another checkpoint may be in progress, or an election.
-async fn save(server: &ServerState, job: JobId, deadline: Instant) -> anyhow::Result<()> {
-    let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
-    info!(job = name, "saving the last replicas of a job before stopping");
-    let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
-    let mut at_freeze = None;
-    while let Ok(attempt) = timeout_at(deadline, checkpoint(server, job, &mut at_freeze)).await {
-        match attempt {
-            Ok(()) => return Ok(()),
-            Err(error) => cause = error,
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Err(cause.context(format!(
-        "stopped with the last replicas of job {name:?} unsaved, so their updates since the last \
-         checkpoint are lost"
-    )))
-}
-
-/// Makes one attempt to get a checkpoint that started after the job was frozen. The first attempt
-/// records the job's checkpoints in `at_freeze`.
-///
-/// Servers that stop together must share a checkpoint, because the first one to exit takes shards
-/// with it that a second checkpoint would need.
-async fn checkpoint(
-    server: &ServerState,
-    job: JobId,
-    at_freeze: &mut Option<v1::JobCheckpoints>,
-) -> anyhow::Result<()> {
-    if at_freeze.is_none() {
-        *at_freeze = checkpoints(server, job).await?.map(|(_, state)| state);
-        // Let the other stopping servers freeze before any of them starts the checkpoint.
-        sleep(POLL_INTERVAL).await;
-    }
-    let Some((name, before)) = checkpoints(server, job).await? else { return Ok(()) };
-    if at_freeze.as_ref().is_some_and(|at_freeze| has_later_checkpoint(&before, at_freeze)) {
-        info!(job = name, "saved the last replicas");
-        return Ok(());
-    }
-    let locations = [
-        before.schedule.map(|schedule| schedule.uri),
-        before.complete.map(|complete| complete.uri),
-        Some(server.process.config.save_to.clone()),
-    ];
-    let Some(uri) = locations.into_iter().flatten().find(|uri| !uri.is_empty()) else {
-        warn!(
-            job = name,
-            "discarding the last replicas of a job that has no checkpoint location; start servers \
-             with --save-to to keep such jobs"
-        );
-        return Ok(());
-    };
-    ensure!(before.open.is_none(), "another checkpoint is in progress; raise --save-timeout-ms");
-    let request_id = request_id();
-    let incremental = true;
-    let request = v1::CreateCheckpointRequest {
-        job: job.0,
-        uri,
-        incremental,
-        request_id,
-        barrier_timeout_ms: 0,
-    };
-    let created = server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
-        let request = request.clone();
-        async move { client.create_checkpoint(request).await }
-    });
-    let created = created.await.map_err(|status| anyhow!("{}", status.message()));
-    let checkpoint = created.context("cannot start a checkpoint")?.into_inner().checkpoint;
-    while let Some((_, now)) = checkpoints(server, job).await? {
-        if now.complete.is_some_and(|complete| complete.checkpoint == checkpoint) {
-            info!(job = name, checkpoint, "saved the last replicas");
-            break;
-        }
-        if now.open.and_then(|open| open.spec).is_none_or(|open| open.checkpoint != checkpoint) {
-            bail!("checkpoint {checkpoint} failed: {}", now.failed.unwrap_or_default().error);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
-/// Returns true if `now` has a complete checkpoint that had not started in the `earlier` state.
-fn has_later_checkpoint(now: &v1::JobCheckpoints, earlier: &v1::JobCheckpoints) -> bool {
-    let open = earlier.open.as_ref().and_then(|open| open.spec.as_ref());
-    now.complete.as_ref().is_some_and(|complete| {
-        open.is_none_or(|open| open.checkpoint != complete.checkpoint)
-            && earlier.complete.as_ref().is_none_or(|old| old.created_ms < complete.created_ms)
-    })
-}
-
-/// Returns the job's name and committed checkpoint state, or `None` if the job was deleted.
-async fn checkpoints(
-    server: &ServerState,
-    job: JobId,
-) -> anyhow::Result<Option<(String, v1::JobCheckpoints)>> {
-    let cluster = server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
-        client.get_cluster(v1::GetClusterRequest::default()).await
-    });
-    let cluster = cluster.await.map_err(|status| anyhow!("{}", status.message()));
-    let mut jobs = cluster.context("cannot reach a coordinator")?.into_inner().jobs.into_iter();
-    Ok(jobs.find_map(|status| {
-        let spec = status.view.filter(|view| view.job == job.0)?.spec?;
-        Some((spec.name, status.checkpoints.unwrap_or_default()))
-    }))
 }
 
 #[cfg(test)]

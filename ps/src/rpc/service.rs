@@ -89,7 +89,7 @@ pub(crate) fn check_job(caller: &Caller, current: &Current, job: u64) -> Result<
     }
     let view = current.load().as_ref().and_then(|server| server.view(JobId(job)));
     let unknown = || Status::unavailable(format!("this server does not know job {job}"));
-    caller.check_job(&view.ok_or_else(unknown)?.spec.name)
+    caller.check_job(view.ok_or_else(unknown)?.owner())
 }
 
 /// Returns true if a request is addressed to the current incarnation.

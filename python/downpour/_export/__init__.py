@@ -41,12 +41,12 @@ def export(
     network, notes = _network(job, given)
     # The system's temporary directory may be too small for a checkpoint.
     parents = Path(directory).parents if directory else ()
-    parent = next((folder for folder in parents if folder.exists()), None)
-    with tempfile.TemporaryDirectory(prefix=".downpour-export-", dir=parent) as scratch:
+    parent = next((folder for folder in parents if folder.exists()), tempfile.gettempdir())
+    with closing(_native.Scratch(str(parent))) as scratch:
         graph = None if network is None else json.dumps(network, separators=(",", ":"))
         if graph is not None:
             _store(job, graph)
-        location = job.checkpoints or _native.Location(f"{scratch}/checkpoints").uri()
+        location = job.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
         source = {"location": location, "job": job._native.name(), "checkpoint": job.save(location)}
         target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
@@ -88,6 +88,8 @@ class _Progress:
 
 
 def _is_in_use(path: str) -> bool:
+    # What a killed export left behind must not block the next one.
+    _native.Scratch.sweep(path)
     return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 

@@ -13,7 +13,7 @@ const JUST_SEEN: Duration = Duration::ZERO;
 #[test]
 fn schedule_uses_local_age_if_previous_leader_was_ahead() {
     let complete = v1::EndedCheckpoint { created_ms: 9_000_000, ..Default::default() };
-    let checkpoints = v1::JobCheckpoints { complete: Some(complete), ..Default::default() };
+    let checkpoints = v1::CheckpointLocation { complete: Some(complete), ..Default::default() };
     let schedule = v1::CheckpointSchedule { every_ms: 1000, ..Default::default() };
     let due = |known| is_due(&checkpoints, &schedule, (50_000, Duration::from_millis(known)), 0);
     assert!(!due(999) && due(1000));
@@ -110,7 +110,7 @@ fn new_checkpoint_sorts_after_the_restored_checkpoint() {
 fn checkpoint_is_due_after_time_or_step_interval() {
     let ended = |created_ms, clock| v1::EndedCheckpoint { created_ms, clock, ..Default::default() };
     let checkpoints =
-        v1::JobCheckpoints { complete: Some(ended(50_000, 300)), ..Default::default() };
+        v1::CheckpointLocation { complete: Some(ended(50_000, 300)), ..Default::default() };
     let due = |every_ms, every_steps, now_ms, clock| {
         let schedule = v1::CheckpointSchedule { every_ms, every_steps, ..Default::default() };
         is_due(&checkpoints, &schedule, (now_ms, JUST_SEEN), clock)
@@ -121,7 +121,7 @@ fn checkpoint_is_due_after_time_or_step_interval() {
     assert!(!due(0, 100, 900_000, 0), "no server has reported to this leader yet");
     // The first checkpoint, and a checkpoint after a failure.
     let schedule = v1::CheckpointSchedule { every_steps: 100, ..Default::default() };
-    let mut none = v1::JobCheckpoints::default();
+    let mut none = v1::CheckpointLocation::default();
     let due = |none: &_, now_ms, clock| is_due(none, &schedule, (now_ms, JUST_SEEN), clock);
     assert!(!due(&none, 50_000, 99) && due(&none, 50_000, 100));
     none.failed = Some(v1::EndedCheckpoint { ended_ms: 45_000, ..Default::default() });
@@ -167,11 +167,30 @@ fn final_checkpoint_is_due_if_no_worker_is_left() {
 #[test]
 fn maximum_clock_triggers_only_one_checkpoint() {
     let schedule = v1::CheckpointSchedule { every_steps: 100, ..Default::default() };
-    let mut checkpoints = v1::JobCheckpoints::default();
+    let mut checkpoints = v1::CheckpointLocation::default();
     for (clock, again) in [(u64::MAX - 50, u64::MAX), (u64::MAX, u64::MAX)] {
         checkpoints.complete = None;
         assert!(is_due(&checkpoints, &schedule, (50_000, JUST_SEEN), clock));
         checkpoints.complete = Some(v1::EndedCheckpoint { clock, ..Default::default() });
         assert!(!is_due(&checkpoints, &schedule, (50_000, JUST_SEEN), again));
     }
+}
+
+#[test]
+fn job_is_unchanged_until_a_shard_or_its_tasks_change() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let worker = machine.open(JobId(1));
+    let is_unchanged = |machine: &Machine, last_lsn| {
+        let liveness = Mutex::new(Liveness::new(Instant::now()));
+        liveness.lock().report(v1::ShardReport { job: 1, last_lsn, ..Default::default() });
+        let cluster = machine.state.cluster();
+        is_unchanged(cluster, cluster.job(JobId(1)).expect("job exists"), &liveness)
+    };
+    assert!(!is_unchanged(&machine, 9), "it was never saved");
+    for command in [start_in("file:///x", "a"), saved("a", 1, 9), ended("a", "")] {
+        machine.apply(command).expect("allowed");
+    }
+    assert!(is_unchanged(&machine, 9) && !is_unchanged(&machine, 10));
+    machine.define_tasks(worker, plan(2, 1)).expect("allowed");
+    assert!(!is_unchanged(&machine, 9));
 }

@@ -1,4 +1,4 @@
-//! Commands that start and end a checkpoint.
+//! Commands that start and end a checkpoint, and that record the state of its location.
 
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_core::cluster::checkpoint::CheckpointSpec;
@@ -46,6 +46,32 @@ pub struct EndCheckpoint {
     pub error: String,
     #[prost(uint64, tag = "4")]
     pub ended_ms: u64,
+}
+
+/// Command that changes what a job knows of a location.
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct UpdateLocation {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    #[prost(string, tag = "2")]
+    pub uri: String,
+    #[prost(oneof = "LocationChange", tags = "3, 4, 5")]
+    pub change: Option<LocationChange>,
+}
+
+/// What the leader has learned about a location.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum LocationChange {
+    /// The job has claimed this writer epoch.
+    #[prost(uint64, tag = "3")]
+    Claimed(u64),
+    /// Another cluster has claimed this writer epoch.
+    #[prost(uint64, tag = "4")]
+    TakenOver(u64),
+    /// The job has not changed since this checkpoint.
+    #[prost(string, tag = "5")]
+    Unchanged(String),
 }
 
 /// Validated form of [`BeginCheckpoint`].

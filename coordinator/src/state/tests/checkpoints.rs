@@ -139,6 +139,8 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         if_version: None,
         task_queue: None,
         consistency: Consistency::hybrid(1),
+        life: "restored".into(),
+        temporary: false,
     })
 }
 

@@ -32,6 +32,7 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
         labels,
         initialized,
         task_queue,
+        instead_of: None,
     })
 }
 
@@ -262,4 +263,26 @@ fn stale_delete_or_replace_is_rejected_after_rollback() {
     assert!(machine.is_rolled_back(), "the job is unchanged");
     let replaced = machine.apply(restore(None));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "{replaced:?}");
+}
+
+#[test]
+fn stopped_shard_is_intact_until_a_running_replica_leads() {
+    for backup_stopped in [true, false] {
+        let (mut machine, _) = Machine::with_job(2, 2);
+        let job = |machine: &Machine| machine.state.cluster().job(JOB).unwrap().clone();
+        let intact =
+            |machine: &Machine, name| job(machine).checkpoints.unchanged_shards(name).count();
+        let route = job(&machine).view.shards[0].clone();
+        let primary = route.primary.unwrap();
+        machine.checkpoint("a");
+        for server in
+            route.in_sync.into_iter().filter(|&server| backup_stopped || server == primary)
+        {
+            machine.apply_ok(Command::StopReplicas(JOB, server, vec![ShardId(0)]));
+        }
+        machine.checkpoint("b");
+        assert_eq!([intact(&machine, "a"), intact(&machine, "b")], [0, 1]);
+        machine.apply_ok(Command::MarkDead(vec![primary]));
+        assert_eq!(intact(&machine, "b"), usize::from(backup_stopped));
+    }
 }

@@ -145,6 +145,7 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
     let job = "ctr".into();
     let checkpoint = name.into();
     let rollback = RollbackPlan {
+        instead_of: None,
         job: JOB,
         from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
         epoch_min: PrimaryEpoch(5),
@@ -204,6 +205,7 @@ fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
         let checkpoint = name.into();
         let from = Rollback { uri, job, checkpoint, shards: BTreeMap::new() };
         let rollback = RollbackPlan {
+            instead_of: None,
             job: JOB,
             from,
             epoch_min: PrimaryEpoch(5),

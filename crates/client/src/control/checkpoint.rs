@@ -13,6 +13,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Extra time for a coordinator to read manifests and check files. A long chain in a bucket takes
 /// several hundred requests.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Extra time for a coordinator to claim the location of a schedule.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The progress of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,10 +91,11 @@ impl Coordinators {
             }
             let open = self.checkpoints(job).await?.0.open.and_then(|open| open.spec);
             match open {
-                Some(open) => {
+                // A checkpoint that fails in another location gives way to the next request.
+                Some(open) if uri.is_empty() || open.uri == uri => {
                     drop(self.wait_for_checkpoint(job, &open.checkpoint, timeout, |_| ()).await?);
                 }
-                None => sleep(POLL_INTERVAL).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         };
         self.wait_for_checkpoint(job, &started.checkpoint, timeout, |_| ()).await
@@ -112,10 +115,14 @@ impl Coordinators {
         let missing = || Error::NotFound { what: "find job", message: format!("no job {job}") };
         let status = cluster.jobs.into_iter().find(is_job).ok_or_else(missing)?;
         // A permanent failure aborts the checkpoint, whose error then reports it.
-        let retried = status.file_failures.into_iter().find(|failure| !failure.permanent);
+        let checkpoints = status.checkpoints.unwrap_or_default();
+        let aborted = checkpoints.failed.as_ref().map(|failed| &failed.checkpoint);
+        let mut failures = status.file_failures.into_iter();
+        let retried =
+            failures.find(|failure| !failure.permanent && Some(&failure.checkpoint) != aborted);
         let problem = retried.map(|failure| failure.problem);
         let current = CheckpointProgress { shards: status.saved_shards, problem };
-        Ok((status.checkpoints.unwrap_or_default(), current))
+        Ok((checkpoints, current))
     }
 
     /// Waits for a checkpoint to finish and returns its outcome. If later checkpoints finished
@@ -168,7 +175,7 @@ impl Coordinators {
         let job = job.0;
         let schedule = schedule.into();
         let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
-        self.send_schedule("schedule checkpoints", request).await
+        self.with_extra_timeout(CLAIM_TIMEOUT).send_schedule("schedule checkpoints", request).await
     }
 
     /// Checks that the leading coordinator and the servers can all write checkpoints to `uri`.
@@ -228,6 +235,9 @@ pub fn fatal_load_failure(job: &v1::JobStatus) -> Option<&v1::FileFailure> {
 /// complete and the last failed checkpoint are known; a later complete checkpoint supersedes this
 /// one.
 fn ended(checkpoints: v1::JobCheckpoints, name: &str) -> Option<v1::EndedCheckpoint> {
+    if let Some(ended) = checkpoints.ended().find(|ended| ended.checkpoint == name) {
+        return Some(ended.clone());
+    }
     let v1::JobCheckpoints { complete, failed, .. } = checkpoints;
     // Checkpoints run one at a time, and their names sort chronologically.
     let complete = complete.filter(|complete| *complete.checkpoint >= *name);

@@ -176,6 +176,15 @@ impl Coordinators {
         Ok(call!(self, "pause the job", pause_job(request))?.changed)
     }
 
+    /// Aborts a checkpoint and has its files deleted. Returns false if it had completed or failed.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist.
+    pub async fn cancel_checkpoint(&self, job: JobId, checkpoint: &str) -> Result<bool, Error> {
+        let request = v1::CancelCheckpointRequest { job: job.0, checkpoint: checkpoint.into() };
+        Ok(call!(self, "cancel the checkpoint", cancel_checkpoint(request))?.canceled)
+    }
+
     /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
     /// session was already closed.
     ///

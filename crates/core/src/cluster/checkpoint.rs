@@ -11,6 +11,8 @@ pub struct JobRequests {
     pub checkpoint: Option<CheckpointSpec>,
     /// The checkpoint that the job was restored from, if any.
     pub restore: Option<RestoreSpec>,
+    /// Whether the job only holds a checkpoint for evaluation, and ends with its last session.
+    pub temporary: bool,
     /// Lost shards that were rolled back to a checkpoint. Only each shard's latest rollback is
     /// listed.
     pub rollbacks: Vec<Rollback>,
@@ -23,6 +25,8 @@ pub struct JobRequests {
 }
 
 impl JobRequests {
+    /// The start of the name of every temporary job.
+    pub const TEMPORARY_PREFIX: &str = "evaluate-";
     /// The number of evicted sessions to remember, so that their workers can report why they exit.
     pub const EVICTED_MAX: usize = 64;
 

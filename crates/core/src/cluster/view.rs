@@ -29,6 +29,14 @@ pub struct JobView {
 }
 
 impl JobView {
+    /// Returns the job name that a certificate must cover. For a temporary job, this is the job
+    /// whose checkpoint it holds.
+    #[must_use]
+    pub fn owner(&self) -> &str {
+        let source = self.requests.restore.as_ref().filter(|_| self.requests.temporary);
+        source.map_or(&self.spec.name, |source| &source.job)
+    }
+
     /// Returns the variable with the given id.
     #[must_use]
     pub fn variable(&self, id: VariableId) -> Option<&Variable> {

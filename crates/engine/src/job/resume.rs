@@ -81,6 +81,15 @@ fn is_lost(status: &v1::JobStatus) -> bool {
     shards.iter().filter(|route| route.lost).count() == shard_count(status) as usize
 }
 
+/// Returns true if the coordinators' recovery of a lost job is better than a restore from `uri`:
+/// its newest checkpoint is elsewhere, or its workers wait for servers that stopped cleanly.
+fn recovers_by_itself(status: &v1::JobStatus, uri: &str) -> bool {
+    let Some(checkpoints) = &status.checkpoints else { return false };
+    checkpoints.complete.as_ref().is_some_and(|newest| {
+        newest.uri != uri || checkpoints.unchanged_shards(&newest.checkpoint).next().is_some()
+    })
+}
+
 pub(super) fn version(status: &v1::JobStatus) -> u64 {
     status.view.as_ref().map_or(0, |view| view.version)
 }
@@ -106,12 +115,14 @@ pub(super) struct LoadFailure {
 ///
 /// The first worker to arrive requests the restore. The others join, including workers that were
 /// already running (see [`was_recreated`]). If the servers find a corrupt file, falls back to the
-/// previous checkpoint. A job that cannot be loaded is deleted.
+/// previous checkpoint. A job that cannot be loaded is deleted. Unless `read_only` is true, the job
+/// becomes the writer of the location.
 pub(crate) async fn restore(
     coordinators: &Coordinators,
     name: &str,
     uri: &str,
     replicas: Option<u32>,
+    read_only: bool,
 ) -> Result<(), Error> {
     loop {
         let job = wait_until_settled(coordinators, name, uri).await?;
@@ -132,6 +143,7 @@ pub(crate) async fn restore(
             job: name.into(),
             replicas: replicas.unwrap_or(0),
             replace: job.is_some(),
+            read_only,
             if_version: job.as_ref().map_or(0, version),
             ..v1::RestoreJobRequest::default()
         };
@@ -218,10 +230,11 @@ async fn wait_until_settled(
         let Some(job) = status(coordinators, name).await? else { return Ok(None) };
         // These are the shards without a live primary.
         let shards = job.view.as_ref().map_or(&[][..], |view| &view.shards);
-        if is_lost(&job) || shards.is_empty() {
+        let timed_out = started.elapsed() > SETTLE_TIMEOUT;
+        if shards.is_empty() || (is_lost(&job) && (timed_out || !recovers_by_itself(&job, uri))) {
             return Ok(Some(job));
         }
-        if started.elapsed() > SETTLE_TIMEOUT {
+        if timed_out {
             let lost: Vec<u32> =
                 { shards.iter() }.filter(|route| route.lost).map(|r| r.shard).collect();
             if lost.is_empty() {

@@ -5,6 +5,7 @@ use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::Error as ClientError;
+use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::model::spec::NAME_BYTES_MAX;
 use downpour_core::setting::Setting;
 use downpour_proto::v1;
@@ -38,7 +39,7 @@ impl Drop for TemporaryJob {
 impl JobBuilder {
     /// Loads a checkpoint of this job into a temporary job and joins that as an evaluator. The job
     /// itself is not touched and need not exist. The temporary job has one replica, and is deleted
-    /// when the last handle to it is dropped.
+    /// when the last handle to it is dropped, or by the coordinators if this process is killed.
     ///
     /// `location` is a checkpoint location (a directory or `s3://bucket/prefix`), optionally
     /// followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
@@ -51,10 +52,11 @@ impl JobBuilder {
         let cluster = self.cluster.clone();
         let coordinators = cluster.coordinators();
         let found = cluster.block_on_interruptible(locate(location, &self.name))?;
-        // A certificate that is limited to the source job also covers a name of this form.
-        let mut name = format!("evaluate-{}.{}", coordinators.request_id(), found.job);
+        let prefix = JobRequests::TEMPORARY_PREFIX;
+        let mut name = format!("{prefix}{}.{}", coordinators.request_id(), found.job);
         name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
-        let request = v1::RestoreJobRequest { name: name.clone(), replicas: 1, ..found };
+        let request =
+            v1::RestoreJobRequest { name: name.clone(), replicas: 1, temporary: true, ..found };
         cluster.block_on_interruptible(cluster.wait_for_servers(1))?;
         // The request is not interrupted, because the job could then appear after its deletion.
         let mut temporary = TemporaryJob {
@@ -63,6 +65,9 @@ impl JobBuilder {
             checkpoint: String::new(),
         };
         temporary.checkpoint = cluster.block_on(coordinators.restore_job(&request))??.checkpoint;
+        // The session keeps the job alive, however long its shards take to load.
+        let builder = JobBuilder { session: self.session, ..cluster.job(&name) };
+        let job = builder.existing().evaluator().open()?;
         let loaded = resume::wait_until_loaded(coordinators, &name);
         if let Some(failure) = cluster.block_on_interruptible(loaded)? {
             let checkpoint = &temporary.checkpoint;
@@ -72,8 +77,6 @@ impl JobBuilder {
                 false => format!("cannot load checkpoint {checkpoint}: {problem}"),
             }));
         }
-        let builder = JobBuilder { session: self.session, ..cluster.job(&name) };
-        let job = builder.existing().evaluator().open()?;
         job.inner.temporary.get_or_init(|| temporary);
         Ok(job)
     }

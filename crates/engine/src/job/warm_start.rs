@@ -127,8 +127,10 @@ impl JobBuilder {
         if !self.start_over {
             let status = self.cluster.block_on_interruptible(async {
                 if let Some(checkpoints) = &self.checkpoints {
-                    resume::restore(coordinators, &self.name, &checkpoints.to, self.replicas)
-                        .await?;
+                    // A warm start that is refused must not take the location from its writer.
+                    let read_only = true;
+                    let to = &checkpoints.to;
+                    resume::restore(coordinators, &self.name, to, self.replicas, read_only).await?;
                 }
                 resume::status(coordinators, &self.name).await
             })?;

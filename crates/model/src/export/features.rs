@@ -52,6 +52,9 @@ pub enum ColumnKind {
 pub struct Features {
     /// The job that trained the model.
     pub job: String,
+    /// The ID of that job's life, which changes when the job starts fresh.
+    #[serde(default)]
+    pub life: String,
     /// The name of the exported checkpoint.
     pub checkpoint: String,
     /// When that checkpoint was taken, in milliseconds since the Unix epoch.

@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_model::export::{Export, FEATURES_FILE};
-use tempfile::TempDir;
 
-use crate::{Error, Result};
+use crate::{Error, Result, Scratch};
 
 enum Place {
     Directory(PathBuf),
@@ -54,7 +53,7 @@ impl<R: io::Read, F: Fn(u64)> io::Read for Counted<R, F> {
 /// Where an export goes. Files are written to a hidden directory, which is removed on drop.
 pub struct Destination {
     place: Place,
-    staging: TempDir,
+    staging: Scratch,
     /// Called with the bytes uploaded to a bucket so far, and their total.
     progress: Arc<dyn Fn(u64, u64) + Send + Sync>,
 }
@@ -66,6 +65,9 @@ impl Destination {
     /// Fails if `path` is in use or cannot be written.
     pub async fn new(path: &str) -> Result<Self> {
         let place = Place::parse(path)?;
+        if let Place::Directory(directory) = &place {
+            Scratch::sweep(directory);
+        }
         let (is_empty, parent) = match &place {
             Place::Bucket(store) => {
                 let store = Store::connect(store.uri(), Access::Write).await?;
@@ -85,7 +87,7 @@ impl Destination {
         if !is_empty {
             return Err(Error::model(path, "the directory is not empty; choose a new one"));
         }
-        let staging = TempDir::with_prefix_in(".downpour-export-", &parent).map_err(|error| {
+        let staging = Scratch::new(&parent).map_err(|error| {
             let problem = format!("{}; choose a writable directory", error.kind());
             Error::io(&parent)(io::Error::new(error.kind(), problem))
         })?;

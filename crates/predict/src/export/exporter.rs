@@ -7,10 +7,9 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_mlflow::{Origin, Registered, Registry};
 use serde::Serialize;
-use tempfile::TempDir;
 
 use super::{BYTES, Destination, Options, Summary, write};
-use crate::{Error, Predictor, Result};
+use crate::{Error, Predictor, Result, Scratch};
 
 /// Exports a checkpoint to a destination that is known to be usable. Dropping it removes the files
 /// that have not been published.
@@ -20,7 +19,7 @@ pub struct Exporter {
     registry: Option<Registry>,
     options: Options,
     /// Holds an export that is only registered.
-    _scratch: Option<TempDir>,
+    _scratch: Option<Scratch>,
 }
 
 /// A finished export.
@@ -53,8 +52,9 @@ impl Exporter {
         let (path, scratch) = match to {
             Some(to) => (to.to_owned(), None),
             None => {
-                let scratch = TempDir::new().map_err(Error::io(std::env::temp_dir()))?;
-                (scratch.path().display().to_string(), Some(scratch))
+                let parent = std::env::temp_dir();
+                let scratch = Scratch::new(&parent).map_err(Error::io(&parent))?;
+                (scratch.path().join("model").display().to_string(), Some(scratch))
             }
         };
         let destination = Destination::new(&path).await?;

@@ -9,10 +9,11 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
 use serde::Serialize;
 
-use crate::cli::Exit;
+use crate::cli::{Exit, TargetArgs};
 use crate::output::{Format, Row, bytes, count};
 use crate::progress::Progress;
 
+mod cancel;
 mod create;
 mod delete;
 mod describe;
@@ -25,6 +26,9 @@ mod verify;
 pub(crate) enum Command {
     /// Create a checkpoint of a running job
     Create(create::Args),
+    /// Cancel a job's checkpoint that is in progress
+    #[command(after_help = cancel::HELP)]
+    Cancel(TargetArgs),
     /// Configure periodic checkpoints for a job
     Schedule(schedule::Args),
     /// List the checkpoints in a directory or bucket
@@ -43,6 +47,7 @@ impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
         match self {
             Self::Create(args) => create::run(args, format).await,
+            Self::Cancel(args) => cancel::run(args, format).await,
             Self::Schedule(args) => schedule::run(args, format).await,
             Self::List(args) => list::run(args, format).await,
             Self::Describe(args) => describe::run(args, format).await,
@@ -62,8 +67,8 @@ struct CheckpointSelector {
     from: Location,
     /// Name of the job that the checkpoint belongs to
     job: String,
-    /// Checkpoint name, or `best` for the one with the best validation score [default: the latest
-    /// complete checkpoint]
+    /// Checkpoint name, or `best` for the one with the best validation score [default: the one
+    /// that was last saved or restored]
     #[arg(long, value_name = "NAME")]
     checkpoint: Option<String>,
 }
@@ -133,6 +138,10 @@ struct Summary {
     /// Whether the checkpoint has the best validation score. Set only in listings, because a later
     /// checkpoint records it.
     best: bool,
+    /// Whether a resume gets this checkpoint. Set only in listings.
+    current: bool,
+    /// The ID of the job's life, which changes when the job starts fresh.
+    life: String,
     /// The reason the checkpoint is unusable, if any.
     problem: Option<String>,
 }
@@ -148,6 +157,8 @@ impl Summary {
             bytes: manifest.bytes(),
             chain: manifest.chain.iter().map(ToString::to_string).collect(),
             best: false,
+            current: false,
+            life: manifest.life.clone(),
             problem: None,
         }
     }
@@ -155,13 +166,14 @@ impl Summary {
 
 impl Row for Summary {
     const TITLES: &'static [&'static str] =
-        &["JOB", "CHECKPOINT", "KIND", ">SHARDS", ">ROWS", ">SIZE", "PROBLEM"];
+        &["JOB", "CHECKPOINT", "KIND", ">SHARDS", ">ROWS", ">SIZE", "LIFE", "PROBLEM"];
 
     fn cells(&self) -> Vec<String> {
         let kind = match self.chain.last() {
             Some(base) => format!("incremental on {base}"),
             None => "full".into(),
         };
+        let kind = if self.current { format!("{kind} (current)") } else { kind };
         vec![
             self.job.clone(),
             self.checkpoint.clone(),
@@ -169,6 +181,7 @@ impl Row for Summary {
             self.shards.to_string(),
             count(self.rows),
             bytes(self.bytes),
+            self.life.chars().take(8).collect(),
             self.problem.clone().unwrap_or_default(),
         ]
     }

@@ -124,6 +124,7 @@ impl Coordinator for Service {
         let request = request.into_inner();
         let server = self.0.register(&request.name, &request.address);
         Ok(Response::new(v1::RegisterServerResponse {
+            cluster: 1,
             server: Some(server),
             heartbeat_ms: 20,
             isolation_ms: 0,
@@ -217,6 +218,13 @@ impl Coordinator for Service {
         &self,
         _: Request<v1::CreateCheckpointRequest>,
     ) -> Result<Response<v1::CreateCheckpointResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
+    async fn report_stopped(
+        &self,
+        _: Request<v1::ReportStoppedRequest>,
+    ) -> Result<Response<v1::ReportStoppedResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 

@@ -218,6 +218,8 @@ pub async fn checkpoint(
     }
     let job = JobSpec { name: JOB.into(), shards: SHARDS, replicas: 2, min_in_sync: 1, seed: 7 };
     let manifest = Manifest {
+        life: String::new(),
+        writer_epoch: 0,
         checkpoint: name,
         created_ms: number,
         job,

@@ -248,6 +248,13 @@ impl Coordinator for Member {
         respond(CreateCheckpointResponse { checkpoint: CHECKPOINT.into(), chain: 0 })
     }
 
+    async fn report_stopped(
+        &self,
+        _: Request<ReportStoppedRequest>,
+    ) -> RpcResult<ReportStoppedResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn report_saved(&self, _: Request<ReportSavedRequest>) -> RpcResult<ReportSavedResponse> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

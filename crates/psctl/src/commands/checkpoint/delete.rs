@@ -15,7 +15,9 @@ Examples:
   psctl checkpoint delete s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe --yes
   psctl checkpoint delete s3://models/ctr ctr --keep 3 --yes
 
-A checkpoint cannot be deleted while an incremental checkpoint depends on it.")]
+A checkpoint cannot be deleted while an incremental checkpoint depends on it.
+
+Unlike a job's own retention, --keep also deletes the checkpoints from before a fresh start. It never deletes the current one.")]
 pub(crate) struct Args {
     /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
     /// environment variables)

@@ -74,7 +74,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         },
         optimizer_slots: variable.spec.optimizer.slots().iter().map(|slot| slot.name).collect(),
     });
-    let files = manifest.files.iter().zip(0..).map(|(file, shard)| File {
+    let files = manifest.files.iter().zip(0..).filter(|(file, _)| file.has_file());
+    let files = files.map(|(file, shard)| File {
         shard,
         object: file.object(ShardId(shard)),
         lsn: file.lsn.to_string(),

@@ -11,9 +11,11 @@ use crate::output::{self, Format};
 #[command(after_help = "\
 Examples:
   psctl checkpoint list /var/lib/downpour/checkpoints
-  psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[-1].checkpoint'
+  psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[] | select(.current).checkpoint'
 
-This command reads only manifests. Use `psctl checkpoint verify` to find missing or damaged files.")]
+A resume gets the checkpoint that is marked as current: the one that was last saved or restored. A fresh start begins a new life.
+
+This command reads no shard files. Use `psctl checkpoint verify` to find missing or damaged files.")]
 pub(crate) struct Args {
     /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
     /// environment variables)
@@ -33,11 +35,16 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     for job in jobs {
         let listed = catalog.list(&job).await?;
-        let latest = listed.iter().rev().find_map(|(_, manifest)| manifest.as_ref().ok());
-        let best = latest.and_then(Manifest::best);
+        // A location without a usable checkpoint is listed all the same.
+        let latest = catalog.latest(&job).await.ok().map(|latest| latest.manifest);
+        let best = latest.as_ref().and_then(Manifest::best);
         for (name, manifest) in listed {
             rows.push(match manifest {
-                Ok(manifest) => Summary { best: best == Some(name), ..Summary::of(&manifest) },
+                Ok(manifest) => Summary {
+                    current: latest.as_ref().is_some_and(|latest| latest.checkpoint == name),
+                    best: best == Some(name),
+                    ..Summary::of(&manifest)
+                },
                 Err(error) => Summary {
                     job: job.clone(),
                     checkpoint: name.to_string(),
@@ -47,6 +54,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                     bytes: 0,
                     chain: Vec::new(),
                     best: false,
+                    current: false,
+                    life: String::new(),
                     problem: Some(error.to_string()),
                 },
             });

@@ -27,6 +27,8 @@ Examples:
 
 The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a directory must be shared by all servers.
 
+A restore under the original name is recorded in the location: resumes and following model servers get this checkpoint, and any other cluster stops saving the job there. Use --as to leave the location alone.
+
 If the restore fails or is interrupted, the partly restored job is deleted.
 
 With --replace, clients must reopen the job, and the job keeps its checkpoint schedule. That schedule may delete the checkpoint while it is being read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
@@ -170,12 +172,10 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         uri: args.selector.from.uri().into(),
         job: args.selector.job.clone(),
         checkpoint,
-        older_than: String::new(),
         name: args.name.clone().unwrap_or_default(),
         replace: replaced.is_some(),
         replicas: args.replicas.unwrap_or(0),
-        if_version: 0,
-        keep_task_queue: false,
+        ..v1::RestoreJobRequest::default()
     };
     // A signal takes effect after the request, because the job could otherwise appear later.
     let mut signals = Signals::new()?;
@@ -225,6 +225,14 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             }
         }
     };
+    let location = job.checkpoints.as_ref().and_then(|all| all.location(&request.uri));
+    if *job_name == request.job && location.is_none_or(|location| location.writer_epoch == 0) {
+        print_status!(
+            "warning: the coordinators cannot write to {}, so resumes and model servers there do \
+             not know of this restore",
+            args.selector.from
+        );
+    }
     let schedule = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.schedule.as_ref());
     if schedule.is_none_or(|schedule| !schedule.is_enabled()) {
         print_status!("the job has no checkpoint schedule; see `psctl checkpoint schedule --help`");

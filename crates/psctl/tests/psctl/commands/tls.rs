@@ -187,6 +187,15 @@ async fn limited_worker_reaches_only_its_own_jobs() {
                 checked.push($call);
             )*};
         }
+        for by_operator in [None, Some(false), Some(true)] {
+            let schedule = by_operator
+                .map(|by_operator| v1::CheckpointSchedule { by_operator, ..Default::default() });
+            let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
+            let result =
+                secured.call::<()>("ads", "Coordinator/ScheduleCheckpoints", request).await;
+            // Only an operator may set or clear the schedule that overrides the workers'.
+            assert_eq!(is_denied(&result), refused || by_operator != Some(false), "{result:?}");
+        }
         let pull = v1::PullRequest { job, ..Default::default() };
         assert_eq!(is_denied(&secured.frame("ads", Kind::Pull, &pull).await), refused);
         let push = v1::PushRequest { job, ..Default::default() };
@@ -209,7 +218,6 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Coordinator/DefineTaskQueue" DefineTaskQueueRequest
             "Coordinator/AdvanceTaskQueue" AdvanceTaskQueueRequest
             "Coordinator/CreateCheckpoint" CreateCheckpointRequest
-            "Coordinator/ScheduleCheckpoints" ScheduleCheckpointsRequest
             "Coordinator/DeleteJob" DeleteJobRequest
         }
     }
@@ -227,7 +235,12 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             secured.call(name, "Coordinator/GetCluster", ()).await.unwrap();
         assert_eq!(cluster.jobs.len(), jobs, "{name}");
     }
-    checked.extend(["Coordinator/RestoreJob", "Coordinator/GetCluster"]);
+    assert!(is_denied(&secured.create_job("ads", "evaluate-1.ads-1").await));
+    checked.extend([
+        "Coordinator/ScheduleCheckpoints",
+        "Coordinator/RestoreJob",
+        "Coordinator/GetCluster",
+    ]);
     for (call, _) in PERMISSIONS.iter().filter(|(_, roles)| roles.contains(&Role::Worker)) {
         assert!(checked.contains(call), "{call} is not checked with a limited certificate");
     }

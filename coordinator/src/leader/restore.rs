@@ -1,0 +1,148 @@
+//! Finds and checks the checkpoint that a job is restored from (docs/internals/protocol.md 8.4).
+
+use downpour_checkpoint::Error as StoreError;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::name::{CheckpointName, MANIFEST};
+use downpour_checkpoint::store::{Access, Store};
+use downpour_core::model::spec::JobSpec;
+use downpour_proto::v1;
+use parking_lot::Mutex;
+
+use crate::leader::checkpointer::{Failure, newest_in_location};
+use crate::leader::liveness::Liveness;
+use crate::leader::store_checks::ask_servers;
+use crate::raft::{Error as RaftError, Handle};
+use crate::state::Rejection;
+use crate::state::checkpoints::epoch_after;
+use crate::state::command::deleting::CheckpointList;
+use crate::state::command::{Body, RestoreJob};
+
+/// Builds the command that restores a job from a checkpoint.
+///
+/// Reads the manifests and checks that the files exist; servers verify their contents. The
+/// checkpoint is pinned first, so it either still exists when the command is applied or the command
+/// is rejected.
+///
+/// # Errors
+/// Fails if the checkpoint or one of its bases is missing, or a server cannot read it.
+pub async fn command(
+    handle: &Handle,
+    liveness: &Mutex<Liveness>,
+    request: v1::RestoreJobRequest,
+) -> Result<(RestoreJob, CheckpointName), Failure> {
+    let v1::RestoreJobRequest {
+        uri,
+        job,
+        checkpoint,
+        older_than,
+        name,
+        replace,
+        replicas,
+        if_version,
+        keep_task_queue,
+        temporary,
+        read_only,
+    } = request;
+    let named =
+        |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
+    if !checkpoint.is_empty() && !older_than.is_empty() {
+        return Err(Failure::Invalid("older_than: cannot be combined with checkpoint".into()));
+    }
+    let damaged = if older_than.is_empty() { None } else { Some(named(older_than)?) };
+    // A caller that gets "not found" may start from scratch, so report a different error if a known
+    // checkpoint's store is missing.
+    let none = |error| match (error, newest_in_location(&handle.cluster(), &uri, &job)) {
+        (gone @ StoreError::Missing(_), Some(known)) => Failure::Incomplete(known, gone),
+        (error, _) => error.into(),
+    };
+    let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
+    let newest = checkpoint.is_empty();
+    let checkpoint = if newest {
+        let latest = catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest;
+        if name.is_empty()
+            && !read_only
+            && let Some(claim) = catalog.newest_claim(&job).await?
+            && claim.started_fresh
+            && claim.life != latest.life
+        {
+            let missing = format!("checkpoint of job {job:?} in {uri} since its fresh start");
+            return Err(none(StoreError::Missing(missing)));
+        }
+        latest.checkpoint
+    } else {
+        named(checkpoint)?
+    };
+    handle.propose(Body::Pin(CheckpointList::of(&uri, &job, [&checkpoint]))).await?;
+    let manifest = match catalog.manifest(&job, &checkpoint).await {
+        Err(StoreError::Missing(gone)) if newest => {
+            let problem = format!("{gone} was deleted during the restore");
+            return Err(RaftError::Rejected(Rejection::RetryLater(problem)).into());
+        }
+        manifest => manifest?,
+    };
+    // Verify the files before any job is replaced.
+    let complete = async {
+        catalog.check_files(&manifest).await?;
+        catalog.chain(manifest).await
+    };
+    let chain = match complete.await {
+        Err(gone @ StoreError::Missing(_)) => return Err(Failure::Incomplete(checkpoint, gone)),
+        chain => chain?,
+    };
+    let Some(manifest) = chain.last() else {
+        return Err(Failure::Invalid("chain: is empty".into()));
+    };
+    let object = catalog.object(&job, &checkpoint, MANIFEST)?;
+    let check = v1::StoreCheck { uri: uri.clone(), object, ..v1::StoreCheck::default() };
+    ask_servers(handle, liveness, check).await?;
+    let mut spec = JobSpec { ..manifest.job.clone() };
+    if !name.is_empty() {
+        spec.name = name;
+    }
+    if replicas > 0 {
+        spec.replicas = replicas;
+        spec.min_in_sync = spec.min_in_sync.min(replicas);
+    }
+    let mut variables = manifest.variables.clone();
+    let mut consistency = manifest.consistency.clone();
+    let task_queue = if keep_task_queue {
+        let cluster = handle.read().await?;
+        let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
+        if let Some(view) = replaced.map(|job| &job.view) {
+            // Returning to the best weights must not undo later changes of the settings.
+            for (saved, now) in variables.iter_mut().zip(&view.variables) {
+                if saved.is_same_variable(now) && saved.history.revision < now.history.revision {
+                    saved.clone_from(now);
+                }
+            }
+            if view.variables.len() == variables.len() {
+                consistency = view.consistency.clone();
+            }
+        }
+        let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
+        task_queue.map(|task_queue| task_queue.with_best_restored())
+    } else {
+        manifest.task_queue.clone()
+    };
+    let checkpoint_spec = v1::RestoreSpec {
+        uri,
+        job,
+        checkpoint: manifest.checkpoint.to_string(),
+        epoch: epoch_after(manifest).0,
+    };
+    let command = RestoreJob {
+        spec: Some((&spec).into()),
+        variables: variables.iter().map(Into::into).collect(),
+        initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
+        labels: manifest.labels.clone(),
+        high_water: manifest.sessions.high_water,
+        request: Some(checkpoint_spec),
+        replace,
+        if_version,
+        task_queue: task_queue.as_ref().map(Into::into),
+        consistency: Some((&consistency).into()),
+        life: manifest.life.clone(),
+        temporary,
+    };
+    Ok((command, manifest.checkpoint.clone()))
+}

@@ -1,0 +1,100 @@
+//! The checkpoints that lead to the current model of a location (docs/internals/protocol.md 8.12).
+
+use downpour_core::sim_bugs::{Bug, planted};
+
+use crate::Error;
+use crate::catalog::Catalog;
+use crate::claim::Claim;
+use crate::manifest::Manifest;
+use crate::name::CheckpointName;
+
+/// Yields the current model of a location and then its ancestors, newest first.
+///
+/// It leaves out the checkpoints that a restore has abandoned, those that a replaced writer
+/// completed late, and those of earlier lives.
+#[derive(Debug)]
+pub struct History<'a> {
+    catalog: &'a Catalog,
+    job: &'a str,
+    /// The names that are still to be visited, oldest first.
+    names: Vec<CheckpointName>,
+    /// The claim of the epoch that is being visited. Checkpoints that were copied here have none.
+    claim: Option<Claim>,
+    end: Option<CheckpointName>,
+    has_yielded: bool,
+}
+
+impl<'a> History<'a> {
+    /// Starts at the last save or restore of the epoch of `claim`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be listed.
+    pub async fn new(
+        catalog: &'a Catalog,
+        job: &'a str,
+        claim: Option<Claim>,
+    ) -> Result<Self, Error> {
+        let names = catalog.names(job).await?;
+        let claim = claim.filter(|_| !planted(Bug::NewestNameWins));
+        Ok(History { catalog, job, names, claim, end: None, has_yielded: false })
+    }
+
+    /// Ends the history before the checkpoint `known`, unless a restore has abandoned it.
+    #[must_use]
+    pub fn since(self, known: Option<CheckpointName>) -> Self {
+        History { end: known, ..self }
+    }
+
+    /// Returns the next checkpoint, with an error in place of a damaged manifest.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or a claim is damaged.
+    pub async fn next(
+        &mut self,
+    ) -> Result<Option<(CheckpointName, Result<Manifest, Error>)>, Error> {
+        while let Some(name) = self.names.last().cloned() {
+            if let Some(claim) = self.claim.take_if(|claim| claim.starts_after(&name)) {
+                self.go_to_parent(&claim).await?;
+                continue;
+            }
+            if self.end.as_ref().is_some_and(|end| name <= *end) {
+                break;
+            }
+            self.names.pop();
+            let epoch = self.claim.as_ref().map(|claim| claim.epoch);
+            match self.catalog.manifest(self.job, &name).await {
+                // The checkpoint is still being written, or was deleted.
+                Err(Error::Missing(_)) => {}
+                Err(error) if !error.is_damage() => return Err(error),
+                Ok(manifest) if epoch.is_some_and(|epoch| manifest.writer_epoch != epoch) => {}
+                manifest => {
+                    self.has_yielded = true;
+                    return Ok(Some((name, manifest)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn go_to_parent(&mut self, claim: &Claim) -> Result<(), Error> {
+        // Another model is no substitute for a damaged checkpoint.
+        let parent = claim.parent.as_ref();
+        let Some(parent) = parent.filter(|parent| parent.life == claim.life || !self.has_yielded)
+        else {
+            self.names.clear();
+            return Ok(());
+        };
+        let checkpoint = parent.checkpoint.as_str();
+        self.names.retain(|name| name.as_str() <= checkpoint);
+        self.end.take_if(|end| end.as_str() > checkpoint && claim.starts_after(end));
+        if parent.epoch < claim.epoch {
+            // The epoch of a checkpoint that was copied here belongs to another location.
+            let wrote_parent = |earlier: &Claim| {
+                let name = CheckpointName::new(checkpoint);
+                earlier.life == parent.life && name.is_ok_and(|name| !earlier.starts_after(&name))
+            };
+            self.claim = self.catalog.claim(self.job, parent.epoch).await?.filter(wrote_parent);
+        }
+        Ok(())
+    }
+}

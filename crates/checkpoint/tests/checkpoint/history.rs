@@ -1,0 +1,100 @@
+//! Tests of claims, and of the current model that follows from them.
+
+use downpour_checkpoint::Error;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::claim::{Claim, Takeover, Writer};
+use downpour_checkpoint::history::History;
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::name::{CheckpointName, MANIFEST};
+use tempfile::TempDir;
+
+use crate::support::{JOB, checkpoint, store_in};
+
+const WRITER: Writer = Writer { cluster: 1, job: 1 };
+
+struct Location {
+    directory: TempDir,
+    catalog: Catalog,
+}
+
+fn name(number: u64) -> CheckpointName {
+    CheckpointName::at(number, 0)
+}
+
+impl Location {
+    fn new() -> Self {
+        let directory = TempDir::new().unwrap();
+        Self { catalog: Catalog::new(store_in(directory.path())), directory }
+    }
+
+    async fn claim(&self, life: &str, takeover: Takeover) -> Claim {
+        let previous = self.catalog.newest_claim(JOB).await.unwrap();
+        self.catalog.take_over(JOB, previous.as_ref(), (WRITER, life), &takeover).await.unwrap()
+    }
+
+    async fn save(&self, claim: &Claim, numbers: &[u64]) {
+        for &number in numbers {
+            let saved = checkpoint(&self.catalog, number, &[], 1).await;
+            let saved = Manifest { life: claim.life.clone(), writer_epoch: claim.epoch, ..saved };
+            self.overwrite(number, &saved.to_json());
+        }
+    }
+
+    fn overwrite(&self, number: u64, manifest: &[u8]) {
+        let object = self.catalog.object(JOB, &name(number), MANIFEST).unwrap();
+        std::fs::write(self.directory.path().join(object), manifest).unwrap();
+    }
+
+    async fn history(&self, known: Option<u64>) -> Vec<u64> {
+        let claim = self.catalog.newest_claim(JOB).await.unwrap();
+        let history = History::new(&self.catalog, JOB, claim).await.unwrap();
+        let mut history = history.since(known.map(name));
+        let mut numbers = Vec::new();
+        while let Some((name, _)) = history.next().await.unwrap() {
+            numbers.extend(name.unix_ms());
+        }
+        numbers
+    }
+}
+
+#[tokio::test]
+async fn only_one_of_two_writers_gets_an_epoch() {
+    let location = Location::new();
+    let first = location.claim("a", Takeover::FreshStart).await;
+    let second = location.catalog.take_over(JOB, None, (WRITER, "b"), &Takeover::Save).await;
+    assert!(matches!(second, Err(Error::Exists(_))), "{second:?}");
+    assert_eq!(location.catalog.newest_claim(JOB).await.unwrap(), Some(first));
+}
+
+#[tokio::test]
+async fn history_skips_abandoned_and_late_checkpoints() {
+    let location = Location::new();
+    let old = location.claim("a", Takeover::FreshStart).await;
+    location.save(&old, &[1, 2, 3]).await;
+    let new = location.claim("a", Takeover::Restore(name(2))).await;
+    assert_eq!(new.names_from_ms, 4);
+    location.save(&old, &[9]).await;
+    assert_eq!(location.history(None).await, [2, 1]);
+    assert_eq!(location.history(Some(3)).await, [2, 1], "a follower goes back");
+    assert!(location.history(Some(2)).await.is_empty());
+    let pruned = location.catalog.prune(JOB, 1, &[]).await.unwrap();
+    assert!(pruned.kept.contains(&name(2)));
+    location.save(&new, &[4]).await;
+    assert_eq!(location.history(None).await, [4, 2]);
+}
+
+#[tokio::test]
+async fn earlier_life_is_kept_but_is_no_fallback() {
+    let location = Location::new();
+    let old = location.claim("a", Takeover::FreshStart).await;
+    location.save(&old, &[1, 2]).await;
+    let new = location.claim("b", Takeover::FreshStart).await;
+    assert_eq!(location.history(None).await, [2, 1], "a warm start may still read them");
+    location.save(&new, &[3, 4]).await;
+    let plan = location.catalog.plan_retention(JOB, 1, &[], Some(&name(4))).await.unwrap();
+    assert_eq!(plan.kept, [1, 2, 4].map(name));
+    location.overwrite(3, b"{}");
+    location.overwrite(4, b"{}");
+    let error = location.catalog.latest(JOB).await.unwrap_err();
+    assert!(error.to_string().contains("all are damaged"), "{error}");
+}

@@ -1,0 +1,233 @@
+//! Gets a job into a checkpoint before this server stops, in any location that works
+//! (docs/internals/protocol.md 8.9).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use downpour_checkpoint::store::Location;
+use downpour_core::id::JobId;
+use downpour_proto::transport::threads;
+use downpour_proto::v1;
+use downpour_proto::v1::operator_client::OperatorClient;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+use crate::host::membership::request_id;
+use crate::host::server_state::ServerState;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Generous, because the leader opens the checkpoint store before it answers.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A new cluster resumes from the job's own location, so one failure is no reason to leave it.
+const FAILURES_PER_LOCATION: u32 = 2;
+
+/// Saves a job whose replicas on this server are frozen. Retries until the deadline, because
+/// another checkpoint or an election may be in progress.
+pub(crate) async fn save(
+    server: &ServerState,
+    job: JobId,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
+    info!(job = name, "saving the last replicas of a job before stopping");
+    let mut saving = FinalSave {
+        server,
+        job,
+        name: name.clone(),
+        halftime: deadline - deadline.saturating_duration_since(Instant::now()) / 2,
+        at_freeze: None,
+        locations: Vec::new(),
+        failures: BTreeMap::new(),
+        last_failed: String::new(),
+    };
+    let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
+    while let Ok(step) = timeout_at(deadline, saving.step()).await {
+        match step {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => cause = error,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(cause.context(format!(
+        "stopped with the last replicas of job {name:?} unsaved, so their updates since the last \
+         checkpoint are lost"
+    )))
+}
+
+struct FinalSave<'a> {
+    server: &'a ServerState,
+    job: JobId,
+    name: String,
+    /// When a checkpoint from before the freeze has to make way.
+    halftime: Instant,
+    /// The job's checkpoints when the coordinators learned of the freeze.
+    at_freeze: Option<v1::JobCheckpoints>,
+    /// The locations to try, the preferred one first.
+    locations: Vec<String>,
+    failures: BTreeMap<String, u32>,
+    /// The newest failed checkpoint that `failures` includes.
+    last_failed: String,
+}
+
+impl FinalSave<'_> {
+    /// Looks at the job once, and starts or cancels a checkpoint. Returns true when the server may
+    /// exit. Any checkpoint that started after the freeze will do, whichever process requested it.
+    async fn step(&mut self) -> anyhow::Result<bool> {
+        if self.at_freeze.is_none() {
+            self.report_stopped().await?;
+        }
+        let Some(status) = self.status().await? else { return Ok(true) };
+        let now = status.checkpoints.unwrap_or_default();
+        let Some(at_freeze) = &self.at_freeze else {
+            self.locations = locations(&now, &self.server.process.config.save_to).await;
+            self.last_failed = now.failed.clone().unwrap_or_default().checkpoint;
+            self.at_freeze = Some(now);
+            // Servers that stop together share a checkpoint if they all freeze before it starts.
+            return Ok(false);
+        };
+        let is_later = |name: &str| {
+            open_spec(at_freeze).is_none_or(|open| open.checkpoint != name)
+                && at_freeze.complete.as_ref().is_none_or(|old| *old.checkpoint < *name)
+        };
+        if let Some(complete) = now.complete.as_ref().filter(|ended| is_later(&ended.checkpoint)) {
+            self.log_saved(complete);
+            return Ok(true);
+        }
+        self.locations.retain(|uri| now.location(uri).is_none_or(|known| !known.taken_over));
+        if self.locations.is_empty() {
+            warn!(
+                job = self.name,
+                "discarding the last replicas of a job that has no checkpoint location; start \
+                 servers with --save-to to keep such jobs"
+            );
+            return Ok(true);
+        }
+        if let Some(failed) = now.failed.as_ref().filter(|new| new.checkpoint > self.last_failed) {
+            self.last_failed.clone_from(&failed.checkpoint);
+            *self.failures.entry(failed.uri.clone()).or_default() += 1;
+            return Err(anyhow!("checkpoint {} failed: {}", failed.checkpoint, failed.error));
+        }
+        let Some(open) = open_spec(&now) else { return self.start().await.map(|()| false) };
+        let mut failures = status.file_failures.iter();
+        let failure = failures.find(|failure| failure.checkpoint == open.checkpoint);
+        let has_alternative = self.locations.iter().any(|uri| *uri != open.uri);
+        // A worker whose push is deferred never reaches a barrier.
+        if (failure.is_some() && has_alternative)
+            || open.barrier() == v1::CheckpointBarrier::Pending
+            || (!is_later(&open.checkpoint) && Instant::now() > self.halftime)
+        {
+            self.cancel(&open.checkpoint).await?;
+        }
+        failure.map_or(Ok(false), |failure| Err(anyhow!("{}", failure.problem)))
+    }
+
+    fn log_saved(&self, v1::EndedCheckpoint { uri, checkpoint, .. }: &v1::EndedCheckpoint) {
+        info!(job = self.name, checkpoint, uri, "saved the last replicas");
+        if let Some(own) = self.locations.first().filter(|own| *own != uri) {
+            warn!(job = self.name, "{own} is out of date; resume a new cluster from {uri}");
+        }
+    }
+
+    async fn report_stopped(&self) -> anyhow::Result<()> {
+        let replicas = self.server.all();
+        let frozen = replicas.iter().filter(|replica| {
+            replica.key.job == self.job && replica.frozen.load(Ordering::Relaxed)
+        });
+        let request = v1::ReportStoppedRequest {
+            job: self.job.0,
+            server: Some(self.server.me.into()),
+            shards: frozen.map(|replica| replica.key.shard.0).collect(),
+        };
+        let report = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { client.report_stopped(request).await }
+        });
+        match report.await {
+            Err(status) if status.code() != Code::NotFound => {
+                Err(message(status).context("cannot reach a coordinator"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the job's committed status, or `None` if the job was deleted.
+    async fn status(&self) -> anyhow::Result<Option<v1::JobStatus>> {
+        let call = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
+            let brief_job = self.name.clone();
+            client.get_cluster(v1::GetClusterRequest { brief_job, with_sessions: false }).await
+        });
+        let cluster = call.await.map_err(message).context("cannot reach a coordinator")?;
+        let mut jobs = cluster.into_inner().jobs.into_iter();
+        Ok(jobs.find(|job| job.view.as_ref().is_some_and(|view| view.job == self.job.0)))
+    }
+
+    /// Starts a checkpoint in the first location that has failed least.
+    async fn start(&mut self) -> anyhow::Result<()> {
+        let turns = |uri: &&String| self.failures.get(*uri).unwrap_or(&0) / FAILURES_PER_LOCATION;
+        let uri = self.locations.iter().min_by_key(turns).cloned().unwrap_or_default();
+        let request = v1::CreateCheckpointRequest {
+            job: self.job.0,
+            uri: uri.clone(),
+            incremental: true,
+            request_id: request_id(),
+            barrier_timeout_ms: 0,
+        };
+        let create = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { client.create_checkpoint(request).await }
+        });
+        let Err(status) = create.await else { return Ok(()) };
+        *self.failures.entry(uri).or_default() += match status.code() {
+            // Another checkpoint or an election is in progress.
+            Code::Aborted | Code::Unavailable => 0,
+            // The store hangs, and the time does not allow a second attempt.
+            Code::DeadlineExceeded => FAILURES_PER_LOCATION,
+            _ => 1,
+        };
+        Err(message(status).context("cannot start a checkpoint"))
+    }
+
+    async fn cancel(&self, checkpoint: &str) -> anyhow::Result<()> {
+        warn!(job = self.name, checkpoint, "canceling a checkpoint that blocks the final save");
+        let coordinators = &self.server.process.coordinators;
+        let cancel = coordinators.at_leader(CALL_TIMEOUT, |connection| async move {
+            let checkpoint = checkpoint.into();
+            let request = v1::CancelCheckpointRequest { job: self.job.0, checkpoint };
+            OperatorClient::new(connection).cancel_checkpoint(request).await
+        });
+        cancel.await.map(drop).map_err(message).context("cannot cancel a checkpoint")
+    }
+}
+
+/// Returns the location of the job's schedule, its other locations, and then `save_to`.
+async fn locations(checkpoints: &v1::JobCheckpoints, save_to: &str) -> Vec<String> {
+    let mut uris = Vec::from_iter(checkpoints.schedule.iter().map(|schedule| schedule.uri.clone()));
+    for v1::CheckpointLocation { uri, .. } in &checkpoints.locations {
+        if !uris.contains(uri) && exists(uri).await {
+            uris.push(uri.clone());
+        }
+    }
+    uris.push(save_to.into());
+    uris.retain(|uri| !uri.is_empty());
+    uris
+}
+
+/// Returns false for a directory that is gone, such as the temporary one of an export.
+async fn exists(uri: &str) -> bool {
+    let Ok(location) = Location::from_uri(uri) else { return false };
+    let check = threads::blocking(move || location.directory().is_none_or(Path::is_dir));
+    !matches!(timeout(CALL_TIMEOUT / 10, check).await, Ok(Ok(false)))
+}
+
+fn open_spec(checkpoints: &v1::JobCheckpoints) -> Option<&v1::CheckpointSpec> {
+    checkpoints.open.as_ref()?.spec.as_ref()
+}
+
+fn message(status: Status) -> anyhow::Error {
+    anyhow!("{}", status.message())
+}

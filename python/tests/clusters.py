@@ -1,0 +1,230 @@
+"""Clusters and model servers whose processes a test stops, kills and restarts one by one."""
+
+import itertools
+import json
+import os
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+from support import PROGRAMS
+
+import downpour
+
+JOB = "ctr"
+KEYS = range(1, 17)
+#: An interval that never passes, so that a test decides when checkpoints are taken.
+NEVER = "1000000steps"
+
+_ports = itertools.count(10_000)
+
+
+def new_address() -> str:
+    """Returns an address that stays free while its process is down.
+
+    The host belongs to this process, and the port is below those that the kernel hands out.
+    """
+    high, middle, low = os.getpid().to_bytes(3, "big")
+    return f"127.{128 + high}.{middle}.{low}:{next(_ports)}"
+
+
+def wait_until(condition: Callable[[], Any], seconds: float = 90) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.05)
+
+
+def run_psctl(*arguments: Any, check: bool = True) -> subprocess.CompletedProcess[str]:
+    command = [PROGRAMS / "psctl", *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+    assert not (check and result.returncode), result.stderr
+    return result
+
+
+def listed(location: Any) -> list[dict[str, Any]]:
+    """Returns the complete checkpoints of a location, oldest first."""
+    return json.loads(run_psctl("checkpoint", "list", location, "-o", "json").stdout)
+
+
+def current(location: Any) -> str | None:
+    return next((entry["checkpoint"] for entry in listed(location) if entry["current"]), None)
+
+
+class Process:
+    """A program that can be started again with the same arguments."""
+
+    def __init__(self, log: Path, program: str, *arguments: Any) -> None:
+        self.log = log
+        self.command = [PROGRAMS / program, *map(str, arguments)]
+        self.start()
+
+    def start(self) -> None:
+        with self.log.open("a") as log:
+            self.child = subprocess.Popen(self.command, stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        self.child.kill()
+        self.child.wait()
+
+    def count(self, text: str) -> int:
+        """Returns how often the log has `text`."""
+        return self.log.read_text().count(text)
+
+
+class Cluster(ExitStack):
+    """One coordinator and some servers, which are killed when the cluster is closed."""
+
+    def __init__(
+        self,
+        parent: Path,
+        servers: int = 1,
+        server_flags: Iterable[str] = (),
+        coordinator_flags: Iterable[str] = (),
+    ) -> None:
+        super().__init__()
+        self.address = new_address()
+        self.directory = parent / f"cluster-{self.address.split(':')[1]}"
+        self.directory.mkdir()
+        self._server_flags = list(server_flags)
+        self._jobs: list[downpour.Job] = []
+        self.coordinator = Process(
+            self.directory / "coordinator.log",
+            "downpour-coordinator",
+            f"--listen={self.address}",
+            f"--data-dir={self.directory}/data",
+            # A shard is reloaded one lease after its server has restarted.
+            *("--raft-election-ticks=4", "--lease-ms=1200", "--failure-timeout-ms=20000"),
+            *coordinator_flags,
+        )
+        self.callback(self.coordinator.kill)
+        self.servers: list[Process] = []
+        for _ in range(servers):
+            self.add_server()
+        self.connection = self.enter_context(downpour.connect(self.address))
+        self.callback(self.leave)
+
+    def add_server(self) -> None:
+        name = f"ps-{len(self.servers)}"
+        flags = [f"--name={name}", f"--listen={new_address()}", f"--coordinators={self.address}"]
+        flags += ["--data-threads=1", *self._server_flags]
+        server = Process(self.directory / f"{name}.log", "downpour-ps", *flags)
+        self.callback(server.kill)
+        self.servers.append(server)
+        wait_until(lambda: server.count(" registered "))
+
+    def job(self, location: Any = None, **options: Any) -> downpour.Job:
+        options = {"shards": 2, "checkpoint_every": NEVER, "timeout": 90} | options
+        self._jobs.append(self.connection.job(JOB, checkpoints=location, **options))
+        return self._jobs[-1]
+
+    def leave(self) -> None:
+        """Leaves the job as an interrupted program does, without a final checkpoint."""
+        while self._jobs:
+            self._jobs.pop().__exit__(None, KeyboardInterrupt(), None)
+
+    def psctl(self, *arguments: Any, check: bool = True) -> subprocess.CompletedProcess[str]:
+        return run_psctl(*arguments, "--coordinators", self.address, check=check)
+
+    def restore(self, location: Any, name: str) -> None:
+        self.leave()
+        self.psctl("checkpoint", "restore", location, JOB, "--checkpoint", name, "--replace", "-y")
+
+    def stop(self, *servers: Process) -> None:
+        """Stops servers at the same time, and checks that they have saved their shards."""
+        for server in servers:
+            server.child.terminate()
+        for server in servers:
+            assert server.child.wait(120) == 0, server.log.read_text()[-2000:]
+
+    def restart_servers(self) -> None:
+        """Kills the servers that still run, and starts them all again."""
+        for server in self.servers:
+            server.kill()
+        expected = {server: server.count(" registered ") + 1 for server in self.servers}
+        for server in self.servers:
+            server.start()
+        wait_until(lambda: all(ps.count(" registered ") >= expected[ps] for ps in self.servers))
+
+    def start_once_on_an_empty_disk(self) -> None:
+        """Runs the coordinator without its data until every server has met it, and then with it."""
+
+        def reactions(server: Process) -> int:
+            refused = 'heartbeat failed error="the coordinator belongs to another cluster'
+            return server.count(refused) + server.count("dropping all state")
+
+        data = self.directory / "data"
+        self.coordinator.kill()
+        before = {server: reactions(server) for server in self.servers}
+        aside = data.rename(self.directory / "aside")
+        self.coordinator.start()
+        wait_until(lambda: all(reactions(server) > before[server] for server in self.servers))
+        self.coordinator.kill()
+        data.rename(self.directory / f"empty-{next(_ports)}")
+        aside.rename(data)
+        self.coordinator.start()
+
+
+class Follower(Process):
+    """A model server that follows the job in a location."""
+
+    def __init__(self, directory: Path, location: Any) -> None:
+        self.address = new_address()
+        self.admin = new_address()
+        self.scratch = directory / "scratch"
+        flags = [f"--follow={location}", f"--job={JOB}", f"--scratch-dir={self.scratch}"]
+        flags += [f"--listen={self.address}", f"--admin={self.admin}", "--poll-ms=100"]
+        super().__init__(directory / "follower.log", "downpour-serve", *flags)
+
+    def counts(self) -> list[float] | None:
+        """Returns the scores of `KEYS`, or `None` if the server is not ready."""
+        keys = {"name": "key", "datatype": "INT64", "shape": [len(KEYS)], "data": list(KEYS)}
+        body = json.dumps({"inputs": [keys]}).encode()
+        try:
+            return _post(f"{self.address}/v2/models/{JOB}/infer", body)["outputs"][0]["data"]
+        except OSError:
+            return None
+
+    def order(self, route: str) -> None:
+        _post(f"{self.admin}/{route}", None)
+
+
+def _post(url: str, body: bytes | None) -> Any:
+    request = urllib.request.Request(f"http://{url}", body, method="POST")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(request, timeout=60) as response:
+        return json.load(response)
+
+
+class Counter(torch.nn.Module):
+    """A model whose score for a key is the number of times that the key was trained."""
+
+    def __init__(self, job: downpour.Job, dim: int = 2) -> None:
+        super().__init__()
+        self.table = downpour.nn.Embedding("t", dim, init=downpour.init.Constant(0.0))
+        # A step needs a gradient even while the table is frozen.
+        self.unused = torch.nn.Parameter(torch.zeros(1))
+        self.optimizer = job.optimizer(self, sparse=downpour.optim.SGD(lr=1.0))
+
+    def forward(self, key: torch.Tensor) -> torch.Tensor:
+        return self.table(key).mean(1)
+
+    def push(self, keys: Any = KEYS, times: int = 1) -> None:
+        for _ in range(times):
+            self.optimizer.zero_grad()
+            (self.unused.sum() - self.table(torch.as_tensor(keys)).sum()).backward()
+            self.optimizer.step()
+
+
+def counts(job: downpour.Job, keys: Any = KEYS) -> list[float]:
+    return job.table("t").read(torch.as_tensor(keys))[:, 0].tolist()
+
+
+def export(job: downpour.Job, path: Path) -> str:
+    """Exports a `Counter`, which stores its network. Returns the name of the checkpoint."""
+    return job.export(path, example=(torch.arange(4),))["checkpoint"]

@@ -1,0 +1,141 @@
+"""Who owns a server's shards and a checkpoint location, and what a resume or a follower gets."""
+
+import os
+import subprocess
+import sys
+import urllib.error
+from contextlib import ExitStack
+
+import pytest
+import seaweedfs
+from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, listed, wait_until
+
+import downpour
+
+
+@pytest.fixture(params=["directory", pytest.param("bucket", marks=pytest.mark.full)])
+def location(request, tmp_path, monkeypatch):
+    if request.param == "directory":
+        yield tmp_path / "checkpoints"
+        return
+    try:
+        store = seaweedfs.SeaweedFS(tmp_path / "store")
+    except seaweedfs.NotInstalled as error:
+        pytest.skip(str(error))
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in store.environment.items():
+        monkeypatch.setenv(name, value)
+    with store:
+        yield "s3://data/checkpoints"
+
+
+def all_keys(count):
+    return [count] * len(KEYS)
+
+
+def test_servers_outlast_a_coordinator_with_an_empty_disk(tmp_path):
+    with Cluster(tmp_path, servers=2) as cluster:
+        with cluster.job(shards=1) as job:
+            Counter(job).push(times=5)
+        cluster.start_once_on_an_empty_disk()
+        assert counts(cluster.job(shards=1)) == all_keys(5)
+        # The server without a shard is free to change clusters.
+        assert sorted(ps.count("dropping all state") > 0 for ps in cluster.servers) == [False, True]
+
+
+def test_old_cluster_stops_writing_after_a_resume_elsewhere(tmp_path, location):
+    with Cluster(tmp_path) as old, Cluster(tmp_path) as new:
+        job = old.job(location, checkpoint_every="1s", keep_checkpoints=1)
+        model = Counter(job)
+        model.push(times=5)
+        job.save()
+        old.psctl("checkpoint", "schedule", JOB, "--off")
+        # Reading takes nothing from the writer.
+        new.connection.open(JOB, checkpoint=location).close()
+        job.save()
+        resumed = new.job(location)
+        Counter(resumed).push(times=2)
+        saved = resumed.save()
+        with pytest.raises(downpour.DownpourError, match="another cluster has taken over"):
+            job.save()
+        schedule = ["checkpoint", "schedule", JOB, "--to", location, "--every=1s"]
+        assert "another cluster has taken over" in old.psctl(*schedule, check=False).stderr
+        assert listed(location)[-1]["checkpoint"] == saved
+        old.connection.delete_job(JOB)
+        assert counts(old.job(location)) == all_keys(7)
+
+        # Now the other cluster has lost the location of its schedule.
+        with pytest.raises(downpour.DownpourError, match="another cluster has taken over"):
+            resumed.save()
+        with pytest.raises(downpour.EvictedError, match="taken over"):
+            wait_until(lambda: resumed.table("t").write([1], [[0.0, 0.0]]))
+        status = new.psctl("status", check=False)
+        assert "no longer saved" in status.stdout + status.stderr
+
+
+def test_follower_and_resume_get_the_chosen_model(tmp_path, location):
+    with Cluster(tmp_path) as cluster, ExitStack() as stack:
+        job = cluster.job(location)
+        model = Counter(job)
+        model.push(times=5)
+        good = export(job, tmp_path / "export")
+        model.push(times=3)
+        job.save()
+        follower = Follower(tmp_path, location)
+        stack.callback(follower.kill)
+        wait_until(lambda: follower.counts() == all_keys(8))
+        cluster.restore(location, good)
+        wait_until(lambda: follower.counts() == all_keys(5))
+        cluster.connection.delete_job(JOB)
+        job = cluster.job(location, keep_checkpoints=0)
+        assert counts(job) == all_keys(5)
+        follower.order(f"pin/{job.save()}")
+        follower.order("rollback")
+        assert follower.counts() == all_keys(5), "the rejected checkpoint is not the previous one"
+
+        # A fresh start holds even if the cluster is lost before the first checkpoint.
+        Counter(cluster.job(location, fresh=True)).push()
+        cluster.connection.delete_job(JOB)
+        job = cluster.job(location, keep_checkpoints=1)
+        Counter(job).push()
+        assert counts(job) == all_keys(1)
+        first = job.save()
+        cluster.psctl("checkpoint", "create", JOB)
+        wait_until(lambda: first not in [entry["checkpoint"] for entry in listed(location)])
+        assert good in [entry["checkpoint"] for entry in listed(location)]
+        follower.order("unpin")
+        assert follower.counts() == all_keys(5)
+        assert follower.count("has started fresh")
+        with pytest.raises(urllib.error.HTTPError, match="409"):
+            follower.order(f"pin/{job.save()}")  # The new life has stored no network.
+        follower.order(f"pin/{export(job, tmp_path / 'second')}")
+        follower.order("unpin")
+        assert follower.counts() == all_keys(1)
+        cluster.restore(location, good)
+        wait_until(lambda: follower.counts() == all_keys(5))
+
+
+def test_jobs_write_only_to_the_allowed_locations(tmp_path):
+    flags = [f"--checkpoint-locations={tmp_path}/models"]
+    with Cluster(tmp_path, coordinator_flags=flags) as cluster:
+        with pytest.raises(downpour.DownpourError, match="--checkpoint-locations"):
+            cluster.job(tmp_path / "models-2")
+        job = cluster.job(tmp_path / "models" / "ads")
+        Counter(job).push()
+        job.save()
+        with pytest.raises(downpour.DownpourError, match="--checkpoint-locations"):
+            job.save(tmp_path / "models-2")
+        assert not (tmp_path / "models-2").exists()
+
+
+def test_temporary_job_of_a_killed_process_is_deleted(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path, coordinator_flags=["--session-timeout-ms=4000"]) as cluster:
+        with cluster.job(location) as job:
+            Counter(job).push()
+        code = "job = downpour.connect(sys.argv[1]).open('ctr', checkpoint=sys.argv[2])"
+        code = f"import os, sys, downpour; {code}; os._exit(0)"
+        subprocess.run([sys.executable, "-c", code, cluster.address, location], check=True)
+        wait_until(lambda: cluster.connection.jobs() == [JOB])
+        assert cluster.coordinator.count("deleting a temporary job")

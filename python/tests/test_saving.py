@@ -1,0 +1,136 @@
+"""A job can always be saved somewhere, and a planned stop loses and repeats nothing."""
+
+import json
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from clusters import JOB, KEYS, Cluster, Counter, counts, listed, run_psctl, wait_until
+from support import write_parquet
+
+import downpour
+
+
+def test_saves_elsewhere_do_not_delay_the_schedule(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(tmp_path / "own", checkpoint_every="2s")
+        model = Counter(job)
+
+        def save_elsewhere():
+            model.push()
+            job.save(tmp_path / "other")
+            return len(listed(tmp_path / "own")) >= 2
+
+        wait_until(save_elsewhere)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_planned_restarts_train_each_sample_once(tmp_path, replicas):
+    keys = np.arange(1, 601)
+    data = write_parquet(tmp_path / "data.parquet", 200, t=keys, y=keys % 2)
+    schema = {"dim": 2, "key": [{"column": "t", "raw": True}], "label": [{"column": "y"}]}
+    with Cluster(tmp_path, servers=2) as cluster:
+        job = cluster.job(tmp_path / "checkpoints", replicas=replicas)
+        model = Counter(job)
+        for step, batch in enumerate(job.loader(data, schema, batch_size=50)):
+            model.push(batch["t"])
+            if step == 2:
+                cluster.stop(*cluster.servers)
+            elif step == 6:
+                for server in cluster.servers:
+                    cluster.stop(server)
+            if step in (2, 6):
+                cluster.restart_servers()
+        assert set(counts(job, keys)) == {1}
+
+
+def test_server_that_stops_last_saves_its_later_writes(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path, servers=2) as cluster:
+        job = cluster.job(location)
+        Counter(job).push(times=5)
+        counts(job)
+        impatient = cluster.connection.open(JOB, timeout=0.5)
+        cluster.stop(cluster.servers[0])
+
+        def is_served(key):
+            try:
+                return counts(impatient, [key])
+            except downpour.DownpourError:
+                return False
+
+        written = next(filter(is_served, KEYS))
+        job.table("t").write([written], [[6.0, 6.0]])
+        cluster.stop(cluster.servers[1])
+    run_psctl("checkpoint", "verify", location, JOB)
+    run_psctl("export", JOB, "--from", location, "--to", tmp_path / "export")
+    with Cluster(tmp_path) as cluster:
+        assert counts(cluster.job(location)) == [5 + (key == written) for key in KEYS]
+
+
+def test_final_save_falls_back_to_a_working_location(tmp_path):
+    own = tmp_path / "own"
+    with Cluster(tmp_path, server_flags=[f"--save-to={tmp_path}/rescue"]) as cluster:
+        job = cluster.job(own)
+        model = Counter(job)
+        model.push()
+        job.save()
+        model.push()
+        assert set(counts(job)) == {2}
+        cluster.leave()
+        aside = own.rename(tmp_path / "aside")
+        own.touch()
+        assert cluster.psctl("checkpoint", "create", JOB, check=False).returncode
+        status = json.loads(cluster.psctl("status", "-o", "json", check=False).stdout)
+        assert str(own) in status["jobs"][0]["unsaved"]
+        cluster.stop(*cluster.servers)
+        own.unlink()
+        aside.rename(own)
+        cluster.restart_servers()
+        assert set(counts(cluster.job(own))) == {2}
+
+
+def flip_a_bit(path):
+    content = path.read_bytes()
+    path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+
+
+@pytest.mark.parametrize("damage", [os.remove, flip_a_bit])
+def test_recovery_falls_back_and_a_checkpoint_can_be_canceled(tmp_path, damage):
+    own = tmp_path / "own"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(own)
+        model = Counter(job)
+        names = []
+        for location in (own, own, tmp_path / "other"):
+            model.push()
+            names.append(job.save(location))
+        cluster.leave()
+        shutil.rmtree(tmp_path / "other")
+        for path in (own / JOB / names[1]).glob("shard-*"):
+            damage(path)
+        cluster.servers[0].kill()
+        cluster.psctl("checkpoint", "create", JOB, "--no-wait")
+        assert "was canceled" in cluster.psctl("checkpoint", "cancel", JOB).stderr
+        assert "no checkpoint in progress" in cluster.psctl("checkpoint", "cancel", JOB).stderr
+        cluster.restart_servers()
+        job = cluster.job(own)
+        assert set(counts(job)) == {1}
+        run_psctl("checkpoint", "verify", own, JOB, "--checkpoint", job.save())
+
+
+@pytest.mark.full
+def test_restore_uses_a_server_that_joins_late(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster, cluster.job(location, shards=8) as job:
+        model = Counter(job, dim=1024)
+        for first in range(0, 56_000, 1000):
+            model.push(range(first, first + 1000))
+    flags = [f"--memory-limit={224 << 20}"]
+    with ThreadPoolExecutor(1) as pool, Cluster(tmp_path, server_flags=flags) as cluster:
+        resumed = pool.submit(cluster.job, location, shards=8)
+        wait_until(lambda: cluster.servers[0].count("the memory limit is reached"))
+        cluster.add_server()
+        assert set(counts(resumed.result(300))) == {1}
