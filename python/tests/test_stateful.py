@@ -1,0 +1,266 @@
+"""Draws sequences of user actions against real processes, with a dictionary as the oracle.
+
+After each action, the live job, a restore, an export and a follower must agree with the oracle, and
+the user's own files must be untouched. `STATEFUL_SEQUENCES` sets the length of the full run.
+"""
+
+import itertools
+import os
+import shutil
+import tempfile
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    Follower,
+    counts,
+    current,
+    export,
+    run_psctl,
+    wait_until,
+)
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
+
+import downpour
+
+LOCATIONS = ("own", "other")
+FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
+
+some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
+locations = st.sampled_from(LOCATIONS)
+
+
+@dataclass(frozen=True)
+class Model:
+    life: int
+    rows: dict[int, int]
+
+    def counts(self):
+        return [self.rows.get(key, 0) for key in KEYS]
+
+
+class Lifecycle(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.stack = ExitStack()
+        self.root = Path(self.stack.enter_context(tempfile.TemporaryDirectory()))
+        self.own = self.root / "own"
+        self.numbers = itertools.count()
+        #: The model in every checkpoint of each location, in the order of saving.
+        self.saved = {location: {} for location in LOCATIONS}
+        #: The name of the current checkpoint of each location.
+        self.current = {}
+        #: The locations whose files may have changed since they were last restored and exported.
+        self.unchecked = set()
+        self.served = None
+
+    def teardown(self):
+        self.stack.close()
+
+    @initialize(replicas=st.integers(1, 2))
+    def start(self, replicas):
+        for path in self.foreign_files():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text("mine")
+        self.replicas = replicas
+        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2))
+        self.follower = Follower(self.root, self.own)
+        self.stack.callback(self.follower.kill)
+        self.start_fresh(warm=False)
+
+    def foreign_files(self):
+        return [self.root / location / name for location in LOCATIONS for name in FOREIGN_FILES]
+
+    def join(self, **options):
+        self.cluster.leave()
+        self.job = self.cluster.job(self.own, replicas=self.replicas, keep_checkpoints=2, **options)
+        self.counter = Counter(self.job)
+        self.is_frozen = False
+
+    def model_in(self, location):
+        return self.saved[location][self.current[location]]
+
+    def record(self, location, name):
+        """Notes that the live model has become the current one of a location."""
+        assert self.saved[location].setdefault(name, self.live) == self.live
+        self.current[location] = name
+        self.unchecked.add(location)
+        self.recoverable = self.live
+        if location == "own" and (self.served is None or self.served.life == self.live.life):
+            self.served = self.live
+
+    def change(self, rows):
+        self.live = replace(self.live, rows=self.live.rows | rows)
+
+    @rule(keys=some_keys)
+    def train(self, keys):
+        self.counter.push(keys)
+        if not self.is_frozen:
+            self.change({key: self.live.rows.get(key, 0) + 1 for key in keys})
+
+    @rule(keys=some_keys, value=st.integers(0, 50))
+    def write_rows(self, keys, value):
+        self.job.table("t").write(keys, [[float(value)] * 2] * len(keys))
+        self.change(dict.fromkeys(keys, value))
+
+    @rule()
+    def freeze_or_unfreeze(self):
+        self.is_frozen = not self.is_frozen
+        self.counter.table.requires_grad_(not self.is_frozen)
+        self.train(KEYS)
+
+    @rule(setting=st.sampled_from(["--max-rows=1000", "--max-rows=100", "--expire-after=30d"]))
+    def change_storage(self, setting):
+        self.cluster.psctl("table", "set", JOB, "t", setting, "--yes")
+
+    @rule(location=locations, full=st.booleans())
+    def train_and_save(self, location, full):
+        # Without a change, a wrong choice among the checkpoints would not show.
+        self.train(KEYS[::3])
+        self.record(location, self.job.save(self.root / location))
+        if full:
+            self.cluster.psctl("checkpoint", "create", JOB, "--to", self.root / location)
+            self.record(location, current(self.root / location))
+
+    @rule()
+    def export(self):
+        path = self.root / f"export-{next(self.numbers)}"
+        self.record("own", export(self.job, path))
+        assert scores(path) == self.live.counts()
+
+    @rule(location=locations, age=st.integers(0, 5))
+    def restore(self, location, age):
+        location = location if self.saved[location] else "own"
+        by_life = {}
+        for name, model in self.saved[location].items():
+            by_life.setdefault(model.life, []).append(name)
+        # Retention must have kept the last two checkpoints of every life.
+        kept = [name for names in by_life.values() for name in names[-2:]]
+        name = kept[-1 - age % len(kept)]
+        self.cluster.restore(self.root / location, name)
+        self.live = self.saved[location][name]
+        if location == "own" and self.live.life != self.model_in("own").life:
+            self.served = self.live
+        self.record(location, name)
+        self.join()
+        if location != "own":
+            wait_until(lambda: current(self.own) != self.current["own"])
+            self.record("own", current(self.own))
+            # The manifest appears just before the cluster counts the checkpoint as complete.
+            self.record("own", self.job.save())
+
+    @rule(warm=st.booleans())
+    def start_fresh(self, warm):
+        self.join(fresh=True, warm_start=self.own / JOB if warm else None)
+        self.live = Model(next(self.numbers), self.model_in("own").rows if warm else {})
+        self.train(KEYS[:2])
+        self.export()
+
+    @rule()
+    def kill_follower(self):
+        self.follower.kill()
+        self.follower.start()
+        self.served = self.model_in("own")
+
+    @rule(together=st.booleans())
+    def stop_servers(self, together):
+        self.train(KEYS[::2])
+        counts(self.job)
+        servers = self.cluster.servers
+        for group in [servers] if together else [[server] for server in servers]:
+            self.cluster.stop(*group)
+        self.cluster.restart_servers()
+        self.record("own", current(self.own))
+        # The servers may have taken two checkpoints, which is all that retention keeps.
+        self.saved["own"] = {
+            name: model
+            for name, model in self.saved["own"].items()
+            if model.life != self.live.life or name == self.current["own"]
+        }
+
+    @rule()
+    def kill_servers(self):
+        self.cluster.leave()
+        self.cluster.restart_servers()
+        self.live = self.recoverable
+        self.join()
+
+    @rule(loses_disk=st.booleans())
+    def kill_coordinator(self, loses_disk):
+        if loses_disk:
+            self.cluster.leave()
+            self.cluster.start_once_on_an_empty_disk()
+            self.join()
+        else:
+            self.cluster.coordinator.kill()
+            self.cluster.coordinator.start()
+
+    @rule()
+    def move_to_a_new_cluster(self):
+        old = self.cluster
+        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2))
+        self.join()
+        self.live = self.model_in("own")
+        self.record("own", self.current["own"])
+        assert old.psctl("checkpoint", "create", JOB, check=False).returncode
+        old.close()
+
+    @invariant()
+    def everything_agrees(self):
+        assert counts(self.job) == self.live.counts()
+        for location, name in self.current.items():
+            assert current(self.root / location) == name
+        while self.unchecked:
+            self.check_files(self.unchecked.pop())
+        wait_until(self.follower.counts)
+        # This returns after a poll, so the follower has seen the last action.
+        self.follower.order("unpin")
+        assert self.follower.counts() == self.served.counts()
+        assert len(list(self.follower.scratch.iterdir())) == 1
+        assert all(path.read_text() == "mine" for path in self.foreign_files())
+
+    def check_files(self, location):
+        expected = self.model_in(location).counts()
+        with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
+            assert counts(restored) == expected
+        path = self.root / "checked"
+        run_psctl("export", JOB, "--from", self.root / location, "--to", path)
+        assert scores(path) == expected
+        shutil.rmtree(path)
+
+
+def scores(path):
+    return downpour.load(path).predict(pd.DataFrame({"key": KEYS})).iloc[:, 0].tolist()
+
+
+def run(**options):
+    # Shrinking would start hundreds of clusters, and a failure prints its actions anyway.
+    common = {"phases": [Phase.generate], "deadline": None, "database": None}
+    common |= {"suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
+    run_state_machine_as_test(Lifecycle, settings=settings(**common, **options))
+
+
+def test_short_sequences_keep_the_model():
+    run(max_examples=3, stateful_step_count=6, derandomize=True)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(0)
+def test_long_sequences_keep_the_model():
+    sequences = int(os.environ.get("STATEFUL_SEQUENCES", 20))
+    run(max_examples=sequences, stateful_step_count=20, derandomize=False)
