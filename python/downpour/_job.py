@@ -397,7 +397,8 @@ class Job:
                 model returns probabilities already, and "values" for all others.
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
-            min_count: Leaves out the rows of keys that occur less often in `data`.
+            min_count: Leaves out the rows of keys that occur less often in `data`, unless they are
+                imported or frozen.
             data: The data for `min_count` and for the drift profile, as for `loader`. Default: that
                 of the last training loader.
             register: The name of an MLflow model, to which the export is added as a version.

@@ -55,12 +55,15 @@ class Table:
     def write(self, ids: Ids, rows: Any) -> None:
         """Overwrites rows and resets their optimizer state. Returns once all replicas have them.
 
+        The rows count as imported: expiry, eviction and `min_count` never remove them.
+
         Args:
             ids: Distinct integers or strings, with shape `[n]`.
             rows: A tensor or an array of finite numbers, with shape `[n, dim]`.
 
         Raises:
             ValueError: An ID is repeated, or `rows` is invalid. Nothing is written.
+            ClusterError: The rows exceed the table's budget or the servers' memory.
         """
         keys = self._keys(ids)
         if isinstance(rows, torch.Tensor):

@@ -113,7 +113,8 @@ impl Tuner {
         let keys = &keys[..3];
         let values = [(); 3].map(|()| rng.below(100) as f32);
         let content = Content::Weights;
-        let assignment = Assignment { variable: self.variable, keys, values: &values, content };
+        let assignment =
+            Assignment { variable: self.variable, keys, values: &values, content, imported: false };
         self.session.assign(assignment).await?;
         self.expected.extend(keys.iter().zip(values).map(|(&key, value)| (key, (value, 1.0))));
         Ok(())

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use downpour_core::id::{ShardId, VariableId};
+use downpour_core::id::{RowStamp, ShardId, VariableId};
 use downpour_core::model::tensor_bytes;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
@@ -33,6 +33,8 @@ pub struct Rows {
     pub(crate) row_bytes: usize,
     /// The rows as they were read, including those that `keys` leaves out.
     pub(crate) floats: Bytes,
+    /// The [`RowStamp`] of each row in `floats`. A block has none.
+    pub(crate) stamps: Bytes,
     /// The position in `floats` and the key of each row.
     pub(crate) keys: Vec<(u32, u64)>,
 }
@@ -41,14 +43,20 @@ impl Change {
     /// Decodes a piece from a [`ShardReader`]. Returns `None` if it changes no row or block.
     #[must_use]
     pub fn decode(piece: Chunk) -> Option<Self> {
-        let (variable, keys, floats): (_, Vec<_>, _) = match piece {
-            Chunk::Rows(rows) => {
-                (rows.variable, (0..).zip(tensor_bytes::keys(&rows.keys)).collect(), rows.floats)
-            }
+        let (variable, keys, floats, stamps): (_, Vec<_>, _, _) = match piece {
+            Chunk::Rows(rows) => (
+                rows.variable,
+                (0..).zip(tensor_bytes::keys(&rows.keys)).collect(),
+                rows.floats,
+                rows.lsns,
+            ),
             // Blocks can differ in length, but a reader returns one per piece.
-            Chunk::Blocks(blocks) => {
-                (blocks.variable, vec![(0, u64::from(*blocks.blocks.first()?))], blocks.floats)
-            }
+            Chunk::Blocks(blocks) => (
+                blocks.variable,
+                vec![(0, u64::from(*blocks.blocks.first()?))],
+                blocks.floats,
+                Bytes::new(),
+            ),
             Chunk::Keys(keys) if !keys.removed.is_empty() => {
                 let removed = tensor_bytes::keys(&keys.removed).collect();
                 return Some(Self::Removed(VariableId(keys.variable), removed));
@@ -56,11 +64,26 @@ impl Change {
             _ => return None,
         };
         let row_bytes = floats.len().checked_div(keys.len())?;
-        Some(Self::Written(Rows { variable: VariableId(variable), row_bytes, floats, keys }))
+        Some(Self::Written(Rows {
+            variable: VariableId(variable),
+            row_bytes,
+            floats,
+            stamps,
+            keys,
+        }))
     }
 }
 
 impl Rows {
+    /// Returns the keys of the rows that were imported.
+    pub fn imported(&self) -> impl Iterator<Item = u64> {
+        let (stamps, _) = self.stamps.as_chunks();
+        self.keys.iter().filter_map(|&(position, key)| {
+            let stamp = RowStamp(u64::from_le_bytes(*stamps.get(position as usize)?));
+            stamp.is_imported().then_some(key)
+        })
+    }
+
     /// Returns each key with the little-endian floats of its row: the weights, followed by the
     /// optimizer's slots and any update count unless the reader leaves those out.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {

@@ -387,7 +387,14 @@ mod tests {
             for variable in 1..=TABLES {
                 let floats = (variable as f32 + key as f32 / 2.0).to_le_bytes().to_vec().into();
                 let variable = VariableId(variable);
-                lane.add(Rows { variable, row_bytes: 4, floats, keys: vec![(0, key)] }).unwrap();
+                lane.add(Rows {
+                    variable,
+                    row_bytes: 4,
+                    floats,
+                    stamps: Bytes::new(),
+                    keys: vec![(0, key)],
+                })
+                .unwrap();
             }
         }
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count();

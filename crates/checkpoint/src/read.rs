@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
-use downpour_core::id::Lsn;
+use downpour_core::id::{Lsn, RowStamp};
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES, all_finite};
 use downpour_core::routing::shard_of;
@@ -262,7 +262,8 @@ impl ShardReader {
             return Err(Malformed::new(&columns[0].name, problem).into());
         }
         self.keys.extend(tensor_bytes::keys(&keys));
-        check_lsns(&columns[1].name, &lsns, &self.header)?;
+        let stamps = tensor_bytes::keys(&lsns).map(RowStamp);
+        check_lsns(&columns[1].name, stamps.map(RowStamp::lsn), &self.header)?;
         let mut parts = Vec::with_capacity(widths.len());
         for (&width, index) in widths.iter().zip(2..) {
             let part = column(index, width * FLOAT_BYTES)?;
@@ -301,7 +302,7 @@ impl ShardReader {
             let is_foreign = is_foreign(&self.header, variable);
             check_blocks(&columns[0].name, &ids, (tensors.values, dense), is_foreign)?;
             let lsns = self.input.read(tensors.starts[1], count * 8)?;
-            check_lsns(&columns[1].name, &lsns, &self.header)?;
+            check_lsns(&columns[1].name, tensor_bytes::keys(&lsns).map(Lsn), &self.header)?;
             self.unread_blocks = ids.into_iter().zip(tensor_bytes::keys(&lsns)).collect();
         }
         let Some((block, lsn)) = self.unread_blocks.pop_front() else { return Ok(None) };
@@ -476,10 +477,14 @@ fn check_blocks(
     check_unique(name, "block", &mut Vec::from_iter(blocks.iter().copied().map(u64::from)))
 }
 
-fn check_lsns(name: &str, lsns: &[u8], head: &ShardHeader) -> Result<(), Malformed> {
+fn check_lsns(
+    name: &str,
+    mut lsns: impl Iterator<Item = Lsn>,
+    head: &ShardHeader,
+) -> Result<(), Malformed> {
     let after = head.newer_than();
     let last = head.lsn();
-    match tensor_bytes::keys(lsns).map(Lsn).find(|&lsn| lsn <= after || lsn > last) {
+    match lsns.find(|&lsn| lsn <= after || lsn > last) {
         Some(lsn) => {
             Err(Malformed::new(name, format!("LSN {lsn} is outside the range ({after}, {last}]")))
         }

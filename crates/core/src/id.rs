@@ -78,8 +78,8 @@ pub struct Lsn(pub u64);
 impl Lsn {
     /// The position before a shard's first record.
     pub const ZERO: Lsn = Lsn(0);
-    /// The highest epoch that an LSN can encode.
-    pub const EPOCH_MAX: PrimaryEpoch = PrimaryEpoch((1 << (64 - LSN_COUNT_BITS)) - 1);
+    /// The highest epoch that an LSN can encode. The top bit is left for [`RowStamp`].
+    pub const EPOCH_MAX: PrimaryEpoch = PrimaryEpoch((1 << (63 - LSN_COUNT_BITS)) - 1);
 
     /// Returns the LSN of record `count` in `epoch`.
     #[must_use]
@@ -110,6 +110,36 @@ impl Lsn {
 impl fmt::Display for Lsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.epoch(), self.count())
+    }
+}
+
+/// What a row stores about its writes, in memory and in snapshots: the LSN of the last one, and in
+/// the top bit whether any of them was an import (docs/internals/protocol.md 2.10).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowStamp(pub u64);
+
+impl RowStamp {
+    const IMPORTED: u64 = 1 << 63;
+
+    /// Returns the stamp of a row that was last written at `lsn`.
+    #[must_use]
+    #[inline]
+    pub fn new(lsn: Lsn, is_imported: bool) -> Self {
+        Self(lsn.0 | if is_imported { Self::IMPORTED } else { 0 })
+    }
+
+    /// Returns the LSN of the row's last write.
+    #[must_use]
+    #[inline]
+    pub fn lsn(self) -> Lsn {
+        Lsn(self.0 & !Self::IMPORTED)
+    }
+
+    /// Returns true if the row was imported, even if it has been trained since.
+    #[must_use]
+    #[inline]
+    pub fn is_imported(self) -> bool {
+        self.0 & Self::IMPORTED != 0
     }
 }
 

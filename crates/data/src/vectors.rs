@@ -59,13 +59,13 @@ pub struct Vectors<'a> {
 type Named = (Field, ArrayRef);
 
 impl VectorFiles {
-    /// Reads and validates all rows, and returns their number. Needs 8 bytes of memory per row.
+    /// Reads and validates all rows, and returns their keys. Needs 8 bytes of memory per row.
     /// `progress` receives the number of rows so far.
     ///
     /// # Errors
     /// Fails if there are no rows, an ID is missing or repeated, or a vector has the wrong width or
     /// a value that is missing or not finite. The error names the file and the row.
-    pub fn check(&self, target: &VectorTarget, mut progress: impl FnMut(u64)) -> Result<u64> {
+    pub fn check(&self, target: &VectorTarget, mut progress: impl FnMut(u64)) -> Result<Vec<u64>> {
         let mut keys = Vec::new();
         self.for_each(target, |rows| {
             keys.extend(rows.keys);
@@ -89,7 +89,7 @@ impl VectorFiles {
                 Ok(())
             })?;
         }
-        Ok(keys.len() as u64)
+        Ok(keys)
     }
 
     /// Passes all rows to `each`, about a thousand at a time.

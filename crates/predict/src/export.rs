@@ -2,6 +2,7 @@
 
 mod destination;
 mod exporter;
+mod pinned;
 mod sample;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
+use self::pinned::Pinned;
 use crate::onnx::proto::TensorProto;
 use crate::table::Table;
 use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx};
@@ -47,7 +49,8 @@ pub struct Options {
     pub rows: RowType,
     /// The row of keys that the export does not have.
     pub unseen: Unseen,
-    /// Drops the rows of keys that occur fewer times than this in `data`. 0 keeps all rows.
+    /// Drops the rows of keys that occur fewer times than this in `data`, unless they are imported
+    /// or frozen. 0 keeps all rows.
     pub min_count: u16,
     /// The data to profile and count. `None` stands for the job's training data, if it can be read.
     /// With an empty list, the export has no profile.
@@ -155,7 +158,11 @@ pub async fn write(
         model,
     };
     let summary = Summary { tables: written, ..Summary::default() };
-    let staged = Staged { directory: directory.into(), features, options, summary };
+    let pinned = match options.min_count {
+        0 => BTreeMap::new(),
+        _ => pinned::read(catalog, chain.into()).await?,
+    };
+    let staged = Staged { directory: directory.into(), features, options, summary, pinned };
     blocking(move || staged.finish(trained_on)).await
 }
 
@@ -178,6 +185,8 @@ struct Staged {
     features: Features,
     options: Options,
     summary: Summary,
+    /// The rows that `min_count` does not drop, by table.
+    pinned: BTreeMap<String, Pinned>,
 }
 
 impl Staged {
@@ -276,8 +285,11 @@ impl Staged {
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;
             let counts = counts.get(&written.name);
-            let keep =
-                |row: usize| counts.is_none_or(|counts| counts[row] >= self.options.min_count);
+            let pinned = self.pinned.get(&written.name);
+            let keep = |row: usize| {
+                counts.is_none_or(|counts| counts[row] >= self.options.min_count)
+                    || pinned.is_some_and(|pinned| pinned.contains(table.keys()[row]))
+            };
             let rows = table.convert(&path, self.options.rows, keep)?;
             self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;
             self.features.tables.entry(written.name.clone()).and_modify(|table| table.rows = rows);

@@ -336,6 +336,7 @@ impl Gather for v1::Assignment {
             out.key(4, WireType::Varint);
             out.varint(steps);
         }
+        out.uint(5, self.imported);
     }
 }
 
@@ -457,9 +458,9 @@ mod tests {
             }),
             blocks().prop_map(|blocks| Some(update::Body::Gradients(blocks))),
             blocks().prop_map(|blocks| Some(update::Body::Values(blocks))),
-            (tensor(), tensor(), 0..3u32, proptest::option::of(0..300u64)).prop_map(
-                |(keys, values, first_column, steps)| {
-                    let assignment = v1::Assignment { keys, values, first_column, steps };
+            (tensor(), tensor(), 0..3u32, proptest::option::of(0..300u64), any::<bool>()).prop_map(
+                |(keys, values, first_column, steps, imported)| {
+                    let assignment = v1::Assignment { keys, values, first_column, steps, imported };
                     Some(update::Body::Assignment(assignment))
                 }
             ),

@@ -358,7 +358,7 @@ async fn pull_size_limit_includes_per_part_overhead() {
     let mut wide = JobView::clone(&view(1, route(1, 1, 1, &[1])));
     (wide.job, wide.spec.shards) = (JobId(2), SHARDS_MAX);
     // All other shards are on another server, so each needs a redirect in the response.
-    wide.shards.resize(SHARDS_MAX as usize, route(1 << 23, 1, 2, &[2]));
+    wide.shards.resize(SHARDS_MAX as usize, route(1 << 22, 1, 2, &[2]));
     let Shape::Table(table) = &mut wide.variables[2].spec.shape else {
         panic!("the variable is a table")
     };

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::storage::Storage;
 use downpour_proto::access::Caller;
+use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
@@ -59,8 +60,9 @@ impl Shard for Service {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
-        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count } =
+        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count, keys } =
             request.into_inner();
+        let keys = Keys::new("keys", &keys)?;
         let count = count.map(Storage::try_from).transpose()?;
         let server = self.current.load_full();
         let page = || {
@@ -68,10 +70,13 @@ impl Shard for Service {
             let hosted = host.hosted(ShardKey { job: JobId(job), shard: ShardId(shard) })?;
             let shard = hosted.shard.lock();
             let state = shard.read(PrimaryEpoch(epoch), host.lease.contact()).ok()?;
-            match count {
-                Some(storage) => state.count(VariableId(variable), cursor, storage.expire_after),
-                None => state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES),
-            }
+            let Some(storage) = count else {
+                return state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES);
+            };
+            let mut response =
+                state.count(VariableId(variable), cursor, storage.expire_after, keys)?;
+            response.count.as_mut()?.free_bytes = self.process.memory.free();
+            Some(response)
         };
         page().map(Response::new).ok_or_else(|| {
             Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))

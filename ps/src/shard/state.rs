@@ -17,7 +17,7 @@ use std::ops::Range;
 use bytes::BytesMut;
 use downpour_checkpoint::write::VariableSize;
 use downpour_core::hash::salt;
-use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, RowStamp, SessionId, ShardId, VariableId};
 use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::model::spec::{Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
@@ -458,7 +458,8 @@ impl ShardState {
         }
         let keys = Keys::trusted(&rows.keys);
         let lsns = Keys::trusted(&rows.lsns);
-        lsns.iter().try_for_each(|lsn| check_in_history(lineage, Lsn(lsn), "rows.lsns"))?;
+        lsns.iter()
+            .try_for_each(|lsn| check_in_history(lineage, RowStamp(lsn).lsn(), "rows.lsns"))?;
         if let Some(key) = keys.iter().find(|&key| !partition.contains(key)) {
             return Err(Invalid::new("rows.keys", format!("key {key} belongs to another shard")));
         }

@@ -2,14 +2,14 @@
 
 mod batch;
 
-use downpour_core::id::Lsn;
+use downpour_core::id::{Lsn, RowStamp};
 use downpour_core::simd::prefetch::{Prefetcher, prefetch, prefetch_near};
 
 pub(crate) use batch::{ArenaRef, Batch};
 
 use crate::storage::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
-/// Number of words in a row header: the key and the LSN, each with the low word first.
+/// Number of words in a row header: the key and the [`RowStamp`], each with the low word first.
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
@@ -231,10 +231,20 @@ pub(crate) fn put_key(header: &mut [u32], key: u64) {
     put_u64(header, key);
 }
 
-/// Writes an LSN into a header.
 #[inline]
-pub(crate) fn put_lsn(header: &mut [u32], lsn: Lsn) {
-    put_u64(&mut header[2..], lsn.0);
+pub(crate) fn stamp_of(header: &[u32]) -> RowStamp {
+    RowStamp(u64::from(header[2]) | u64::from(header[3]) << 32)
+}
+
+#[inline]
+pub(crate) fn put_stamp(header: &mut [u32], stamp: RowStamp) {
+    put_u64(&mut header[2..], stamp.0);
+}
+
+/// Writes an LSN into a header. An imported row stays imported.
+#[inline]
+fn put_lsn(header: &mut [u32], lsn: Lsn) {
+    put_stamp(header, RowStamp::new(lsn, stamp_of(header).is_imported()));
 }
 
 #[inline]

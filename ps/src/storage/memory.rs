@@ -93,9 +93,12 @@ impl Memory {
     /// Returns the bytes that the new rows of one push may use, after subtracting the bytes
     /// `reserved` for the ends of open rounds.
     pub(crate) fn headroom(&self, reserved: u64) -> u64 {
-        self.limit.map_or(u64::MAX, |limit| {
-            limit.saturating_sub(self.used() + reserved + self.margin) / HEADROOM_DIVISOR
-        })
+        self.free().map_or(u64::MAX, |free| free.saturating_sub(reserved) / HEADROOM_DIVISOR)
+    }
+
+    /// Returns the bytes that are left for new rows, or `None` without a limit.
+    pub(crate) fn free(&self) -> Option<u64> {
+        self.limit.map(|limit| limit.saturating_sub(self.used() + self.margin))
     }
 
     /// Returns the maximum bytes of records to retain for other replicas. A small allowance remains

@@ -25,7 +25,7 @@ use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
 
-use crate::storage::arena::{Arena, HEADER_WORDS};
+use crate::storage::arena::{Arena, HEADER_WORDS, stamp_of};
 use crate::storage::rounds::{self, Contributions};
 
 /// Maximum number of session states per chunk. Each has at most
@@ -205,7 +205,7 @@ impl RowSnapshots {
 }
 
 pub(crate) fn row_lsn(header: &[u32]) -> Lsn {
-    Lsn(u64::from(header[2]) | u64::from(header[3]) << 32)
+    stamp_of(header).lsn()
 }
 
 /// Output buffers for the rows of one chunk.

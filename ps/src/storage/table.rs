@@ -20,7 +20,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::hash::mix64;
-use downpour_core::id::Lsn;
+use downpour_core::id::{Lsn, RowStamp};
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::optimizer::{OptimizerSpec, StepScalars, Update};
 use downpour_core::model::storage::{RowLayout, Storage};
@@ -34,7 +34,7 @@ pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
 pub use row_hints::RowHints;
 
-use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_lsn};
+use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
 use crate::storage::index::{BATCH, Index, NONE};
 use crate::storage::pool::LINE_WORDS;
 use crate::storage::pull_cache::PullCache;
@@ -134,8 +134,8 @@ impl Table {
             }
             values[layout.floats..].fill(updates);
             let row = self.add(old.key(from));
-            let (header, words) = self.arena.row_mut(row);
-            put_lsn(header, lsn);
+            let words =
+                self.restamp(row, RowStamp::new(lsn, stamp_of(old.header(from)).is_imported()));
             layout.encode(&values[..layout.values()], words);
         }
         true
@@ -144,6 +144,7 @@ impl Table {
     /// Removes all rows, without recording an eviction.
     pub(crate) fn take_rows(&mut self) -> Arena {
         (self.index, self.pull_cache) = Default::default();
+        self.lifecycle.imported_rows = 0;
         let mut arena = Arena::new(self.layout.words());
         arena.has_small_slabs = self.arena.has_small_slabs;
         std::mem::replace(&mut self.arena, arena)
@@ -475,15 +476,30 @@ impl Table {
         row
     }
 
-    /// Adds a row for a key that has none. Its floats and LSN are arbitrary.
+    /// Adds a row for a key that has none. Its floats are arbitrary.
     fn add(&mut self, key: u64) -> u32 {
         let row = self.arena.push();
-        put_key(self.arena.row_mut(row).0, key);
+        let (header, _) = self.arena.row_mut(row);
+        put_key(header, key);
+        put_stamp(header, RowStamp::default());
         let arena = &self.arena;
         let salt = self.salt;
         let prefetch_row = |row| arena.prefetch_header(row);
         self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(arena.key(row), salt));
         row
+    }
+
+    /// Replaces the stamp of a row, and returns its words.
+    fn restamp(&mut self, row: u32, stamp: RowStamp) -> &mut [f32] {
+        self.lifecycle.imported_rows += u64::from(stamp.is_imported());
+        self.lifecycle.imported_rows -= u64::from(self.is_imported(row));
+        let (header, words) = self.arena.row_mut(row);
+        put_stamp(header, stamp);
+        words
+    }
+
+    fn is_imported(&self, row: u32) -> bool {
+        stamp_of(self.arena.header(row)).is_imported()
     }
 
     /// Returns the number of floats per row, including the optimizer slots.
@@ -530,9 +546,7 @@ impl Table {
                     Some(row) => row,
                     None => self.add(key),
                 };
-                let (header, row) = self.arena.row_mut(row);
-                put_lsn(header, Lsn(lsn));
-                overwrite(self.layout, row, |values| {
+                overwrite(self.layout, self.restamp(row, RowStamp(lsn)), |values| {
                     values.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
                 });
             }

@@ -24,6 +24,9 @@ pub struct Assignment<'a> {
     pub values: &'a [f32],
     /// What the floats of one row or block are.
     pub content: Content,
+    /// Whether the rows become imported ones, which never expire and are never evicted. See
+    /// [`Session::check_import`](crate::Session::check_import).
+    pub imported: bool,
 }
 
 /// What an [`Assignment`] holds for each row or block.
@@ -119,7 +122,16 @@ impl Assignment<'_> {
             let keys = items.iter().flat_map(|(_, key, _)| key.to_le_bytes()).collect();
             let mut values = BytesMut::new();
             items.iter().for_each(|(.., floats)| put_floats(&mut values, floats));
-            (items[0].0, v1::Assignment { keys, values: values.freeze(), first_column, steps })
+            (
+                items[0].0,
+                v1::Assignment {
+                    keys,
+                    values: values.freeze(),
+                    first_column,
+                    steps,
+                    imported: self.imported,
+                },
+            )
         });
         Ok(parts.collect())
     }

@@ -1,12 +1,14 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
+use downpour_core::routing::shard_of;
 use downpour_proto::access::Role;
 use downpour_proto::tensor::Keys;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
@@ -23,6 +25,8 @@ use crate::{Error, RejectionKind};
 const PUSH_FLOATS: usize = 1 << 18;
 /// Maximum number of unacknowledged pushes of an assignment.
 const PUSHES_IN_FLIGHT_MAX: usize = 4;
+/// Maximum number of keys that one request looks up. The shard waits meanwhile.
+const LOOKUP_KEYS_MAX: usize = 1 << 14;
 /// The timeout of one request for a page, for a server that hangs with its connection open.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a failed request for a page is repeated.
@@ -57,12 +61,74 @@ impl Session {
         Ok(())
     }
 
+    /// Checks that a table and the servers have room to import the unique `keys`. Trained rows make
+    /// room if the table evicts, but imported and frozen ones do not. Nothing is reserved.
+    ///
+    /// # Errors
+    /// Fails if the rows exceed the table's budget or the memory limit of a server, or as
+    /// [`Session::count_rows`] does.
+    pub async fn check_import(&self, table: VariableId, keys: &[u64]) -> Result<(), Error> {
+        let state = self.state();
+        let unknown = || Error::unknown_variable(&state.view.spec.name, table);
+        let spec = &state.view.variable(table).ok_or_else(unknown)?.spec;
+        let row_bytes = spec.row_layout().ok_or_else(unknown)?.row_bytes();
+        let salt = spec.routing_salt();
+        let mut by_shard = vec![Vec::new(); state.view.spec.shards as usize];
+        for &key in keys {
+            by_shard[shard_of(key, salt, state.view.spec.shards).0 as usize].push(key);
+        }
+        let mut scan = self.scan(table);
+        let mut other_rows = 0;
+        let mut needed_bytes = BTreeMap::<ServerRef, u64>::new();
+        let mut free_bytes = BTreeMap::new();
+        for (shard, keys) in (0..).map(ShardId).zip(by_shard) {
+            let key_count = keys.len() as u64;
+            let count = scan.look_up(shard, keys).await?;
+            let other_pinned = count.pinned.saturating_sub(count.pinned_keys);
+            other_rows += other_pinned;
+            let new_rows = match spec.storage().policy() {
+                Some(_) => (other_pinned + key_count).saturating_sub(count.rows),
+                None => count.missing_keys,
+            };
+            let Some(route) = state.view.route(shard) else { continue };
+            for &server in &route.in_sync {
+                *needed_bytes.entry(server).or_default() += new_rows * row_bytes;
+            }
+            free_bytes.extend(route.primary.zip(count.free_bytes));
+        }
+        let refuse = |cause: String| {
+            let message = format!("{} rows do not fit, so none was written: {cause}", keys.len());
+            Err(Error::Rejected { what: "write rows", code: RejectionKind::Other, message })
+        };
+        let name = &spec.name;
+        if let Some(budget) = spec.row_budget()
+            && other_rows + keys.len() as u64 > budget
+        {
+            return refuse(format!(
+                "the budget of table {name:?} is {budget} rows, and it has {other_rows} other rows \
+                 that are imported or frozen; raise the budget with `psctl table set`"
+            ));
+        }
+        for (server, needed) in needed_bytes {
+            if let Some(free) = free_bytes.get(&server).filter(|&&free| needed > free) {
+                return refuse(format!(
+                    "table {name:?} needs {} MiB more on node {}, which has {} MiB left; add \
+                     servers or raise their memory limit",
+                    needed.div_ceil(1 << 20),
+                    server.node,
+                    free >> 20
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
         let session = self.clone();
         let servers = HashMap::new();
-        Scan { session, variable, shard: 0, cursor: 0, count: None, servers }
+        Scan { session, variable, shard: 0, cursor: 0, count: None, keys: Bytes::new(), servers }
     }
 
     /// Counts the rows of a table, and those that would be removed now if it had the definition
@@ -88,7 +154,9 @@ impl Session {
                 total.rows += count.rows;
                 total.bytes += count.bytes;
                 total.expired += std::mem::take(&mut expired);
-                total.over_budget += budget.map_or(0, |budget| kept.saturating_sub(budget));
+                total.pinned += count.pinned;
+                total.over_budget +=
+                    budget.map_or(0, |budget| kept.saturating_sub(budget.max(count.pinned)));
             }
         }
         Ok(total)
@@ -106,6 +174,8 @@ pub struct RowCount {
     pub expired: u64,
     /// The number of other rows that exceed the budget.
     pub over_budget: u64,
+    /// The number of rows that are never removed, because they are imported or frozen.
+    pub pinned: u64,
 }
 
 async fn assigned(ticket: PushTicket) -> Result<(), Error> {
@@ -132,6 +202,8 @@ pub struct Page {
     pub values: Vec<f32>,
     /// The number of updates that the page's shard has applied to the variable.
     pub steps: u64,
+    /// The keys of the rows that were imported.
+    pub imported: Vec<u64>,
 }
 
 /// Lists a variable page by page. Created by [`Session::scan`].
@@ -145,6 +217,8 @@ pub struct Scan {
     cursor: u32,
     /// If set, the rows are only counted.
     count: Option<v1::Storage>,
+    /// The keys that a count looks up.
+    keys: Bytes,
     servers: HashMap<ServerRef, ShardClient<Channel>>,
 }
 
@@ -160,7 +234,7 @@ impl Scan {
             return Err(Error::unknown_variable(&state.view.spec.name, self.variable));
         }
         while self.shard < state.view.spec.shards {
-            let page = self.advance().await?.page;
+            let v1::ScanResponse { page, imported_keys, .. } = self.advance().await?;
             let v1::Assignment { keys, values, steps, .. } = page.unwrap_or_default();
             let keys: Vec<u64> = Keys::new("page.keys", &keys)?.iter().collect();
             if !keys.is_empty() {
@@ -168,10 +242,33 @@ impl Scan {
                     keys,
                     values: floats(&values).collect(),
                     steps: steps.unwrap_or(0),
+                    imported: Keys::new("imported_keys", &imported_keys)?.iter().collect(),
                 }));
             }
         }
         Ok(None)
+    }
+
+    /// Counts the rows of a shard, and those of its `keys`.
+    async fn look_up(&mut self, shard: ShardId, mut keys: Vec<u64>) -> Result<v1::RowCount, Error> {
+        keys.sort_unstable();
+        keys.dedup();
+        self.shard = shard.0;
+        self.count = Some(v1::Storage::default());
+        let mut total = v1::RowCount::default();
+        loop {
+            let chunk = keys.split_off(keys.len().saturating_sub(LOOKUP_KEYS_MAX));
+            self.keys = chunk.into_iter().flat_map(u64::to_le_bytes).collect();
+            let count = self.request_with_retries().await?.count.unwrap_or_default();
+            total = v1::RowCount {
+                missing_keys: total.missing_keys + count.missing_keys,
+                pinned_keys: total.pinned_keys + count.pinned_keys,
+                ..count
+            };
+            if keys.is_empty() {
+                return Ok(total);
+            }
+        }
     }
 
     /// Requests the page at the cursor, and moves to the next one.
@@ -225,6 +322,7 @@ impl Scan {
             variable: self.variable.0,
             cursor: self.cursor,
             count: self.count,
+            keys: self.keys.clone(),
         };
         let response = client.scan(request).await;
         Ok(response

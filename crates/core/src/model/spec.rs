@@ -265,6 +265,12 @@ impl VariableSpec {
         Some(table.storage.layout(table.dim as usize, &self.optimizer))
     }
 
+    /// Returns the number of rows that a table may hold, or `None` if it has no budget.
+    #[must_use]
+    pub fn row_budget(&self) -> Option<u64> {
+        self.storage().shard_rows_max(self.row_layout()?, 1)
+    }
+
     /// Returns the salt for [`shard_of`], derived from the table's group or the dense variable's
     /// name.
     #[must_use]

@@ -10,6 +10,8 @@ use crate::{Error, Result};
 
 /// Number of floats that an import collects before it sends them.
 const BATCH_FLOATS: usize = 1 << 20;
+/// A write of up to this many floats is a single push, which costs less than asking every shard.
+const SMALL_WRITE_FLOATS: usize = 1 << 18;
 
 /// The vectors to load into a table. See [`Job::import`].
 #[derive(Clone, Debug, Default)]
@@ -40,12 +42,20 @@ pub struct Import {
 impl Job {
     /// Overwrites the rows of `keys`, which must be unique, and resets their optimizer state.
     /// `values` is row-major with shape `[keys.len(), table.dim()]`. Returns when every in-sync
-    /// replica has the rows.
+    /// replica has the rows. They count as imported, so they never expire and are never evicted.
     ///
     /// # Errors
-    /// Fails without changing anything if a key is repeated, a value is not finite or the shape is
-    /// wrong. If a server is at its memory limit, some of the rows may have been stored.
+    /// Fails without changing anything if a key is repeated, a value is not finite, the shape is
+    /// wrong or the rows do not fit. If a server reaches its memory limit meanwhile, some of the
+    /// rows may have been stored.
     pub fn assign_rows(&self, table: &TableHandle, keys: &[u64], values: &[f32]) -> Result<()> {
+        // A budget that this process has declared would otherwise apply only after the write.
+        self.apply_storage(table.id())?;
+        let state = self.session().state();
+        let budget = state.view.variable(table.id()).and_then(|table| table.spec.row_budget());
+        if budget.is_some() || values.len() > SMALL_WRITE_FLOATS {
+            self.check_room(table, keys)?;
+        }
         self.assign(table, keys, values, Content::Weights)
     }
 
@@ -61,8 +71,7 @@ impl Job {
     ) -> Result<()> {
         let mut scan = self.session().scan(table.id());
         while let Some(page) = self.cluster().block_on_interruptible(scan.next())? {
-            let piece = super::Piece { keys: page.keys, values: page.values, steps: None };
-            let piece = piece.without_state(table.dim() as usize);
+            let piece = super::Piece::from(page).without_state(table.dim() as usize);
             each(&piece.keys, &piece.values);
         }
         Ok(())
@@ -73,7 +82,7 @@ impl Job {
     ///
     /// # Errors
     /// Fails if the job has no such table or does not say how its IDs are hashed, if the rows
-    /// exceed the table's budget, and as [`VectorFiles::check`] does.
+    /// exceed the table's budget or the servers' memory, and as [`VectorFiles::check`] does.
     pub fn import(
         &self,
         table: &str,
@@ -108,22 +117,14 @@ impl Job {
         target.id_columns.extend([table, "id", "ids"].map(String::from));
         target.width = columns.len();
         options.files.columns = Columns::Many(options.files.columns).expand()?;
-        let rows = options.files.check(&target, progress)?;
-        if let Some(budget) = self.row_budget(table).filter(|&budget| rows > budget) {
-            return Err(Error::usage(format!(
-                "the files have {rows} rows, but the budget of table {table:?} is {budget} rows; \
-                 raise it with `psctl table set`"
-            )));
-        }
+        let keys = options.files.check(&target, progress)?;
+        self.check_room(&handle, &keys)?;
+        let rows = keys.len() as u64;
         Ok(Import { job: self.clone(), table: handle, files: options.files, target, rows, columns })
     }
 
-    /// Returns the number of rows that a table may hold, or `None` if it has no budget.
-    pub(super) fn row_budget(&self, table: &str) -> Option<u64> {
-        let state = self.session().state();
-        let spec = &state.variable_named(table)?.spec;
-        let shards = state.view.spec.shards;
-        Some(spec.storage().shard_rows_max(spec.row_layout()?, shards)? * u64::from(shards))
+    fn check_room(&self, table: &TableHandle, keys: &[u64]) -> Result<()> {
+        self.cluster().block_on_interruptible(self.session().check_import(table.id(), keys))
     }
 
     fn assign(
@@ -133,7 +134,7 @@ impl Job {
         values: &[f32],
         content: Content,
     ) -> Result<()> {
-        let assignment = Assignment { variable: table.id(), keys, values, content };
+        let assignment = Assignment { variable: table.id(), keys, values, content, imported: true };
         self.cluster().block_on_interruptible(self.session().assign(assignment))
     }
 }

@@ -306,6 +306,25 @@ impl Job {
         self.change_selected("*", |_, _| {})
     }
 
+    /// Applies the storage that this process has specified for a table, if the job lacks it.
+    pub(super) fn apply_storage(&self, table: VariableId) -> Result<()> {
+        let Some(storage) = self.optimizers().0.lock().storage.get(&table).copied() else {
+            return Ok(());
+        };
+        let state = self.session().state();
+        let declared = |known: &Variable| {
+            known.history.declared_storage.unwrap_or_else(|| known.spec.storage())
+        };
+        if state.view.variable(table).map(declared) == Some(storage) {
+            return Ok(());
+        }
+        self.change_optimizers(|variable, _| {
+            if variable.id == table {
+                variable.declare_storage(storage);
+            }
+        })
+    }
+
     fn change_selected(
         &self,
         variables: &str,

@@ -10,7 +10,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::head::ShardHeader;
 use downpour_checkpoint::manifest::Manifest;
-use downpour_client::Session;
+use downpour_client::{Page, Session};
 use downpour_core::id::ShardId;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
@@ -68,6 +68,8 @@ pub struct Piece {
     pub values: Vec<f32>,
     /// If `values` has the state of [`SavedVariable::optimizer`], the number of updates behind it.
     pub steps: Option<u64>,
+    /// The keys of the rows that were imported. An export does not record them.
+    pub imported: Vec<u64>,
 }
 
 impl Piece {
@@ -76,7 +78,31 @@ impl Piece {
     pub fn without_state(self, weights: usize) -> Self {
         let rows = self.values.chunks((self.values.len() / self.keys.len().max(1)).max(1));
         let values = rows.flat_map(|row| row.iter().take(weights)).copied().collect();
-        Self { keys: self.keys, values, steps: None }
+        Self { values, steps: None, ..self }
+    }
+
+    /// Splits the rows into the imported ones and the others, and leaves out an empty part.
+    pub(super) fn split_imported(mut self) -> Vec<Self> {
+        if self.imported.is_empty() || self.imported.len() == self.keys.len() {
+            return vec![self];
+        }
+        self.imported.sort_unstable();
+        let mut trained = Self { steps: self.steps, ..Self::default() };
+        let mut imported = Self { imported: self.imported, ..trained.clone() };
+        let width = (self.values.len() / self.keys.len().max(1)).max(1);
+        for (key, row) in self.keys.iter().zip(self.values.chunks(width)) {
+            let is_imported = imported.imported.binary_search(key).is_ok();
+            let part = if is_imported { &mut imported } else { &mut trained };
+            part.keys.push(*key);
+            part.values.extend(row);
+        }
+        vec![imported, trained]
+    }
+}
+
+impl From<Page> for Piece {
+    fn from(Page { keys, values, steps, imported }: Page) -> Self {
+        Self { keys, values, steps: Some(steps), imported }
     }
 }
 
@@ -175,10 +201,7 @@ impl SavedModel {
                 {
                     let mut scan = session.scan(*id);
                     while let Some(page) = self.cluster.block_on_interruptible(scan.next())? {
-                        add(
-                            spec,
-                            Piece { keys: page.keys, values: page.values, steps: Some(page.steps) },
-                        )?;
+                        add(spec, page.into())?;
                     }
                 }
                 variables
@@ -232,7 +255,11 @@ fn piece<'a>(
     let (Variable { spec, .. }, stored) = variables
         .find(|(variable, _)| variable.id == rows.variable && wanted(&variable.spec.name))?;
     let count_bytes = usize::from(spec.storage().counts_updates()) * FLOAT_BYTES;
-    let mut piece = Piece { steps: Some(stored.steps), ..Piece::default() };
+    let mut piece = Piece {
+        steps: Some(stored.steps),
+        imported: rows.imported().collect(),
+        ..Piece::default()
+    };
     for (key, row) in rows.iter() {
         piece.keys.push(key);
         piece.values.extend(floats(&row[..row.len() - count_bytes]));
@@ -247,7 +274,7 @@ fn read_export(
 ) -> Result<()> {
     export.verify_tables(u64::MAX)?;
     for (name, tensor) in export.dense()?.into_iter().filter(|(name, _)| wanted(name)) {
-        each(&name, Piece { keys: vec![0], values: tensor.values, steps: None })?;
+        each(&name, Piece { keys: vec![0], values: tensor.values, ..Piece::default() })?;
     }
     for (name, info) in export.features().tables.iter().filter(|(name, _)| wanted(name)) {
         let table = export.table(name)?;
@@ -258,7 +285,7 @@ fn read_export(
             for (index, row) in (page * page_rows..).zip(values.chunks_exact_mut(info.dim)) {
                 table.read(index, row);
             }
-            each(name, Piece { keys: keys.into(), values, steps: None })?;
+            each(name, Piece { keys: keys.into(), values, ..Piece::default() })?;
         }
     }
     Ok(())
@@ -319,6 +346,7 @@ impl Blocks {
             keys: vec![0],
             values: values.flatten().copied().collect(),
             steps: (count > 1).then_some(self.steps),
+            imported: Vec::new(),
         })
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Args {
     /// The row of a key that the export does not have
     #[arg(long, value_name = "ROW", value_enum, default_value_t)]
     unseen: Unseen,
-    /// Drop the rows of keys that occur fewer than N times in --data
+    /// Drop the rows of keys that occur fewer than N times in --data, unless imported or frozen
     #[arg(long, value_name = "N", default_value_t = 0)]
     min_count: u16,
     /// Data for the drift profile and for --min-count [default: the job's latest training data]

@@ -1,7 +1,7 @@
 //! Assignments, which overwrite rows and blocks (docs/internals/protocol.md 2.10), and scans, which
 //! read them back in the same form.
 
-use downpour_core::id::{Lsn, VariableId};
+use downpour_core::id::{Lsn, RowStamp, VariableId};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_core::protocol::dedup::RejectionReason;
 use downpour_proto::tensor::Keys;
@@ -20,10 +20,13 @@ impl ShardState {
             Parameters::Table(table) => table.scan(cursor, bytes),
             Parameters::Dense(dense) => dense.scan(cursor, bytes),
         };
+        let is_imported = |key: &u64| self.table(id).is_some_and(|table| table.has_imported(*key));
+        let imported_keys =
+            keys.iter().copied().filter(is_imported).flat_map(u64::to_le_bytes).collect();
         let keys = keys.into_iter().flat_map(u64::to_le_bytes).collect();
         let steps = Some(variable.steps);
-        let page = v1::Assignment { keys, values: values.freeze(), first_column: 0, steps };
-        Some(v1::ScanResponse { page: Some(page), next, count: None })
+        let page = v1::Assignment { keys, values: values.freeze(), steps, ..Default::default() };
+        Some(v1::ScanResponse { page: Some(page), next, count: None, imported_keys })
     }
 }
 
@@ -65,7 +68,8 @@ impl VariableState {
         let values = &assignment.values;
         match &mut self.parameters {
             Parameters::Table(table) => {
-                table.assign(keys, assignment.first_column as usize, values, lsn);
+                let stamp = RowStamp::new(lsn, assignment.imported);
+                table.assign(keys, assignment.first_column as usize, values, stamp);
             }
             Parameters::Dense(dense) => dense.assign(keys, assignment.steps.is_some(), values, lsn),
         }

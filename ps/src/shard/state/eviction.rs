@@ -28,12 +28,18 @@ impl ShardState {
         }
     }
 
-    /// Counts the rows of a table, and those of the page at `cursor` that have reached `age`.
-    /// Returns `None` if there is no such table.
+    /// Counts the rows of a table, those of `keys`, and those of the page at `cursor` that have
+    /// reached `age`. Returns `None` if there is no such table.
     #[must_use]
-    pub fn count(&self, id: VariableId, cursor: u32, age: Option<Age>) -> Option<v1::ScanResponse> {
-        let (count, next) = self.table(id)?.count(cursor, age);
-        Some(v1::ScanResponse { page: None, next, count: Some(count) })
+    pub fn count(
+        &self,
+        id: VariableId,
+        cursor: u32,
+        age: Option<Age>,
+        keys: Keys<'_>,
+    ) -> Option<v1::ScanResponse> {
+        let (count, next) = self.table(id)?.count(cursor, age, keys);
+        Some(v1::ScanResponse { next, count: Some(count), ..Default::default() })
     }
 
     pub(super) fn evict(&mut self, evict: &v1::Evict, lsn: Lsn) -> Result<ApplyStats, ApplyError> {

@@ -6,6 +6,7 @@ use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_proto::tensor::Keys;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use proptest::prelude::*;
 
@@ -191,7 +192,10 @@ fn rows_expire_after_a_time_but_only_while_they_are_trained() {
     settle(&mut shard, 1120);
     assert_eq!(shard.state().rows(), 21, "an import is not training");
     let sooner = Some(downpour_core::model::storage::Age::Seconds(49));
-    let counted = shard.state().count(COUNTS, 0, sooner).and_then(|response| response.count);
+    let counted = shard
+        .state()
+        .count(COUNTS, 0, sooner, Keys::trusted(&[]))
+        .and_then(|response| response.count);
     assert_eq!(counted.map(|count| count.expired), Some(20));
     touch(&mut shard, 20..21);
     settle(&mut shard, 1120);
@@ -208,6 +212,53 @@ fn rows_expire_when_runs_finish_without_them() {
         revise(&mut shard, COUNTS, Variable::finish_run);
         settle(&mut shard, 0);
         assert_eq!((shard.state().rows(), count(&shard, 0)), (expected, run as f32));
+    }
+}
+
+#[test]
+fn imported_rows_are_never_removed_even_once_trained() {
+    let [mut primary, mut backup] = cluster();
+    set(&mut primary, COUNTS, "expire_after=10s max_rows=8");
+    let mut import = assignment(COUNTS, &Vec::from_iter(0..10), &[1.0; 10], (0, None));
+    let Change::Assignment(assigned) = &mut import.change else { unreachable!() };
+    assigned.imported = true;
+    assert_eq!(send(&mut primary, vec![import], u64::MAX), None);
+    touch(&mut primary, 5..15);
+    assert_eq!((present(&primary, 0..10), primary.state().rows()), (10, 10));
+
+    set(&mut primary, COUNTS, "precision=bf16 max_rows=100");
+    replicate(&mut primary, &mut backup);
+    backup.on_view(changed(&primary.view, |view| view.shards[0] = route(2, 2, 2, &[2])));
+    for key in [100, 200, 300] {
+        touch(&mut backup, key..key + 1);
+        settle(&mut backup, key);
+    }
+    assert_eq!(send(&mut backup, vec![rows(COUNTS, 1, &[400], 1.0)], 0), None);
+    assert_eq!((present(&backup, 0..10), backup.state().rows()), (10, 11));
+
+    let mut loader = Loader::new(backup.state().identity());
+    save(&mut backup, &mut loader, |_| ());
+    touch(&mut backup, 0..3);
+    assert!(save(&mut backup, &mut loader, |_| ()));
+    let keys = raw_keys(&[0, 9, 50, 400]);
+    let response = loader.state().count(COUNTS, 0, None, Keys::trusted(&keys));
+    let count = response.unwrap().count.unwrap();
+    assert_eq!((count.pinned, count.pinned_keys, count.missing_keys), (10, 2, 1));
+}
+
+#[test]
+fn frozen_table_loses_no_rows_until_it_is_unfrozen() {
+    let [mut shard] = cluster();
+    set(&mut shard, COUNTS, "expire_after=100s");
+    for first in [0, 10] {
+        touch(&mut shard, first..first + 10);
+        settle(&mut shard, first);
+    }
+    for (frozen, expected) in [(true, 20), (false, 10)] {
+        revise(&mut shard, COUNTS, |table| table.spec.optimizer.frozen = frozen);
+        set(&mut shard, COUNTS, "expire_after=5s max_rows=15");
+        settle(&mut shard, 10);
+        assert_eq!(shard.state().rows(), expected);
     }
 }
 

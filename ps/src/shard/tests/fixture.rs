@@ -177,7 +177,8 @@ pub(crate) fn assignment(
 ) -> Update {
     let keys = raw_keys(keys);
     let values = raw_floats(values.iter().copied());
-    let assignment = downpour_proto::v1::Assignment { keys, values, first_column, steps };
+    let assignment =
+        downpour_proto::v1::Assignment { keys, values, first_column, steps, imported: false };
     update(variable, Change::Assignment(assignment))
 }
 

@@ -307,7 +307,7 @@ fn counters_at_their_maximum_do_not_overflow() {
     let state = changed(|chunk| {
         if let Chunk::Metadata(metadata) = chunk {
             metadata.variables.iter_mut().for_each(|variable| variable.steps = u64::MAX);
-            let previous_lsn = std::mem::replace(&mut metadata.lsn, u64::MAX);
+            let previous_lsn = std::mem::replace(&mut metadata.lsn, u64::MAX >> 1);
             metadata.epochs.push(v1::SnapshotEpoch { epoch: Lsn::EPOCH_MAX.0, previous_lsn });
         }
     });

@@ -196,6 +196,7 @@ mod tests {
         let mut add = |key| {
             let row = arena.push();
             let (header, floats) = arena.row_mut(row);
+            header.fill(0);
             put_key(header, key);
             floats.fill(key as f32);
             row

@@ -1,19 +1,25 @@
 //! Overwrites and lists the rows of a table.
 
 use bytes::BytesMut;
-use downpour_core::id::Lsn;
+use downpour_core::id::RowStamp;
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{Keys, put_floats};
 
 use super::{Table, overwrite};
-use crate::storage::arena::put_lsn;
 use crate::storage::index::{BATCH, NONE};
 
 impl Table {
     /// Overwrites the floats from `first_column` on in the row of each of `keys`, which must be
     /// unique and not empty. `values` has the same number of floats for each key. The optimizer
-    /// state is reset unless they cover it.
-    pub(crate) fn assign(&mut self, keys: Keys<'_>, first_column: usize, values: &[u8], lsn: Lsn) {
+    /// state is reset unless they cover it. An imported row stays imported.
+    pub(crate) fn assign(
+        &mut self,
+        keys: Keys<'_>,
+        first_column: usize,
+        values: &[u8],
+        stamp: RowStamp,
+    ) {
+        let Table { dim, layout, optimizer, .. } = *self;
         let width = values.len() / FLOAT_BYTES / keys.len();
         let mut values = values.chunks_exact(width * FLOAT_BYTES);
         let mut batch = [NONE; BATCH];
@@ -23,15 +29,21 @@ impl Table {
             let mut samples = self.presample(keys, rows);
             self.prepare(keys, rows, &mut samples);
             for (&row, values) in rows.iter().zip(&mut values) {
-                let (header, row) = self.arena.row_mut(row);
-                put_lsn(header, lsn);
-                overwrite(self.layout, row, |row| {
-                    self.optimizer.init_state(&mut row[self.dim..self.layout.floats]);
+                let stamp =
+                    RowStamp::new(stamp.lsn(), stamp.is_imported() || self.is_imported(row));
+                overwrite(layout, self.restamp(row, stamp), |row| {
+                    optimizer.init_state(&mut row[dim..layout.floats]);
                     let columns = row[first_column..].iter_mut();
                     columns.zip(floats(values)).for_each(|(old, new)| *old = new);
                 });
             }
         }
+    }
+
+    /// Returns true if `key` has a row that was imported.
+    pub(crate) fn has_imported(&self, key: u64) -> bool {
+        self.lifecycle.imported_rows > 0
+            && self.finder().find(&self.arena, key).is_some_and(|row| self.is_imported(row))
     }
 
     /// Returns the ascending keys and the floats of about `bytes` bytes of rows, and the cursor of

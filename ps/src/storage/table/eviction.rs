@@ -4,6 +4,9 @@
 //! Only the primary selects rows, and it logs their keys. Rows are visited in *pages*, which are
 //! ranges of their hashes. A page is therefore a uniform sample of the table, and LRU and LFU are
 //! approximated by evicting the lowest-ranked rows of one page after another.
+//!
+//! Imported rows and the rows of a frozen table are *pinned*: training could not bring them back,
+//! so they are never selected.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -47,6 +50,7 @@ pub(super) struct Lifecycle {
     pub(super) counters: Counters,
     /// This shard's limit on the counters, in bytes.
     pub(super) counter_bytes: u64,
+    pub(super) imported_rows: u64,
     /// Dates the rows. Ascending, and empty unless rows expire.
     marks: Vec<v1::AgeMark>,
     /// The LSN of the last eviction.
@@ -116,13 +120,24 @@ impl Table {
         self.lifecycle.storage.policy().is_some()
     }
 
+    fn is_pinned(&self, row: u32) -> bool {
+        self.optimizer.frozen || self.is_imported(row)
+    }
+
+    fn pinned_rows(&self) -> u64 {
+        if self.optimizer.frozen { self.rows() } else { self.lifecycle.imported_rows }
+    }
+
+    /// Returns true if rows must be evicted. Pinned rows may exceed the shard's share, because keys
+    /// are not spread exactly evenly.
     pub(crate) fn is_over_budget(&self) -> bool {
-        self.rows() > self.rows_max
+        self.rows() > self.rows_max && self.rows() > self.pinned_rows()
     }
 
     /// Returns the ascending keys of the next rows to evict from a table that is over its budget.
     pub(crate) fn select_excess(&mut self, lineage: &Lineage) -> Vec<u64> {
-        let batch = (self.rows_max / BATCH_DIVISOR).min(PAGE_ROWS_MAX / SAMPLES);
+        let unpinned_max = self.rows_max.saturating_sub(self.pinned_rows());
+        let batch = (unpinned_max / BATCH_DIVISOR).min(PAGE_ROWS_MAX / SAMPLES);
         let excess = self.rows().saturating_sub(self.rows_max);
         self.select_least_used(excess.max(batch), &[], lineage)
     }
@@ -140,9 +155,10 @@ impl Table {
         let first = self.lifecycle.local.cursor.min(u32::MAX - width);
         self.lifecycle.local.cursor = (first + width).wrapping_add(1);
         let mut rows = self.rows_in(first..=first + width);
+        rows.retain(|&row| !self.is_pinned(row));
         // If most of the table must go, the page keeps only its share of the rest.
         let share = (f64::from(width) + 1.0) / 2f64.powi(32);
-        let kept = (self.rows().saturating_sub(count) as f64 * share) as usize;
+        let kept = (self.rows().saturating_sub(self.pinned_rows() + count) as f64 * share) as usize;
         let selected = rows.len().saturating_sub(kept).max(rows.len() / SAMPLES as usize);
         rows.retain(|&row| keep.binary_search(&self.arena.key(row)).is_err());
 
@@ -168,7 +184,7 @@ impl Table {
     /// is left.
     pub(crate) fn select_expired(&mut self) -> Option<Vec<u64>> {
         let expired = self.lifecycle.expired_at(self.lifecycle.storage.expire_after);
-        if expired <= self.lifecycle.local.swept {
+        if expired <= self.lifecycle.local.swept || self.optimizer.frozen {
             return None;
         }
         let (target, cursor) = self.lifecycle.local.sweep.unwrap_or((expired, 0));
@@ -179,19 +195,34 @@ impl Table {
         Some(keys)
     }
 
-    /// Counts the rows, and those of the page at `cursor` that have reached `age`. Also returns the
-    /// cursor of the next page.
-    pub(crate) fn count(&self, cursor: u32, age: Option<Age>) -> (v1::RowCount, Option<u32>) {
-        let (keys, next) = match self.lifecycle.expired_at(age) {
+    /// Counts the rows, those of `keys`, and those of the page at `cursor` that have reached `age`.
+    /// Also returns the cursor of the next page.
+    pub(crate) fn count(
+        &self,
+        cursor: u32,
+        age: Option<Age>,
+        keys: Keys<'_>,
+    ) -> (v1::RowCount, Option<u32>) {
+        let (expired, next) = match self.lifecycle.expired_at(age) {
             Lsn::ZERO => (Vec::new(), None),
             expired => self.expired_in_page(cursor, expired),
         };
-        (v1::RowCount { rows: self.rows(), bytes: self.bytes(), expired: keys.len() as u64 }, next)
+        let found = self.rows_of(keys);
+        let count = v1::RowCount {
+            rows: self.rows(),
+            bytes: self.bytes(),
+            expired: expired.len() as u64,
+            pinned: self.pinned_rows(),
+            missing_keys: (keys.len() - found.len()) as u64,
+            pinned_keys: found.iter().filter(|&&row| self.is_pinned(row)).count() as u64,
+            free_bytes: None,
+        };
+        (count, next)
     }
 
     fn expired_in_page(&self, cursor: u32, expired: Lsn) -> (Vec<u64>, Option<u32>) {
         let last = cursor.saturating_add(self.page_width(PAGE_ROWS_MAX));
-        let rows = self.rows_in(cursor..=last).into_iter();
+        let rows = self.rows_in(cursor..=last).into_iter().filter(|&row| !self.is_pinned(row));
         let rows = rows.filter(|&row| row_lsn(self.arena.header(row)) <= expired);
         let mut keys: Vec<u64> = rows.map(|row| self.arena.key(row)).collect();
         keys.sort_unstable();
@@ -270,6 +301,8 @@ impl Table {
     /// Removes the ascending `rows`. The last rows of the arena fill the gaps, so that it stays
     /// dense and its slabs return to the pool.
     fn remove(&mut self, rows: Vec<u32>) {
+        self.lifecycle.imported_rows -=
+            rows.iter().filter(|&&row| self.is_imported(row)).count() as u64;
         let Table { arena, index, snapshots, salt, .. } = self;
         rows.iter().for_each(|&row| snapshots.before_write(arena, row));
         index.remove(&rows, |row| hash(arena.key(row), *salt));

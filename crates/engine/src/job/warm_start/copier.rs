@@ -9,9 +9,9 @@ use downpour_core::model::spec::{Shape, Variable, VariableSpec};
 use super::WarmStart;
 use super::overlap::Mapping;
 use super::plan::Plan;
-use crate::Result;
 use crate::job::Job;
 use crate::job::saved::{Piece, SavedModel, VariableShape, same_state};
+use crate::{Error, Result};
 
 /// Interval between progress messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,6 +27,8 @@ pub(super) struct Copier<'a> {
 #[derive(Clone, Copy, Default)]
 struct Copied {
     rows: usize,
+    /// The rows that the table cannot evict.
+    pinned_rows: usize,
     has_state: bool,
 }
 
@@ -53,7 +55,13 @@ impl<'a> Copier<'a> {
                 let Some((variable, mapping)) = found else { return Ok(()) };
                 let copied = all.entry(name.into()).or_default();
                 copied.rows += piece.keys.len();
-                copied.has_state = self.copy_piece(mapping, variable, piece)?;
+                let pinned =
+                    if variable.spec.optimizer.frozen { &piece.keys } else { &piece.imported };
+                copied.pinned_rows += pinned.len();
+                check_budget(&variable.spec, copied.pinned_rows)?;
+                for part in piece.split_imported() {
+                    copied.has_state = self.copy_piece(mapping, variable, part)?;
+                }
                 if logged.elapsed() > LOG_INTERVAL {
                     let rows: usize = all.values().map(|copied| copied.rows).sum();
                     tracing::info!("warm start: copied {rows} rows");
@@ -62,8 +70,10 @@ impl<'a> Copier<'a> {
                 Ok(())
             },
         )?;
-        for Variable { spec, .. } in &state.view.variables {
-            self.log_outcome(spec, all.get(&spec.name).copied().unwrap_or_default());
+        for variable in &state.view.variables {
+            let copied = all.get(&variable.spec.name).copied().unwrap_or_default();
+            self.log_outcome(&variable.spec, copied);
+            self.warn_of_evictions(variable, copied.rows)?;
         }
         if let Some(change) = &self.plan.other_labels {
             tracing::warn!(
@@ -73,16 +83,29 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    fn log_outcome(&self, spec: &VariableSpec, Copied { rows, has_state }: Copied) {
+    /// Counts the rows, because a shard can exceed its share of a budget that the table meets.
+    fn warn_of_evictions(&self, variable: &Variable, copied_rows: usize) -> Result<()> {
+        if variable.spec.storage().policy().is_none() {
+            return Ok(());
+        }
+        let count = self.job.session().count_rows(variable);
+        let count = self.job.cluster().block_on_interruptible(count)?;
+        let kept = count.rows - count.over_budget;
+        if kept < copied_rows as u64 {
+            tracing::warn!(
+                "warm start: `{}` keeps only {kept} of {copied_rows} rows; raise its budget or add \
+                 memory to keep all",
+                variable.spec.name
+            );
+        }
+        Ok(())
+    }
+
+    fn log_outcome(&self, spec: &VariableSpec, Copied { rows, has_state, .. }: Copied) {
         let name = &spec.name;
         if let Some(reason) = self.plan.fresh.get(name) {
             tracing::info!("warm start: `{name}` starts fresh: {reason}");
             return;
-        }
-        if let Some(budget) = self.job.row_budget(name).filter(|&budget| rows as u64 > budget) {
-            tracing::warn!(
-                "warm start: `{name}` keeps at most {budget} of {rows} rows, its budget"
-            );
         }
         let Some(mapping) = self.plan.taken.get(name) else { return };
         let rows = match spec.shape {
@@ -103,6 +126,7 @@ impl<'a> Copier<'a> {
     fn copy_piece(&self, mapping: &Mapping, variable: &Variable, piece: Piece) -> Result<bool> {
         let Variable { id, ref spec, .. } = *variable;
         let Some(saved) = self.source.variables().get(&spec.name) else { return Ok(false) };
+        let imported = !piece.imported.is_empty();
         let steps = piece.steps.filter(|_| {
             saved.optimizer.is_some_and(|optimizer| same_state(&optimizer, &spec.optimizer))
         });
@@ -148,8 +172,20 @@ impl<'a> Copier<'a> {
             }
             _ => return Ok(false),
         };
-        let assignment = Assignment { variable: id, keys: &keys, values: &values, content };
+        let assignment =
+            Assignment { variable: id, keys: &keys, values: &values, content, imported };
         self.job.cluster().block_on_interruptible(self.job.session().assign(assignment))?;
         Ok(matches!(content, Content::WeightsAndState { .. }) && !spec.optimizer.slots().is_empty())
+    }
+}
+
+fn check_budget(spec: &VariableSpec, pinned_rows: usize) -> Result<()> {
+    match spec.row_budget() {
+        Some(budget) if pinned_rows as u64 > budget => Err(Error::usage(format!(
+            "cannot warm-start table {:?}: its imported or frozen rows exceed its budget of \
+             {budget} rows; raise the budget with `psctl table set`, and start again",
+            spec.name
+        ))),
+        _ => Ok(()),
     }
 }

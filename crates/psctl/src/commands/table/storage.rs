@@ -184,6 +184,16 @@ pub(super) async fn set(args: SetArgs, format: Format) -> anyhow::Result<()> {
         let change = |variable: &mut Variable, _| args.change(variable);
         let changes = session.preview_optimizers(change).await?;
         let counts = try_join_all(changes.iter().map(|(_, new)| session.count_rows(new))).await?;
+        for ((old, new), count) in changes.iter().zip(&counts) {
+            let budget = new.spec.row_budget().unwrap_or(u64::MAX);
+            anyhow::ensure!(
+                count.pinned <= budget || old.spec.row_budget() == Some(budget),
+                "table {:?} has {} imported or frozen rows, which are never evicted, but the \
+                 budget is {budget} rows; choose a larger one",
+                new.spec.name,
+                count.pinned
+            );
+        }
         let describe = |((old, new), count): (&(Variable, Variable), RowCount)| Change {
             name: old.spec.name.clone(),
             was: old.spec.storage().to_string(),

@@ -1,0 +1,45 @@
+"""Rows and scores stay right where features meet: limits, freezing, warm starts and exports."""
+
+import numpy as np
+import pytest
+import torch
+from support import DIM, SCHEMA, Net, stored, train, write_parquet
+
+import downpour
+from downpour.nn import Embedding
+
+
+def write_day(path, keys, flipped=False):
+    """Writes one sample for each key. The odd keys are clicked, unless the labels are `flipped`."""
+    keys = np.array(keys)
+    return write_parquet(path, t=keys, click=(keys + flipped) % 2, row=np.arange(len(keys)))
+
+
+def test_a_write_is_kept_whole_or_refused_whole(cluster, job):
+    storage = downpour.Storage(max_rows=101)
+    model = Embedding("t", 1, storage=storage)
+    optimizer = job.optimizer(model)
+    table = job.table("t")
+    table.write(np.arange(60), np.ones((60, 1)))
+    with pytest.raises(downpour.ClusterError, match='the budget of table "t" is 101 rows'):
+        table.write(np.arange(50, 102), np.zeros((52, 1)))
+    assert table.to_numpy()[1].tolist() == [[1]] * 60
+    table.write(np.arange(50, 101), np.ones((51, 1)))
+    assert stored(job) == list(range(101))
+
+    model(torch.arange(90, 500)).sum().backward()
+    optimizer.step()
+    assert stored(job)[:101] == list(range(101))
+    with cluster.job(f"{job.name}-warm", shards=3, warm_start=f"job:{job.name}") as warm:
+        warm.optimizer(Embedding("t", 1, storage=storage))
+        assert stored(warm)[:101] == list(range(101))
+    cluster.delete_job(warm.name)
+
+
+def test_min_count_keeps_imported_rows(job, tmp_path):
+    model = Net()
+    optimizer = job.optimizer(model)
+    job.table("t").write([1, 9], np.ones((2, DIM)))
+    train(model, optimizer, job.loader(write_day(tmp_path / "day.parquet", [1, 2, 3, 3]), SCHEMA))
+    exported = job.export(tmp_path / "model", min_count=2)
+    assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
