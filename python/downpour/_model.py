@@ -104,6 +104,8 @@ class AttachedModel:
         #: The parameters and buffers, in the order of the native module's arrays.
         self.variables: list[Variable] = []
         self._hooks: list[Any] = []
+        #: The variables that a step has reported as frozen since the last loader started.
+        self._frozen_by_steps: set[str] = set()
         self._find_tables()
         if shares_dense:
             self._find_dense()
@@ -185,7 +187,8 @@ class AttachedModel:
             for group, rule in groups.values()
         ]
         tables = [(rows.table, rule_of(rows) if rule_of else None) for rows in self.tables.values()]
-        values = self.job._native.define(tables, dense, skip)
+        frozen = self._frozen() if self.trains else {}
+        values = self.job._native.define(tables, dense, frozen, skip)
         for previous in {self.job._model, *(module._model for module in self.embeddings)}:
             if previous is not None:
                 previous.detach()
@@ -200,6 +203,30 @@ class AttachedModel:
             if rows.parameter.requires_grad:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
         self._write(values)
+
+    def _frozen(self) -> dict[str, bool]:
+        """Returns for each table and dense parameter whether it has `requires_grad=False`."""
+        frozen = {variable.name: not variable.tensor.requires_grad for variable in self.parameters}
+        for module in self.embeddings:
+            for attribute, table in module._tables.items():
+                is_frozen = not getattr(module, attribute).requires_grad
+                frozen[table.name] = frozen.get(table.name, True) and is_frozen
+        return frozen
+
+    def declare_frozen(self) -> None:
+        """Tells the job what is frozen, so that the servers keep the rows of those tables."""
+        self._frozen_by_steps.clear()
+        self.native.declare_frozen(self._frozen())
+
+    def declare_newly_frozen(self) -> None:
+        """Like `declare_frozen`, for a step. Its push unfreezes the variables with a gradient.
+
+        Each variable is reported once, because a program may freeze parts in turn at every step.
+        """
+        frozen = {name for name, is_frozen in self._frozen().items() if is_frozen}
+        if new := frozen - self._frozen_by_steps:
+            self.native.declare_frozen(dict.fromkeys(new, True))
+            self._frozen_by_steps |= new
 
     def detach(self) -> None:
         for hook in self._hooks:

@@ -1,5 +1,6 @@
 //! A job, as seen by `downpour.Job`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use downpour_engine::batch::{Selection, TableGradient};
@@ -63,6 +64,12 @@ fn without_model(job: &engine::Job) -> StepState {
     StepState::new(job.clone(), Vec::new(), OnNonFinite::default())
 }
 
+fn declare_frozen(job: &engine::Job, frozen: BTreeMap<String, bool>) -> Result<()> {
+    let by_id =
+        frozen.into_iter().map(|(name, is_frozen)| Ok((job.variable_id(&name)?, is_frozen)));
+    job.declare_frozen(by_id.collect::<Result<Vec<_>>>()?)
+}
+
 impl Shared {
     /// Reports a rollback in place of the errors that it causes.
     pub(crate) fn explain<T>(&self, result: Result<T>) -> Result<T> {
@@ -87,6 +94,7 @@ impl Job {
         py: Python<'py>,
         tables: Vec<(TableDefinition, Option<Optimizer>)>,
         dense: Vec<DenseGroup<'py>>,
+        frozen: BTreeMap<String, bool>,
         skip_nonfinite: bool,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
         let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
@@ -115,6 +123,7 @@ impl Job {
                 };
                 ids.extend(defined.into_iter().map(|(id, _)| id));
             }
+            declare_frozen(job, frozen)?;
             job.finish_warm_start()?;
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
             *state = StepState::new(job.clone(), ids, on_nonfinite);
@@ -195,6 +204,10 @@ impl Job {
             state.pull_dense().map(Some)
         })?;
         Ok(dense_arrays(py, values))
+    }
+
+    fn declare_frozen(&self, py: Python<'_>, frozen: BTreeMap<String, bool>) -> PyResult<()> {
+        self.with_state(py, |job, _| declare_frozen(job, frozen))
     }
 
     fn set_lr_scale(&self, py: Python<'_>, variables: Vec<String>, scale: f32) -> PyResult<()> {

@@ -43,3 +43,23 @@ def test_min_count_keeps_imported_rows(job, tmp_path):
     train(model, optimizer, job.loader(write_day(tmp_path / "day.parquet", [1, 2, 3, 3]), SCHEMA))
     exported = job.export(tmp_path / "model", min_count=2)
     assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
+
+
+EXPIRING = SCHEMA | {"table": [{"expire_after": "1run"}]}
+
+
+def unexpired(job, directory):
+    """Returns the keys that have a row after a checkpoint, which waits for pending expiry."""
+    job.save(directory / "checkpoints")
+    return stored(job)
+
+
+@pytest.mark.parametrize("dense", [downpour.optim.SGD(0.1), None])
+def test_a_table_does_not_expire_while_it_is_frozen(job, tmp_path, dense):
+    model = Net()
+    optimizer = job.optimizer(model, dense=dense)
+    for first, is_trained, expected in [(0, True, [0, 1]), (2, False, [0, 1]), (4, True, [4, 5])]:
+        model.bag.requires_grad_(is_trained)
+        day = write_day(tmp_path / f"{first}.parquet", [first, first + 1])
+        train(model, optimizer, job.loader(day, EXPIRING))
+        assert unexpired(job, tmp_path) == expected

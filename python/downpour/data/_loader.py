@@ -159,6 +159,7 @@ class Loader:
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
             job._close_loop()
+            model.declare_frozen()
         paths = _native.Paths(options["paths"], self._versions)
         if job._validation_data is not None:
             paths = job._validation_data.setdefault(options["paths"], paths)

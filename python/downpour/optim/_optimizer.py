@@ -245,6 +245,7 @@ class Optimizer(torch.optim.Optimizer):
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model)
         self._warn_of_missing_gradients()
+        model.declare_newly_frozen()
         tables = [
             (name, rows.keys, floats(rows.parameter.grad))
             for name, rows in model.tables.items()

@@ -1,6 +1,7 @@
 //! The model that a job holds. Every training and evaluation loop compares its inputs with the
 //! stored ones.
 
+use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
 use downpour_data::Schema;
 use downpour_model::labels::{DESCRIPTION, GRAPH};
@@ -85,6 +86,15 @@ impl Job {
     #[must_use]
     pub fn has_variables(&self) -> bool {
         !self.session().state().view.variables.is_empty()
+    }
+
+    /// Returns the ID of a table or dense variable.
+    ///
+    /// # Errors
+    /// Fails if the job has no variable of this name.
+    pub fn variable_id(&self, name: &str) -> Result<VariableId> {
+        let id = self.session().state().variable_named(name).map(|variable| variable.id);
+        id.ok_or_else(|| Error::usage(format!("the job has no variable {name:?}")))
     }
 
     /// Checks the schema of a training or evaluation loop.

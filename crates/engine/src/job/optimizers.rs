@@ -1,6 +1,6 @@
 //! The optimizers of the variables that this process trains.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
@@ -31,9 +31,19 @@ struct State {
     declared: BTreeMap<VariableId, OptimizerSpec>,
     /// The storage of the tables for which this process has specified one.
     storage: BTreeMap<VariableId, Storage>,
+    /// The variables for which this process computes no gradients. See [`Job::declare_frozen`].
+    frozen: BTreeSet<VariableId>,
     scales: LrScales,
     /// The job's multiplier of all learning rates, if a plateau has lowered it.
     plateau_scale: Option<f32>,
+}
+
+impl State {
+    /// Returns the optimizer that this process asks for, if it has defined the variable.
+    fn wanted(&self, id: VariableId) -> Option<OptimizerSpec> {
+        let declared = *self.declared.get(&id)?;
+        Some(OptimizerSpec { frozen: declared.frozen || self.frozen.contains(&id), ..declared })
+    }
 }
 
 /// How a training loop starts.
@@ -75,15 +85,16 @@ impl Optimizers {
     /// Returns the variables of `view` that this process trains.
     fn trained<'a>(&self, view: &'a JobView) -> Vec<&'a Variable> {
         let state = self.0.lock();
-        let declared = state.declared.keys().filter_map(|&id| view.variable(id));
+        let ids = state.declared.keys().filter(|id| !state.frozen.contains(id));
+        let declared = ids.filter_map(|&id| view.variable(id));
         declared.filter(|variable| variable.spec.optimizer.is_trainable()).collect()
     }
 
     /// Applies this process's definition of a variable, if it has one.
     fn redeclare(&self, variable: &mut Variable, now: ScheduleTime) {
         let state = self.0.lock();
-        if let Some(declared) = state.declared.get(&variable.id) {
-            variable.declare(*declared, now);
+        if let Some(declared) = state.wanted(variable.id) {
+            variable.declare(declared, now);
         }
         if let Some(storage) = state.storage.get(&variable.id) {
             variable.declare_storage(*storage);
@@ -193,9 +204,10 @@ impl Optimizers {
     /// Returns true if the job already has this process's definitions.
     fn is_declared(&self, view: &JobView) -> bool {
         let state = self.0.lock();
-        state.declared.iter().all(|(&id, wanted)| {
-            view.variable(id).is_some_and(|variable| variable.declared() == *wanted)
-        })
+        state
+            .declared
+            .keys()
+            .all(|&id| view.variable(id).map(Variable::declared) == state.wanted(id))
     }
 
     /// Returns the highest learning rate of a step, for the tables and for the dense variables.
@@ -298,6 +310,43 @@ impl Job {
         Ok(())
     }
 
+    /// Tells the job at once for which variables this process has stopped or resumed computing
+    /// gradients, as with `requires_grad` in PyTorch. `frozen` is true for the former.
+    ///
+    /// This does not undo a freeze by [`Job::set_optimizer`]. It sends no request if the job knows.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn declare_frozen(
+        &self,
+        frozen: impl IntoIterator<Item = (VariableId, bool)>,
+    ) -> Result<()> {
+        let job = self.session().state();
+        let mut changes = BTreeMap::new();
+        let mut state = self.optimizers().0.lock();
+        for (id, is_frozen) in frozen {
+            if is_frozen {
+                state.frozen.insert(id);
+            } else {
+                state.frozen.remove(&id);
+            }
+            if let Some((wanted, known)) = state.wanted(id).zip(job.view.variable(id))
+                && wanted.frozen != known.declared().frozen
+            {
+                changes.insert(id, wanted.frozen);
+            }
+        }
+        drop(state);
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.change_after_pushes(|variable, now| {
+            if let Some(&frozen) = changes.get(&variable.id) {
+                variable.declare(OptimizerSpec { frozen, ..variable.declared() }, now);
+            }
+        })
+    }
+
     /// Applies this process's definitions now, instead of when the next training loop starts.
     ///
     /// # Errors
@@ -331,17 +380,21 @@ impl Job {
         change: impl Fn(&mut Variable, ScheduleTime),
     ) -> Result<()> {
         let selected = self.select(variables)?;
-        // Steps that have been pushed keep the settings that they were pushed with. In rounds they
-        // may be waiting for other workers, and the round uses the settings at its end.
-        if self.session().state().view.consistency.backup_workers().is_none() {
-            self.wait_for_pushes()?;
-        }
-        self.change_optimizers(|variable, now| {
+        self.change_after_pushes(|variable, now| {
             if selected.contains(&variable.id) {
                 self.optimizers().redeclare(variable, now);
                 change(variable, now);
             }
         })
+    }
+
+    fn change_after_pushes(&self, change: impl Fn(&mut Variable, ScheduleTime)) -> Result<()> {
+        // Steps that have been pushed keep the settings that they were pushed with. In rounds they
+        // may be waiting for other workers, and the round uses the settings at its end.
+        if self.session().state().view.consistency.backup_workers().is_none() {
+            self.wait_for_pushes()?;
+        }
+        self.change_optimizers(change)
     }
 
     /// Applies this process's definitions when a loop starts.

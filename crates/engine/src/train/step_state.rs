@@ -208,7 +208,12 @@ impl StepState {
         dense: Vec<(usize, Vec<f32>)>,
     ) -> Result<Option<DenseValues>> {
         self.rows.clear();
-        let dense = dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)).collect();
+        let dense =
+            Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
+        // A gradient shows that its variable is trained, even if another worker leaves it frozen.
+        let table_ids = tables.iter().map(|gradient| gradient.table.id());
+        let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
+        self.job.declare_frozen(trained.map(|id| (id, false)))?;
         if let Some(step) = self.step.take() {
             return step.push(loss, tables, dense).map(|()| None);
         }
