@@ -63,3 +63,14 @@ def test_a_table_does_not_expire_while_it_is_frozen(job, tmp_path, dense):
         day = write_day(tmp_path / f"{first}.parquet", [first, first + 1])
         train(model, optimizer, job.loader(day, EXPIRING))
         assert unexpired(job, tmp_path) == expected
+
+
+def test_further_epochs_are_not_further_runs(job, tmp_path):
+    model = Net()
+    optimizer = job.optimizer(model)
+    schema = SCHEMA | {"table": [{"expire_after": "2runs"}]}
+    for first, seeds in [(0, [0, 0]), (2, [0]), (4, [0, 0, 1])]:
+        day = write_day(tmp_path / f"{first}.parquet", [first, first + 1])
+        for seed in seeds:
+            train(model, optimizer, job.loader(day, schema, seed=seed))
+    assert unexpired(job, tmp_path) == [2, 3, 4, 5]

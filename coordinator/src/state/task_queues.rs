@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::model::spec::Variable;
-use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
+use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue, unversioned};
 use downpour_proto::v1;
 use prost::Message as _;
 
@@ -69,7 +69,8 @@ impl State {
             let was_finished = task_queue.is_finished();
             Arc::make_mut(task_queue).advance(session, request);
             if task_queue.is_finished() && !was_finished {
-                self.revise_variables(id, Variable::finish_run);
+                let data = unversioned(&task_queue.plan().data).to_owned();
+                self.revise_variables(id, |variable| variable.finish_run(&data));
             }
         }
         Ok(Reply::Done)

@@ -65,6 +65,8 @@ impl From<&Variable> for v1::Variable {
             restarted_for_epochs: history.restarted_for_epochs,
             declared_storage: history.declared_storage.map(Into::into),
             finished_runs: history.finished_runs,
+            last_run_data: history.last_run_data,
+            last_run_extensions: history.last_run_extensions,
         });
         v1::Variable { id: id.0, spec: Some(spec.into()), history }
     }
@@ -93,6 +95,8 @@ impl TryFrom<v1::Variable> for Variable {
             restarted_for_epochs: wire.restarted_for_epochs,
             declared_storage: wire.declared_storage.map(TryInto::try_into).transpose()?,
             finished_runs: wire.finished_runs,
+            last_run_data: wire.last_run_data,
+            last_run_extensions: wire.last_run_extensions,
         };
         Ok(Variable { id: VariableId(variable.id), spec, history })
     }

@@ -1,5 +1,6 @@
 //! Changes to the optimizer and storage of an existing variable (docs/internals/protocol.md 2.9).
 
+use crate::hash::salt;
 use crate::model::optimizer::{OptimizerSpec, PushRate, Schedule, ScheduleTime, StepScalars};
 use crate::model::spec::{Shape, Variable};
 use crate::model::storage::{Age, Storage};
@@ -27,6 +28,10 @@ pub struct OptimizerHistory {
     pub declared_storage: Option<Storage>,
     /// The number of runs that have finished while the table's rows expired after runs.
     pub finished_runs: u64,
+    /// A hash of the data of the last of those runs.
+    pub last_run_data: u64,
+    /// The number of times that this run has finished again, after further epochs.
+    pub last_run_extensions: u64,
 }
 
 impl Variable {
@@ -74,10 +79,20 @@ impl Variable {
     }
 
     /// Ages the rows of a table that expire after runs. A frozen table keeps its rows.
-    pub fn finish_run(&mut self) {
+    ///
+    /// `data` identifies the run's data. Further epochs on the same data extend the last run.
+    pub fn finish_run(&mut self, data: &str) {
         let ages = matches!(self.spec.storage().expire_after, Some(Age::Runs(_)));
-        if ages && !self.spec.optimizer.frozen {
-            self.history.finished_runs = self.history.finished_runs.saturating_add(1);
+        if !ages || self.spec.optimizer.frozen {
+            return;
+        }
+        let history = &mut self.history;
+        if history.last_run_data == salt(data) {
+            history.last_run_extensions = history.last_run_extensions.saturating_add(1);
+        } else {
+            history.finished_runs = history.finished_runs.saturating_add(1);
+            history.last_run_data = salt(data);
+            history.last_run_extensions = 0;
         }
     }
 

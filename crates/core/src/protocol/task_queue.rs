@@ -162,6 +162,13 @@ pub struct CompletedTask {
     pub rows: u64,
 }
 
+/// Returns a [data ID](Plan::data) without the versions of its tables, which follow an `@`.
+/// Versions that select the same rows are the same data.
+#[must_use]
+pub fn unversioned(id: &str) -> &str {
+    id.split('@').next().unwrap_or(id)
+}
+
 impl Plan {
     /// Checks that all fields are within bounds.
     ///

@@ -3,6 +3,7 @@
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
 //! set atomically by the run's first worker, and are in every checkpoint.
 
+pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, permanent_path};
 use downpour_model::labels::{DELTA_TABLES, TRAINING_DATA};
 
@@ -17,11 +18,6 @@ const DATA_BYTES_MAX: usize = 32 << 10;
 pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
     let versions = dataset.versions().iter().map(|version| format!("@{version}"));
     Ok(data_id(dataset)? + &versions.collect::<String>())
-}
-
-/// Returns the data ID without the versions. Versions that select the same rows are the same data.
-pub(crate) fn unversioned(id: &str) -> &str {
-    id.split('@').next().unwrap_or(id)
 }
 
 impl Paths {

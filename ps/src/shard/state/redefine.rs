@@ -39,13 +39,14 @@ impl ShardState {
         let optimizer = variable.spec.optimizer;
         let resets = state.variable.is_reset_by(variable);
         let runs = variable.history.finished_runs;
+        let known = state.variable.history;
+        let has_run_ended = (runs, variable.history.last_run_extensions)
+            > (known.finished_runs, known.last_run_extensions);
         let rewritten = match &mut state.parameters {
             Parameters::Table(table) => {
                 let storage = variable.spec.storage();
                 let rewritten = table.configure((optimizer, storage), shards, resets, lsn);
-                if matches!(storage.expire_after, Some(Age::Runs(_)))
-                    && runs > state.variable.history.finished_runs
-                {
+                if matches!(storage.expire_after, Some(Age::Runs(_))) && has_run_ended {
                     table.mark(runs, lsn);
                 }
                 rewritten

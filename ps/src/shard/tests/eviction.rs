@@ -209,7 +209,7 @@ fn rows_expire_when_runs_finish_without_them() {
     for (run, expected) in [(1, 11), (2, 21), (3, 21), (4, 21)] {
         touch(&mut shard, 0..1);
         touch(&mut shard, run * 10..run * 10 + 10);
-        revise(&mut shard, COUNTS, Variable::finish_run);
+        revise(&mut shard, COUNTS, |table| table.finish_run(&format!("day {run}")));
         settle(&mut shard, 0);
         assert_eq!((shard.state().rows(), count(&shard, 0)), (expected, run as f32));
     }

@@ -252,9 +252,10 @@ impl Table {
     }
 
     /// Records that the rows written so far are from `time` or earlier. Returns false if rows do
-    /// not expire, or if `time` is not later than the last mark.
+    /// not expire, or if `time` is earlier than the last mark. A mark of that time is replaced.
     pub(crate) fn mark(&mut self, time: u64, lsn: Lsn) -> bool {
         let Lifecycle { storage, marks, .. } = &mut *self.lifecycle;
+        marks.pop_if(|last| last.time == time);
         let is_later = marks.last().is_none_or(|last| last.time < time);
         let Some(age) = storage.expire_after.filter(|_| is_later) else { return false };
         marks.push(v1::AgeMark { lsn: lsn.0, time });
