@@ -74,3 +74,19 @@ def test_further_epochs_are_not_further_runs(job, tmp_path):
         for seed in seeds:
             train(model, optimizer, job.loader(day, schema, seed=seed))
     assert unexpired(job, tmp_path) == [2, 3, 4, 5]
+
+
+def test_the_model_that_a_run_starts_from_can_stay_the_best(job, tmp_path, caplog):
+    model = Net()
+    optimizer = job.optimizer(model)
+    train(model, optimizer, job.loader(write_day(tmp_path / "good.parquet", [0, 1]), EXPIRING))
+    before = job.evaluate(tmp_path / "good.parquet")
+    scores = iter([0.8, 0.7])
+    validation = downpour.Validation(lambda: {"auc": next(scores)}, patience=1)
+    bad = write_day(tmp_path / "bad.parquet", [1, 2], flipped=True)
+    loader = job.loader(bad, epochs=3, validation=validation, log_dir=tmp_path)
+    train(model, optimizer, loader)
+    assert (loader.best["value"], loader.best["epoch"]) == (0.8, 0)
+    assert "returns to the model that it started from" in caplog.text
+    assert unexpired(job, tmp_path) == [0, 1]
+    assert job.evaluate(tmp_path / "good.parquet") == before

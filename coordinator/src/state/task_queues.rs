@@ -68,7 +68,10 @@ impl State {
         {
             let was_finished = task_queue.is_finished();
             Arc::make_mut(task_queue).advance(session, request);
-            if task_queue.is_finished() && !was_finished {
+            // A run whose training is discarded must not age the rows of the model before it.
+            let validation = task_queue.validation();
+            let is_discarded = validation.restore_due && validation.best_is_start;
+            if task_queue.is_finished() && !was_finished && !is_discarded {
                 let data = unversioned(&task_queue.plan().data).to_owned();
                 self.revise_variables(id, |variable| variable.finish_run(&data));
             }

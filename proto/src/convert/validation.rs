@@ -71,6 +71,7 @@ pub(super) fn to_wire(validation: &Validation) -> Option<v1::Validation> {
         best: validation.best.clone().map(best),
         stopped: validation.stopped,
         restore_due: validation.restore_due,
+        best_is_start: validation.best_is_start,
     })
 }
 
@@ -88,6 +89,7 @@ impl TryFrom<v1::Validation> for Validation {
             best: validation.best.map(TryInto::try_into).transpose()?,
             stopped: validation.stopped,
             restore_due: validation.restore_due,
+            best_is_start: validation.best_is_start,
         })
     }
 }

@@ -42,6 +42,7 @@ class Validation:
         patience: Stops training after this many validations without improvement. Implies
             `keep_best`.
         keep_best: Whether to checkpoint each best model, and to restore it when training ends.
+            A model that is already trained is validated first, and may stay the best.
         plateau_factor: If set, multiplies all learning rates by this factor when more than
             `plateau_patience` validations in a row bring no improvement.
 

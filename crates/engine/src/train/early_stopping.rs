@@ -43,7 +43,8 @@ pub struct Validation {
     /// Lowers the learning rate when the score stops improving. Default: never.
     pub plateau: Option<Plateau>,
     /// Takes a checkpoint after each improvement, validates once more after the last epoch, and
-    /// restores the best checkpoint when training ends. Default: false.
+    /// restores the best checkpoint when training ends. A trained model is also validated before
+    /// the first step, and may stay the best. Default: false.
     pub keep_best: bool,
     /// Identifies the validation data. If it differs from that of the previous validation, the best
     /// score and the patience start afresh. See [`Validation::with_data`]. Default: empty.

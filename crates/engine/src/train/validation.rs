@@ -9,6 +9,7 @@ use downpour_core::hash::mix64;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
 use downpour_core::setting::Setting;
 use downpour_data::Schema;
+use downpour_model::labels::WARM_START;
 use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -87,7 +88,13 @@ impl TrainBuilder {
         if !self.dynamic_sharding {
             return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));
         }
-        Ok(Some(ValidationPlan { every: validation.every, at_end: validation.keeps_best() }))
+        let is_pretrained = self.job.progress().clock > 0
+            || self.job.labels().despite_stop().get(WARM_START)?.is_some();
+        Ok(Some(ValidationPlan {
+            every: validation.every,
+            at_end: validation.keeps_best(),
+            is_pretrained,
+        }))
     }
 }
 
@@ -210,6 +217,12 @@ impl Steps {
         if event.is_none() && !self.job.stopping() && !validator.concluded {
             validator.concluded = true;
             if validator.view.restore_due {
+                if validator.view.best_is_start {
+                    tracing::warn!(
+                        "training on this data made the validation score worse or no better, so \
+                         the job returns to the model that it started from; check the data"
+                    );
+                }
                 validator.best.restore()?;
             } else if self.finished_by_us
                 && validator.options.as_ref().is_some_and(Validation::keeps_best)

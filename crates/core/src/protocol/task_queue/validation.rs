@@ -32,6 +32,8 @@ pub struct Validation {
     pub stopped: bool,
     /// Whether training has finished and the job has yet to be restored from `best`.
     pub restore_due: bool,
+    /// Whether `best` has the model from before the first step on this data.
+    pub best_is_start: bool,
 }
 
 /// The checkpoint with the best validation score.
@@ -192,6 +194,10 @@ impl TaskQueue {
         let is_best = best.is_some();
         self.validation.phase += 1;
         self.validation.state = state;
+        if is_best {
+            self.validation.best_is_start =
+                self.totals.tasks == 0 && self.validation.clock <= self.totals.clock;
+        }
         self.validation.best = best.or_else(|| self.validation.best.take());
         if stop && !self.is_exhausted() {
             self.validation.stopped = true;

@@ -18,6 +18,8 @@ pub(crate) struct ValidationPlan {
     pub(crate) every: Every,
     /// Whether the model is also validated after the last epoch.
     pub(crate) at_end: bool,
+    /// Whether the model was trained outside of the job's task queue, as with a warm start.
+    pub(crate) is_pretrained: bool,
 }
 
 /// The hold state of one worker.
@@ -34,7 +36,7 @@ pub(super) struct Hold {
     completed: u64,
     /// The value of `admitted` and the time at the end of the last hold.
     released: (u64, Instant),
-    /// True if this worker's interval has ended and the hold has not started yet.
+    /// True if this worker needs a validation and the hold has not started yet.
     wanted: bool,
     /// This worker's result, until the coordinators confirm it.
     result: Option<v1::ValidationResult>,
@@ -48,15 +50,21 @@ impl Hold {
         session: u64,
         view: &v1::TaskQueueView,
     ) -> Self {
+        let validation = view.validation.clone().unwrap_or_default();
+        // The model that a run starts from is a candidate for its best, unless it is untrained.
+        let is_candidate =
+            plan.is_some_and(|plan| plan.at_end && (plan.is_pretrained || view.clock > 0));
+        let is_start = view.done + view.leased == 0 && !view.is_finished();
+        let wanted = is_candidate && is_start && validation.best.is_none() && !validation.is_held();
         Self {
             plan,
             session,
-            view: view.validation.clone().unwrap_or_default(),
+            view: validation,
             first_clock: view.clock,
             admitted: 0,
             completed: 0,
             released: (0, Instant::now()),
-            wanted: false,
+            wanted,
             result: None,
             reported: (false, false),
         }
@@ -87,7 +95,7 @@ impl Hold {
 
     pub(super) fn request(&mut self) -> v1::ValidationRequest {
         self.reported = (self.is_parked(), self.result.is_some());
-        let schedule = |ValidationPlan { every, at_end }| v1::ValidationSchedule {
+        let schedule = |ValidationPlan { every, at_end, .. }| v1::ValidationSchedule {
             every_epochs: if let Every::Epochs(epochs) = every { epochs } else { 0 },
             at_end,
         };
