@@ -177,7 +177,7 @@ class Cluster:
             replicas: The copies of each shard. A job survives the loss of one server with 2.
                 Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
             shards: The number of parts that every variable is split into. Default: 64.
-            seed: The seed of the rows' initial values. Default: 0.
+            seed: The seed of the rows' initial values. A warm start takes its source's. Default: 0.
             worker: The index of this worker. Default: `worker_index()`.
             timeout: The seconds that a pull or a push may take, including any failover.
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from support import DIM, SCHEMA, Net, stored, train, write_parquet
+from support import DIM, SCHEMA, Net, psctl, stored, train, write_parquet
 
 import downpour
 from downpour.nn import Embedding
@@ -90,3 +90,22 @@ def test_the_model_that_a_run_starts_from_can_stay_the_best(job, tmp_path, caplo
     assert "returns to the model that it started from" in caplog.text
     assert unexpired(job, tmp_path) == [0, 1]
     assert job.evaluate(tmp_path / "good.parquet") == before
+
+
+def test_a_warm_start_takes_the_seed_and_the_frozen_state(cluster, job, tmp_path, caplog):
+    model = Net()
+    model.mlp[0].bias.requires_grad_(False)
+    job.optimizer(model)
+    psctl(cluster, "job", "set", job.name, "--variables", "t", "--freeze")
+    job.save(tmp_path / "checkpoints")
+    job.export(tmp_path / "export")
+    for source in (f"job:{job.name}", tmp_path / "checkpoints", tmp_path / "export"):
+        caplog.clear()
+        with cluster.job(f"{job.name}-warm", shards=1, seed=5, warm_start=source) as warm:
+            model = Net()
+            train(model, warm.optimizer(model))
+            assert stored(warm) == []
+            assert warm.table("t").read([7]).tolist() == job.table("t").read([7]).tolist()
+        cluster.delete_job(warm.name)
+        assert "takes the seed 0" in caplog.text
+        assert "`model/mlp.0.bias` was frozen in the source" in caplog.text

@@ -18,7 +18,7 @@ use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_data::schema::check_encoding;
 pub use features::{
-    Column, ColumnKind, Features, FileInfo, InitInfo, Onnx, TableInfo, Unseen, columns,
+    Column, ColumnKind, Features, FileInfo, FrozenBy, InitInfo, Onnx, TableInfo, Unseen, columns,
 };
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;

@@ -19,7 +19,9 @@ use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_model::Network;
-use downpour_model::export::{Export, FEATURES_FILE, Features, FileInfo, Onnx, TableInfo, columns};
+use downpour_model::export::{
+    Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
+};
 use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -143,6 +145,10 @@ pub async fn write(
         };
         Some((written.name.clone(), info))
     });
+    let frozen = manifest
+        .variables
+        .iter()
+        .filter_map(|variable| Some((variable.spec.name.clone(), FrozenBy::of(variable)?)));
     let features = Features {
         job: manifest.job.name.clone(),
         life: manifest.life.clone(),
@@ -152,6 +158,7 @@ pub async fn write(
         unseen: options.unseen,
         row_type: RowType::F32,
         tables: tables.collect(),
+        frozen: frozen.collect(),
         onnx: None,
         inputs: Vec::new(),
         files: BTreeMap::new(),

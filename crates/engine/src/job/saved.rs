@@ -12,10 +12,11 @@ use downpour_checkpoint::head::ShardHeader;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_client::{Page, Session};
 use downpour_core::id::ShardId;
+use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
-use downpour_model::export::Export;
+use downpour_model::export::{Export, FrozenBy};
 
 use super::{Cluster, ModelSpec};
 use crate::{Error, Result};
@@ -57,6 +58,10 @@ pub struct SavedVariable {
     pub shape: VariableShape,
     /// The optimizer whose state is stored. An export has none.
     pub optimizer: Option<OptimizerSpec>,
+    /// Who froze the variable, if it is frozen.
+    pub frozen: Option<FrozenBy>,
+    /// For a table, the values of the keys that have no row.
+    pub init: Option<Init>,
 }
 
 /// Some rows of a table, or an entire dense variable.
@@ -139,6 +144,16 @@ impl SavedModel {
     #[must_use]
     pub fn variables(&self) -> &BTreeMap<String, SavedVariable> {
         &self.variables
+    }
+
+    /// Returns the seed that gives the keys without a row their values.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        match &self.storage {
+            Storage::Job(session) => session.state().view.spec.seed,
+            Storage::Checkpoint(_, chain) => chain.last().map_or(0, |manifest| manifest.job.seed),
+            Storage::Export(export) => export.features().seed,
+        }
     }
 
     pub(super) fn is_job(&self, name: &str) -> bool {

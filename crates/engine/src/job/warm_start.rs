@@ -110,7 +110,7 @@ impl WarmStart {
 
 impl JobBuilder {
     /// Starts a new job from the variables of another model, with their optimizer state if the
-    /// source has it and the optimizer is the same.
+    /// source has it and the optimizer is the same. The job also takes the source's seed.
     ///
     /// The variables are copied once per job, by [`Job::finish_warm_start`]. A job that has
     /// finished this warm start is joined without reading the source. For a job that has other
@@ -120,9 +120,10 @@ impl JobBuilder {
         self
     }
 
-    /// Checks the warm start before the job is created or replaced.
-    pub(super) fn check_warm_start(&self) -> Result<()> {
+    /// Checks the warm start before the job is created or replaced, and adopts its source's seed.
+    pub(super) fn check_warm_start(&mut self) -> Result<()> {
         let Some(warm_start) = &self.warm_start else { return Ok(()) };
+        let requested_seed = self.seed.take();
         let coordinators = self.cluster.coordinators();
         if !self.start_over {
             let status = self.cluster.block_on_interruptible(async {
@@ -149,6 +150,16 @@ impl JobBuilder {
         }
         if let Some((model, variables)) = &warm_start.expected {
             Plan::new(warm_start, &source, model, variables)?;
+        }
+        self.seed_if_new = source.seed();
+        if let Some(requested) = requested_seed.filter(|&seed| seed != source.seed()) {
+            tracing::warn!(
+                "job {:?} takes the seed {} of {} in place of {requested}, because the keys \
+                 without a row must keep their values; omit the seed",
+                self.name,
+                source.seed(),
+                source.name()
+            );
         }
         // Only the chief replaces a job, and whichever worker copies verifies the source again.
         if self.worker == 0 {

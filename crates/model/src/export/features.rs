@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::model::init::Init;
+use downpour_core::model::spec::Variable;
 use downpour_data::schema::Part;
 use downpour_data::{Schema, Source};
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,25 @@ pub enum Unseen {
     Initial,
     /// Zeros, like a missing value
     Zero,
+}
+
+/// Who froze a variable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FrozenBy {
+    /// The training program. The next program decides anew.
+    Program,
+    /// A command such as `psctl job set`, which holds for every program.
+    Operator,
+}
+
+impl FrozenBy {
+    /// Returns who froze `variable`, or `None` if it is not frozen.
+    #[must_use]
+    pub fn of(variable: &Variable) -> Option<Self> {
+        let by = if variable.declared().frozen { Self::Program } else { Self::Operator };
+        variable.spec.optimizer.frozen.then_some(by)
+    }
 }
 
 /// A raw column that a model reads.
@@ -67,6 +87,9 @@ pub struct Features {
     pub row_type: RowType,
     /// The embedding tables, by name.
     pub tables: BTreeMap<String, TableInfo>,
+    /// The frozen variables, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub frozen: BTreeMap<String, FrozenBy>,
     /// The dense network, if the export has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub onnx: Option<Onnx>,
@@ -119,7 +142,7 @@ pub struct TableInfo {
 }
 
 /// An [`Init`] with `f64` fields, so that readers in other languages get the exact values.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 #[allow(missing_docs)]
 pub enum InitInfo {

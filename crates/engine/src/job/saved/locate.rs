@@ -7,8 +7,8 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
-use downpour_core::model::spec::Variable;
-use downpour_model::export::Export;
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_model::export::{Export, FrozenBy};
 use downpour_model::labels::{DESCRIPTION, LabelMap};
 use downpour_proto::v1;
 
@@ -92,13 +92,15 @@ impl Cluster {
 
     fn exported(&self, export: Export) -> Result<SavedModel> {
         let mut variables = BTreeMap::new();
-        let mut add =
-            |name, shape| variables.insert(name, SavedVariable { shape, optimizer: None });
+        let mut add = |name: String, shape, init| {
+            let frozen = export.features().frozen.get(&name).copied();
+            variables.insert(name, SavedVariable { shape, optimizer: None, frozen, init })
+        };
         for (name, table) in &export.features().tables {
-            add(name.clone(), VariableShape::Table(table.dim as u32));
+            add(name.clone(), VariableShape::Table(table.dim as u32), Some(table.init.into()));
         }
         for (name, tensor) in export.dense()? {
-            add(name, VariableShape::Dense(tensor.shape));
+            add(name, VariableShape::Dense(tensor.shape), None);
         }
         Ok(SavedModel {
             cluster: self.clone(),
@@ -123,11 +125,19 @@ impl Cluster {
 }
 
 fn listed(variables: &[Variable]) -> BTreeMap<String, SavedVariable> {
-    let listed = variables.iter().map(|Variable { spec, .. }| {
-        (
-            spec.name.clone(),
-            SavedVariable { shape: (&spec.shape).into(), optimizer: Some(spec.optimizer) },
-        )
+    let listed = variables.iter().map(|variable| {
+        let spec = &variable.spec;
+        let init = match &spec.shape {
+            Shape::Table(table) => Some(table.init),
+            Shape::Dense(_) => None,
+        };
+        let saved = SavedVariable {
+            shape: (&spec.shape).into(),
+            optimizer: Some(spec.optimizer),
+            frozen: FrozenBy::of(variable),
+            init,
+        };
+        (spec.name.clone(), saved)
     });
     listed.collect()
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use downpour_client::{Assignment, Content};
+use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
+use downpour_model::export::{FrozenBy, InitInfo};
 
 use super::WarmStart;
 use super::overlap::Mapping;
@@ -45,6 +47,7 @@ impl<'a> Copier<'a> {
 
     pub(super) fn run(&self) -> Result<()> {
         tracing::info!("warm start from {}", self.source.name());
+        self.inherit_settings()?;
         let state = self.job.session().state();
         let mut all = BTreeMap::<String, Copied>::new();
         let mut logged = Instant::now();
@@ -79,6 +82,34 @@ impl<'a> Copier<'a> {
             tracing::warn!(
                 "the warm start took weights that were trained for other labels: {change}"
             );
+        }
+        Ok(())
+    }
+
+    /// Freezes what an operator froze in the source, as a resume would. Warns of the settings that
+    /// the new job's program overrides.
+    fn inherit_settings(&self) -> Result<()> {
+        let state = self.job.session().state();
+        for name in self.plan.taken.keys() {
+            let Some(saved) = self.source.variables().get(name) else { continue };
+            match saved.frozen {
+                Some(FrozenBy::Operator) => {
+                    self.job.set_optimizer(name, |old| OptimizerSpec { frozen: true, ..old })?;
+                }
+                Some(FrozenBy::Program) if !self.job.optimizer(name)?.frozen => tracing::warn!(
+                    "warm start: `{name}` was frozen in the source, but this program trains it"
+                ),
+                _ => {}
+            }
+            let shape = state.variable_named(name).map(|variable| &variable.spec.shape);
+            if let (Some(Shape::Table(table)), Some(init)) = (shape, saved.init)
+                && InitInfo::from(init) != InitInfo::from(table.init)
+            {
+                tracing::warn!(
+                    "warm start: the keys of `{name}` that have no row change their values; to \
+                     keep them, use the source's initializer, {init:?}"
+                );
+            }
         }
         Ok(())
     }
