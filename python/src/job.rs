@@ -125,6 +125,10 @@ impl Job {
             }
             declare_frozen(job, frozen)?;
             job.finish_warm_start()?;
+            // A model that trains is checked by its loop, so that it can repeat an import first.
+            if tables.iter().any(|(_, optimizer)| optimizer.is_none()) {
+                job.require_whole_model()?;
+            }
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
             *state = StepState::new(job.clone(), ids, on_nonfinite);
             state.pull_dense()

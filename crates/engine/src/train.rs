@@ -325,6 +325,7 @@ impl TrainBuilder {
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
             self.job.finish_warm_start()?;
+            self.job.require_whole_model()?;
             if layout.checked && !start_position.done {
                 self.job.record_data(self.source.paths());
             }

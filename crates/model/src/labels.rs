@@ -12,6 +12,7 @@ use std::str::FromStr;
 
 use downpour_checkpoint::manifest::BEST_LABEL;
 use downpour_core::hash::salt;
+use downpour_core::setting::Setting;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,9 @@ pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
 pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
+/// The tables whose import has begun but not finished, each with the session that writes it, or
+/// with `None` if the import has failed.
+pub static UNFINISHED_IMPORTS: Label<BTreeMap<String, Option<u64>>> = Label::json("imports");
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
 /// The session of the chief that reset the job. Other workers that request a reset wait for this
@@ -182,6 +186,36 @@ pub struct WarmStartProgress {
     pub session: Option<u64>,
     /// Whether all variables have been copied.
     pub done: bool,
+}
+
+impl WarmStartProgress {
+    /// Returns the error for using `model`, a job or checkpoint, before the warm start is done.
+    #[must_use]
+    pub fn unfinished(&self, model: &str) -> Error {
+        let problem = format!(
+            "the job has not finished its warm start; train it with {} to finish it",
+            Setting::WarmStartFrom(&self.source)
+        );
+        Error::invalid(model, problem)
+    }
+}
+
+/// Checks that the job or checkpoint with these labels holds a whole model. `model` names it.
+///
+/// # Errors
+/// Fails if a warm start or an import has written only some of its rows.
+pub fn require_finished(model: &str, labels: &impl LabelMap) -> Result<()> {
+    if let Some(progress) = WARM_START.get(labels)?.filter(|progress| !progress.done) {
+        return Err(progress.unfinished(model));
+    }
+    let Some((table, _)) = UNFINISHED_IMPORTS.get(labels)?.unwrap_or_default().pop_first() else {
+        return Ok(());
+    };
+    let problem = format!(
+        "an import into table {table:?} is unfinished, so the table has only some of its rows; let \
+         the import finish or repeat it, or use an earlier checkpoint"
+    );
+    Err(Error::invalid(model, problem))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use downpour_model::Network;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA};
+use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA, require_finished};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -117,6 +117,7 @@ pub async fn write(
     directory: &Path,
     mut options: Options,
 ) -> Result<Summary> {
+    require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.labels)?;
     // Invalid labels should fail before the slow part.
     let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
     let trained_on = TRAINING_DATA.get(&manifest.labels)?;

@@ -52,7 +52,10 @@ pub enum Content {
 impl Assignment<'_> {
     /// Validates the assignment and returns the number of floats per key. Only the last block of a
     /// dense variable may have fewer.
-    pub(crate) fn check(&self, view: &JobView) -> Result<usize, Error> {
+    ///
+    /// # Errors
+    /// Fails if it does not match the variable, repeats a key or has a value that is not finite.
+    pub fn check(&self, view: &JobView) -> Result<usize, Error> {
         let unknown = || Error::unknown_variable(&view.spec.name, self.variable);
         let spec = &view.variable(self.variable).ok_or_else(unknown)?.spec;
         let invalid = |problem: String| {

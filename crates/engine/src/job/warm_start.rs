@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use downpour_core::id::SessionId;
 use downpour_core::setting::Setting;
-use downpour_model::labels::{LabelMap, WARM_START, WarmStartProgress as Progress};
+use downpour_model::labels::{WARM_START, WarmStartProgress as Progress};
 
 use super::saved::VariableShape;
 use super::{Job, JobBuilder, ModelSpec, resume};
@@ -22,8 +22,6 @@ use crate::{Error, Result};
 use copier::Copier;
 use plan::Plan;
 
-/// Interval between checks for the end of another worker's copy.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that a worker without a source waits for one with a source to start the copy.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,21 +39,6 @@ pub struct WarmStart {
     /// The new job's model and variables, if they are known in advance. The warm start is then
     /// checked before the job is created.
     pub expected: Option<(ModelSpec, BTreeMap<String, VariableShape>)>,
-}
-
-fn unfinished(job: &str, progress: &Progress) -> Error {
-    Error::usage(format!(
-        "{job} has not finished its warm start; train it with {} to finish it",
-        Setting::WarmStartFrom(&progress.source)
-    ))
-}
-
-/// Fails if the labels are those of a job whose variables are only partly copied.
-pub(super) fn require_finished(job: &str, labels: &impl LabelMap) -> Result<()> {
-    match WARM_START.get(labels)? {
-        Some(progress) if !progress.done => Err(unfinished(job, &progress)),
-        _ => Ok(()),
-    }
 }
 
 impl WarmStart {
@@ -210,7 +193,7 @@ impl<'a> Finisher<'a> {
                 }
                 continue;
             } else if self.claimed_at.elapsed() > UNCLAIMED_TIMEOUT {
-                return Err(unfinished(&format!("job {:?}", job.job_name()), &progress));
+                return Err(progress.unfinished(&format!("job {:?}", job.job_name())).into());
             }
             self.wait()?;
         }
@@ -241,9 +224,6 @@ impl<'a> Finisher<'a> {
         if !std::mem::replace(&mut self.is_waiting, true) {
             tracing::info!("waiting for another worker to finish the warm start");
         }
-        self.job.cluster().block_on_interruptible(async {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            self.job.session().ended().map_or(Ok(()), Err)
-        })
+        self.job.pause_polling()
     }
 }

@@ -78,6 +78,10 @@ impl EvaluateBuilder {
     pub fn start_during_step(mut self) -> Result<Evaluation> {
         // The dense weights are pulled with the first batch and must include all earlier pushes.
         self.0.job.wait_for_pushes()?;
+        // After a stop signal, the first step reports it.
+        if !self.0.job.stopping() {
+            self.0.job.require_whole_model()?;
+        }
         let (layout, data) = self.0.check_data()?;
         let scorer = Scorer::new(&layout.schema, self.1);
         Ok(Evaluation {

@@ -48,6 +48,7 @@ impl Job {
     /// Fails if the cluster is unreachable.
     pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
         self.finish_warm_start()?;
+        self.require_whole_model()?;
         self.apply_optimizers()?;
         self.schedule_checkpoints()?;
         self.optimizers().set_plateau_scale(1.0);

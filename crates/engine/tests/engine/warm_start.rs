@@ -5,7 +5,11 @@ mod bucket;
 
 use std::path::Path;
 
-use downpour_engine::{CancellationToken, Cluster, Job, Result, Sgd, Table, WarmStart};
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_engine::{
+    CancellationToken, Cluster, ImportOptions, Job, OnNonFinite, Result, Sgd, Table, WarmStart,
+};
 use downpour_local::LocalCluster;
 use downpour_predict::RowType;
 use downpour_predict::export::Options;
@@ -97,4 +101,54 @@ fn damaged_export_is_refused_before_a_job_is_replaced() {
         std::fs::write(source.join(name), sound).unwrap();
     }
     finish(&cluster.job("warm-0").existing().open().unwrap(), 0.0).unwrap();
+}
+
+/// Takes a checkpoint of a job, and exports it.
+fn export_job(job: &Job) -> downpour_predict::Result<()> {
+    let checkpoints = tempfile::tempdir().unwrap();
+    let export = tempfile::tempdir().unwrap();
+    let uri = format!("file://{}", checkpoints.path().display());
+    job.save_to(&uri).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
+        let manifest = catalog.latest(&job.job_name()).await?.manifest;
+        downpour_predict::export::write(&catalog, manifest, export.path(), Options::default())
+            .await?;
+        Ok(())
+    })
+}
+
+#[test]
+fn unfinished_warm_start_or_import_is_not_a_model() {
+    let (_processes, cluster) = connect();
+    let directory = tempfile::tempdir().unwrap();
+    export(directory.path(), RowType::F32);
+    let job = open(&cluster, directory.path(), 0).unwrap();
+    job.table("user", Table::dim(2)).unwrap();
+    let assert_refused = |cause: &str| {
+        for error in [
+            export_job(&job).unwrap_err().to_string(),
+            cluster.saved_model("job:warm-0").err().unwrap().to_string(),
+            job.require_whole_model().unwrap_err().to_string(),
+        ] {
+            assert!(error.contains(cause), "{error}");
+        }
+    };
+    assert_refused("has not finished its warm start");
+
+    let file = directory.path().join("vectors.csv");
+    let vectors = "key,a,b\n1,1,1\n2,2,2\n";
+    std::fs::write(&file, vectors).unwrap();
+    let mut options = ImportOptions { keys: true, ..ImportOptions::default() };
+    options.files.paths = vec![file.display().to_string()];
+    let import = job.import("user", options, |_| ()).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    import.run(|_| ()).unwrap_err();
+    assert_refused("an import into table \"user\" is unfinished");
+    assert!(job.manual_loop(OnNonFinite::Stop).is_err());
+
+    std::fs::write(&file, vectors).unwrap();
+    import.run(|_| ()).unwrap();
+    job.require_whole_model().unwrap();
+    export_job(&job).unwrap();
 }

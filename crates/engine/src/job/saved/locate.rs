@@ -9,11 +9,11 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::export::{Export, FrozenBy};
-use downpour_model::labels::{DESCRIPTION, LabelMap};
+use downpour_model::labels::{DESCRIPTION, LabelMap, require_finished};
 use downpour_proto::v1;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
-use crate::job::{Cluster, resume, temporary, warm_start};
+use crate::job::{Cluster, resume, temporary};
 use crate::{Error, Result};
 
 impl Cluster {
@@ -118,7 +118,7 @@ impl Cluster {
         variables: BTreeMap<String, SavedVariable>,
         storage: Storage,
     ) -> Result<SavedModel> {
-        warm_start::require_finished(&name, labels)?;
+        require_finished(&name, labels)?;
         let model = DESCRIPTION.get(labels)?.unwrap_or_default();
         Ok(SavedModel { cluster: self.clone(), name, model, variables, storage })
     }
