@@ -510,6 +510,7 @@ impl Shard {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
         let staleness = context.read.map(|read| self.state.staleness(read));
+        self.limit_counters(&push, headroom);
         let freed = self.make_room(&push, headroom);
         let (push, rejected_keys) = self.state.resolve_with(push, headroom, &freed);
         self.effects.rejected_keys = rejected_keys;
@@ -661,7 +662,11 @@ impl Shard {
         self.write_stats.rows += record.rows();
         self.write_stats.bytes += record.bytes() as u64;
         self.effects.clocks |= match record.body {
-            Body::Push(_) | Body::Define(_) | Body::Evict(_) | Body::TimeMark(_) => false,
+            Body::Push(_)
+            | Body::Define(_)
+            | Body::Evict(_)
+            | Body::TimeMark(_)
+            | Body::LimitCounters(_) => false,
             // A clock update unblocks other workers only if it raises the minimum clock.
             Body::ClockUpdate(..) => self.state.clock_table().min_clock() > min_clock,
             _ => true,

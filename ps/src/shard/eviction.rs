@@ -1,7 +1,7 @@
 //! The primary's decisions to evict rows (docs/internals/protocol.md 2.13).
 
 use downpour_core::id::VariableId;
-use downpour_proto::tensor::Keys;
+use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::v1;
 
 use super::{Role, Shard};
@@ -75,6 +75,20 @@ impl Shard {
         let keys = table.select_excess(lineage);
         self.evict(variable, &keys, EvictionReason::Budget);
         true
+    }
+
+    /// Stops the admission counters that `push` writes from outgrowing `headroom`, or lets them
+    /// grow again. Replicas differ in their free memory, so the decision is logged.
+    pub(super) fn limit_counters(&mut self, push: &Push, mut headroom: u64) {
+        for update in &push.updates {
+            let table = self.state.table_mut(update.variable).filter(|(table, _)| table.admits());
+            let Some(((table, _), (keys, _))) = table.zip(update.change.rows()) else { continue };
+            let bytes = table.fit_counters(keys.len() / KEY_BYTES, &mut headroom);
+            if bytes != table.counter_limit() {
+                let limit = v1::LimitCounters { variable: update.variable.0, bytes };
+                self.append(Body::LimitCounters(limit));
+            }
+        }
     }
 
     /// If the new rows of `push` exceed `headroom`, evicts one row for each of them from the tables

@@ -287,6 +287,7 @@ impl ShardState {
             Body::EndRound(end) => self.end_round(end, lsn)?,
             Body::Evict(evict) => self.evict(evict, lsn)?,
             Body::TimeMark(mark) => self.mark(*mark, lsn)?,
+            Body::LimitCounters(limit) => self.limit_counters(*limit, lsn)?,
         };
         self.lineage.advance(lsn);
         Ok(applied)

@@ -11,6 +11,7 @@
 //! another one about once in a million lookups per generation.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use downpour_core::hash::mix64;
@@ -30,11 +31,28 @@ const SMALL_ENTRIES: usize = 1 << 16;
 const GENERATIONS_MIN: usize = 4;
 const COUNT_MASK: u32 = 0xFF;
 
+/// The size of all counters of the process, in bytes.
+static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the size of all counters of the process, in bytes. A sample of the resident memory would
+/// show them too late, because the shards of a table all grow at about the same time.
+pub(crate) fn total_bytes() -> u64 {
+    TOTAL_BYTES.load(Ordering::Relaxed)
+}
+
 /// The admission counters of one table on one shard. They are part of the replicated state.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Oldest first.
     generations: Vec<Generation>,
+    /// This value's part of [`TOTAL_BYTES`].
+    accounted_bytes: u64,
+}
+
+impl Drop for Counters {
+    fn drop(&mut self) {
+        TOTAL_BYTES.fetch_sub(self.accounted_bytes, Ordering::Relaxed);
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -63,10 +81,20 @@ impl Generation {
         after_home.or_else(|| entries[..home].iter().position(is_last))
     }
 
-    /// Linear probing slows down sharply above a load of 80%.
     fn is_full(&self) -> bool {
-        self.used * 5 >= self.size * 4
+        self.used >= capacity(self.size)
     }
+}
+
+/// Returns the number of keys for `size` entries. Linear probing slows down sharply above 80%.
+fn capacity(size: usize) -> usize {
+    (size * 4).div_ceil(5)
+}
+
+/// Returns the size of the generation that follows `total` entries, if there is no limit.
+fn next_size(total: usize) -> usize {
+    let size = if total < SMALL_ENTRIES { 3 * total } else { total / 2 };
+    size.clamp(ENTRIES_MIN, ENTRIES_MAX)
 }
 
 fn fingerprint(hash: u64) -> u32 {
@@ -107,19 +135,40 @@ impl Counters {
         mix64(mix64(key))
     }
 
+    /// Returns the most bytes by which setting `keys` counts can enlarge counters without a limit.
+    pub(crate) fn growth(&self, keys: usize) -> usize {
+        let newest = self.generations.last();
+        let mut room = newest.map_or(0, |newest| capacity(newest.size).saturating_sub(newest.used));
+        let mut added = 0;
+        while room < keys {
+            let size = next_size(self.entries() + added);
+            room += capacity(size);
+            added += size;
+        }
+        added * ENTRY_BYTES
+    }
+
+    fn account(&mut self) {
+        let entries: usize = self.generations.iter().map(|one| one.entries.len()).sum();
+        let bytes = (entries * ENTRY_BYTES) as u64;
+        TOTAL_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        TOTAL_BYTES
+            .fetch_sub(std::mem::replace(&mut self.accounted_bytes, bytes), Ordering::Relaxed);
+    }
+
     fn add_generation(&mut self, limit: usize) {
-        let total = self.entries();
-        let size = if total < SMALL_ENTRIES { 3 * total } else { total / 2 };
-        let size = size.clamp(ENTRIES_MIN, ENTRIES_MAX).min(limit / GENERATIONS_MIN);
+        let size = next_size(self.entries()).min(limit / GENERATIONS_MIN);
         let number = self.generations.last().map_or(0, |newest| newest.number.wrapping_add(1));
         self.shrink_to(limit - size);
         let entries = Arc::new(vec![0; size]);
         self.generations.push(Generation { number, lsn: Lsn::ZERO, size, used: 0, entries });
+        self.account();
     }
 
     /// Forgets the oldest counts until they fit into `bytes_max`, or all of them if it is `None`.
     pub(crate) fn limit(&mut self, bytes_max: Option<u64>) {
         self.shrink_to(bytes_max.map_or(0, entries_in));
+        self.account();
     }
 
     fn shrink_to(&mut self, entries: usize) {
@@ -196,6 +245,7 @@ impl Counters {
             }
             raw = &raw[new.len() * ENTRY_BYTES..];
         }
+        self.account();
         raw.is_empty()
     }
 

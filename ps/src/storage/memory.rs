@@ -1,9 +1,9 @@
 //! Memory accounting, which decides how much memory new rows may use.
 //!
-//! Resident memory is counted in two parts. Row and index slabs grow with new keys and are counted
-//! exactly when they are mapped. Everything else (dense blocks, records for backups, in-flight
-//! requests, the program itself) is *sampled* as resident memory minus slabs. Its recent peak is
-//! used, because it fluctuates between samples.
+//! Resident memory is counted in two parts. Row and index slabs and admission counters grow with
+//! new keys and are counted exactly. Everything else (dense blocks, records for backups, in-flight
+//! requests, the program itself) is *sampled* as the rest of the resident memory. Its recent peak
+//! is used, because it fluctuates between samples.
 //!
 //! Only new keys are rejected, unless their table evicts. Initial values of dense variables are
 //! always accepted, because they are small and known in advance. Replicated records are always
@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
+use crate::storage::admission;
 use crate::storage::pool::{self, CHUNK_BYTES};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -125,7 +126,7 @@ impl Memory {
     }
 
     fn used(&self) -> u64 {
-        pool::mapped_bytes() + self.other.load(Ordering::Relaxed)
+        counted_bytes() + self.other.load(Ordering::Relaxed)
     }
 
     /// Records that `keys` new keys were rejected. `example` describes one of them.
@@ -165,7 +166,7 @@ impl Memory {
     }
 
     pub(crate) fn sample(&self, resident: u64) {
-        let other = resident.saturating_sub(pool::mapped_bytes());
+        let other = resident.saturating_sub(counted_bytes());
         let peak = self.other.load(Ordering::Relaxed);
         let decayed = peak - peak.saturating_sub(other) / PEAK_DECAY_DIVISOR;
         self.other.store(decayed.max(other), Ordering::Relaxed);
@@ -179,6 +180,11 @@ impl Memory {
             std::mem::replace(&mut *rejected, next)
         })
     }
+}
+
+/// Returns the memory that is counted exactly, in bytes.
+fn counted_bytes() -> u64 {
+    pool::mapped_bytes() + admission::total_bytes()
 }
 
 /// Returns the current resident memory of the process, in bytes.

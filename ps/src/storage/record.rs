@@ -47,6 +47,8 @@ pub enum Body {
     Evict(v1::Evict),
     /// Dates the rows of a table that expire after a time.
     TimeMark(v1::TimeMark),
+    /// Limits the admission counters of a table to the memory that its servers have.
+    LimitCounters(v1::LimitCounters),
 }
 
 /// The end of a round, as resolved by the primary. Each variable that received contributions takes
@@ -188,7 +190,7 @@ impl Record {
         let body = match &self.body {
             Body::Push(push) => push.updates.iter().map(Update::bytes).sum(),
             Body::Define(_) => RECORD_BYTES,
-            Body::RolledBack | Body::TimeMark(_) => 0,
+            Body::RolledBack | Body::TimeMark(_) | Body::LimitCounters(_) => 0,
             Body::Evict(evict) => evict.keys.len(),
             Body::Close(closed) => closed.open.len() * size_of::<SessionId>(),
             Body::ClockUpdate(..) | Body::Leave(..) => 0,
@@ -467,6 +469,7 @@ impl From<&Record> for v1::Record {
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
             Body::Evict(evict) => v1::record::Body::Evict(evict.clone()),
             Body::TimeMark(mark) => v1::record::Body::TimeMark(*mark),
+            Body::LimitCounters(limit) => v1::record::Body::LimitCounters(*limit),
         };
         v1::Record {
             lsn: record.lsn.0,
@@ -525,6 +528,7 @@ impl TryFrom<v1::Record> for Record {
                 Body::Evict(evict)
             }
             v1::record::Body::TimeMark(mark) => Body::TimeMark(mark),
+            v1::record::Body::LimitCounters(limit) => Body::LimitCounters(limit),
         };
         let lsn = Lsn(record.lsn);
         let previous = Lsn(record.previous_lsn);

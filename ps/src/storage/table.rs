@@ -287,14 +287,15 @@ impl Table {
         let mut new = Vec::new();
         self.for_each_new(keys, Admission::Always, |position| new.push(position));
         let key = |position| keys.get(position).unwrap_or_default();
-        let Lifecycle { counters, storage, counter_bytes, .. } = &mut *self.lifecycle;
+        let counter_bytes = self.lifecycle.counter_bytes_max();
+        let Lifecycle { counters, storage, .. } = &mut *self.lifecycle;
         new.iter().for_each(|&position| counters.prefetch(key(position)));
         // Decide before counting, as the memory accounting of the primary does.
         let counts = Vec::from_iter(new.into_iter().map(|at| (at, counters.get(key(at)))));
         let mut dropped = Vec::new();
         for (at, count) in counts.into_iter().filter(|&(_, count)| count < storage.admit_after - 1)
         {
-            counters.set(key(at), count + 1, lsn, *counter_bytes);
+            counters.set(key(at), count + 1, lsn, counter_bytes);
             dropped.push(at);
         }
         self.unadmitted += dropped.len() as u64;

@@ -58,6 +58,17 @@ impl ShardState {
         marked.then(ApplyStats::default).ok_or(ApplyError::Mismatch(lsn))
     }
 
+    pub(super) fn limit_counters(
+        &mut self,
+        limit: v1::LimitCounters,
+        lsn: Lsn,
+    ) -> Result<ApplyStats, ApplyError> {
+        let (table, _) =
+            self.table_mut(VariableId(limit.variable)).ok_or(ApplyError::Mismatch(lsn))?;
+        table.set_counter_limit(limit.bytes);
+        Ok(ApplyStats::default())
+    }
+
     /// Starts to load the tables of a snapshot, given the state of each variable in order.
     pub(crate) fn restore_tables(
         &mut self,

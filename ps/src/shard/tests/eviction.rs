@@ -105,6 +105,26 @@ fn key_gets_a_row_at_its_nth_push_even_after_a_failover() {
 }
 
 #[test]
+fn admission_counts_stop_growing_at_the_memory_limit() {
+    let [mut primary, mut backup] = cluster();
+    set(&mut primary, COUNTS, "admit_after=2");
+    touch(&mut primary, 0..3000);
+    let before = primary.state().bytes();
+    for first in (3000..20_000).step_by(500) {
+        let keys = Vec::from_iter(first..first + 500);
+        assert_eq!(send(&mut primary, vec![rows(COUNTS, 1, &keys, 1.0)], 0), None);
+        assert!(primary.state().bytes() <= before);
+        replicate(&mut primary, &mut backup);
+    }
+    assert_eq!(encoded(&backup), encoded(&primary));
+    save(&mut primary, &mut Loader::new(backup.state().identity()), |_| ());
+
+    touch(&mut primary, 20_000..30_000);
+    touch(&mut primary, 18_000..20_000);
+    assert_eq!(primary.state().rows(), 2000, "recent counts are kept, and they grow again");
+}
+
+#[test]
 fn round_counts_as_one_push_and_respects_the_budget() {
     let [mut shard] = cluster();
     set(&mut shard, COUNTS, "admit_after=2 max_rows=3");

@@ -49,7 +49,9 @@ pub(super) struct Lifecycle {
     pub(super) storage: Storage,
     pub(super) counters: Counters,
     /// This shard's limit on the counters, in bytes.
-    pub(super) counter_bytes: u64,
+    counter_bytes: u64,
+    /// A lower limit, which the primary sets while a server is short of memory.
+    counter_limit: Option<u64>,
     pub(super) imported_rows: u64,
     /// Dates the rows. Ascending, and empty unless rows expire.
     marks: Vec<v1::AgeMark>,
@@ -82,6 +84,7 @@ impl Lifecycle {
             self.marks.clear();
         }
         self.counters.limit((storage.admit_after > 1).then_some(counter_bytes));
+        self.counter_limit.take_if(|_| storage.admit_after == 1);
         (self.storage, self.counter_bytes) = (storage, counter_bytes);
         // A higher age stops the sweep in progress short of its LSN.
         self.local.sweep = None;
@@ -98,6 +101,10 @@ impl Lifecycle {
         mark.map_or(Lsn::ZERO, |mark| Lsn(mark.lsn))
     }
 
+    pub(super) fn counter_bytes_max(&self) -> u64 {
+        self.counter_bytes.min(self.counter_limit.unwrap_or(u64::MAX))
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.counters.bytes() + self.local.removals.capacity() * size_of::<(Lsn, u64)>()
     }
@@ -110,11 +117,39 @@ impl Lifecycle {
             sink(self.evicted.0);
         }
         self.marks.iter().flat_map(|mark| [mark.lsn, mark.time]).for_each(&mut *sink);
+        self.counter_limit.into_iter().for_each(&mut *sink);
         self.counters.encode(all, sink);
     }
 }
 
 impl Table {
+    /// Returns true if keys are counted before they get a row.
+    pub(crate) fn admits(&self) -> bool {
+        self.admits
+    }
+
+    pub(crate) fn counter_limit(&self) -> Option<u64> {
+        self.lifecycle.counter_limit
+    }
+
+    pub(crate) fn set_counter_limit(&mut self, bytes: Option<u64>) {
+        self.lifecycle.counter_limit = bytes.filter(|_| self.admits);
+    }
+
+    /// Returns the limit under which counting `keys` keys fits into `headroom` bytes, and subtracts
+    /// the growth from it. The limit changes only when the counters are about to grow.
+    pub(crate) fn fit_counters(&self, keys: usize, headroom: &mut u64) -> Option<u64> {
+        let Lifecycle { counters, counter_limit, .. } = &*self.lifecycle;
+        let growth = counters.growth(keys) as u64;
+        if growth == 0 {
+            return *counter_limit;
+        }
+        let limit = (growth > *headroom).then(|| counters.bytes() as u64 + *headroom);
+        *headroom = headroom.saturating_sub(growth);
+        // Counters that have just forgotten a generation keep its memory, or they would dwindle.
+        limit.map(|bytes| bytes.max(counter_limit.unwrap_or(0)))
+    }
+
     /// Returns true if the table makes room for new keys at the memory limit.
     pub(crate) fn evicts(&self) -> bool {
         self.lifecycle.storage.policy().is_some()
@@ -341,6 +376,7 @@ impl Table {
             removed: (removed.len() / KEY_BYTES) as u64,
             marks: marks.clone(),
             counters: counters.describe(),
+            counter_limit: self.counter_limit(),
         };
         let counts = counters.snapshot(newer_than).map(|counts| match counts {
             _ if planted(Bug::ForgetAdmissionCounts) => vec![0; counts.len()].into(),
@@ -359,7 +395,7 @@ impl Table {
         (newer_than, lineage): (Lsn, &Lineage),
     ) -> Result<(), Invalid> {
         let rows = state.as_ref().map(|state| state.rows);
-        let v1::TableState { evicted_lsn, removed, marks, counters, .. } =
+        let v1::TableState { evicted_lsn, removed, marks, counters, counter_limit, .. } =
             state.unwrap_or_default();
         let lsns = marks
             .iter()
@@ -375,6 +411,7 @@ impl Table {
         let life = &mut *self.lifecycle;
         let evicted = Lsn(evicted_lsn);
         (life.marks, life.evicted) = (marks, evicted);
+        life.counter_limit = counter_limit;
         life.local = Local { forgotten: evicted, expected: (rows, removed), ..Local::default() };
         Ok(())
     }
