@@ -1,4 +1,5 @@
-//! Expires rows, and shrinks tables to a lowered budget, in the background.
+//! Expires rows, and shrinks tables to a lowered budget, in the background. Also moves memory
+//! between the tables of a full server.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,6 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::hosted::Hosted;
 use crate::host::server_state::ServerState;
+use crate::storage::record::Push;
 
 /// Interval between checks for pending work.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -44,6 +46,38 @@ pub(crate) async fn finish(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         }
     };
     _ = timeout(FINISH_TIMEOUT, working).await;
+}
+
+/// Evicts rows of much larger tables, in any job, for the tables that have no room for `push`.
+/// Otherwise the table that filled the server first would keep all of its memory.
+pub(crate) fn borrow_memory(server: &Arc<ServerState>, hosted: &Hosted, push: &Push) {
+    let mut shard = hosted.shard.lock();
+    let peer_headroom = server.peers.headroom(&shard);
+    let shortages = shard.shortages(push, server.headroom().min(peer_headroom));
+    if shortages.is_empty() {
+        return;
+    }
+    let peers = Vec::from_iter(shard.peers().map(|(peer, _)| peer));
+    drop(shard);
+    for shortage in shortages {
+        // If the backups are full too, the evicted rows must be on the same servers.
+        let full_peers = if peer_headroom < shortage.bytes { &peers[..] } else { &[] };
+        let offer = |other: Arc<Hosted>| {
+            let shard = other.shard.lock();
+            let is_there = |full: &_| shard.peers().any(|(peer, _)| peer == *full);
+            let lender = shard.lender(shortage).filter(|_| full_peers.iter().all(is_there));
+            lender.map(|(bytes, variable)| (bytes, variable, Arc::clone(&other)))
+        };
+        let offers = server.all().into_iter().filter_map(offer);
+        let largest = offers.max_by_key(|(bytes, _, lender)| (*bytes, lender.key));
+        let freed = largest.map_or(0, |(_, variable, lender)| {
+            server.with(&lender, |shard| match lender.frozen.load(Ordering::Relaxed) {
+                true => 0,
+                false => shard.lend(variable, shortage.bytes),
+            })
+        });
+        hosted.shard.lock().accept_loan(shortage, freed);
+    }
 }
 
 /// Does one page of work. Returns true if more may be pending.

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use crate::host::eviction;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::round_budget::RoundCapacity;
@@ -184,6 +185,9 @@ impl Header {
             view_version: self.view_version,
             read: part.read.map(Into::into),
         };
+        if server.process.memory.is_limited() {
+            eviction::borrow_memory(server, &hosted, &push);
+        }
         let contact = server.lease.contact();
         let headroom = server.headroom();
         let pushed = server.with(&hosted, |shard| {

@@ -11,6 +11,24 @@ use crate::storage::record::{Body, Push};
 const BYTES_PER_PAGE: usize = 8 << 10;
 /// Number of pages that are tried beyond the expected number, because their sizes vary.
 const SPARE_PAGES: usize = 4;
+/// A table lends memory only to tables of less than `1 / LENDER_FACTOR` of its size.
+const LENDER_FACTOR: u64 = 2;
+/// One loan takes at most `1 / LOAN_DIVISOR` of a table's rows on a shard.
+const LOAN_DIVISOR: u64 = 4;
+/// A table borrows for this many pushes at once, because finding a lender visits every shard.
+const LOAN_PUSHES: u64 = 4;
+/// Number of pushes for which a table does not ask again after it has found no lender.
+const BACKOFF_PUSHES: u32 = 64;
+
+/// A table that may evict, and whose new rows do not fit into the memory of its servers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shortage {
+    variable: VariableId,
+    /// The memory to borrow.
+    pub(crate) bytes: u64,
+    /// The size of the table's evictable rows on all shards, estimated from this one.
+    table_bytes: u64,
+}
 
 /// Why rows were evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,26 +109,101 @@ impl Shard {
         }
     }
 
-    /// If the new rows of `push` exceed `headroom`, evicts one row for each of them from the tables
-    /// that allow it. Returns the bytes that were freed in each table.
+    /// Returns the tables that should borrow memory before `push` is applied.
+    pub(crate) fn shortages(&mut self, push: &Push, headroom: u64) -> Vec<Shortage> {
+        if !matches!(self.role, Role::Primary(_)) || self.state.surely_fits(push, headroom) {
+            return Vec::new();
+        }
+        let mut asking = Vec::new();
+        for update in &push.updates {
+            let Some((table, _)) = self.state.table_mut(update.variable) else { continue };
+            match table.loan().backoff_pushes.checked_sub(1) {
+                Some(left) => table.loan().backoff_pushes = left,
+                None if table.evicts() && !table.is_at_budget() => asking.push(update.variable),
+                None => {}
+            }
+        }
+        if asking.is_empty() {
+            return Vec::new();
+        }
+        let mut shortages = Vec::new();
+        for (update, new_rows) in self.state.rows_to_evict(push, headroom) {
+            let variable = update.variable;
+            let Some((table, _)) = self.state.table_mut(variable) else { continue };
+            let needed = new_rows * table.row_cost();
+            if asking.contains(&variable) && needed > table.loan().bytes {
+                let table_bytes = table.evictable_bytes() * u64::from(self.view.spec.shards);
+                shortages.push(Shortage { variable, bytes: needed * LOAN_PUSHES, table_bytes });
+            }
+        }
+        shortages
+    }
+
+    /// Returns the estimated size and the ID of the largest table here that can lend memory.
+    pub(crate) fn lender(&self, shortage: Shortage) -> Option<(u64, VariableId)> {
+        let shards = u64::from(self.view.spec.shards);
+        let sizes = self.state.tables().map(|(id, table)| (table.evictable_bytes() * shards, id));
+        let largest = sizes.max().filter(|_| matches!(self.role, Role::Primary(_)));
+        largest.filter(|(bytes, _)| *bytes > shortage.table_bytes * LENDER_FACTOR)
+    }
+
+    /// Evicts rows of about `bytes` bytes for another table. Returns the bytes that were freed.
+    pub(crate) fn lend(&mut self, variable: VariableId, bytes: u64) -> u64 {
+        let is_serving = matches!(self.role, Role::Primary(_));
+        let Some((table, _)) = self.state.table_mut(variable).filter(|_| is_serving) else {
+            return 0;
+        };
+        let bytes = bytes.min(table.evictable_bytes() / LOAN_DIVISOR);
+        let rows = bytes.div_ceil(table.row_cost());
+        self.evict_least_used(variable, rows, &[], bytes as usize)
+    }
+
+    /// Lets a table use the `bytes` that another one has freed for it, which may be 0.
+    pub(crate) fn accept_loan(&mut self, shortage: Shortage, bytes: u64) {
+        let Some((table, _)) = self.state.table_mut(shortage.variable) else { return };
+        let loan = table.loan();
+        loan.bytes += bytes;
+        loan.backoff_pushes = if bytes == 0 { BACKOFF_PUSHES } else { 0 };
+    }
+
+    /// If the new rows of `push` exceed `headroom`, finds room for them in the tables that evict:
+    /// first in their loans, and then by evicting their own rows. Returns the bytes for each table.
     pub(super) fn make_room(&mut self, push: &Push, headroom: u64) -> Vec<(VariableId, u64)> {
         let mut freed = Vec::new();
         for (update, new_rows) in self.state.rows_to_evict(push, headroom) {
+            let Some((table, _)) = self.state.table_mut(update.variable) else { continue };
+            let borrowed_rows = new_rows.min(table.loan().bytes / table.row_cost());
+            let borrowed = borrowed_rows * table.row_cost();
+            table.loan().bytes -= borrowed;
             let keys = update.change.rows().map(|(keys, _)| Keys::trusted(keys));
             let keep: Vec<u64> = keys.into_iter().flat_map(Keys::iter).collect();
-            let mut missing = new_rows;
-            let mut bytes = 0;
-            for _ in 0..SPARE_PAGES + update.change.bytes() / BYTES_PER_PAGE {
-                let table = self.state.table_mut(update.variable).filter(|_| missing > 0);
-                let Some((table, lineage)) = table else { break };
-                let keys = table.select_least_used(missing, &keep, lineage);
-                missing -= keys.len() as u64;
-                bytes += keys.len() as u64 * table.row_cost();
-                self.evict(update.variable, &keys, EvictionReason::MemoryLimit);
-            }
-            freed.push((update.variable, bytes));
+            let missing = new_rows - borrowed_rows;
+            let evicted =
+                self.evict_least_used(update.variable, missing, &keep, update.change.bytes());
+            freed.push((update.variable, borrowed + evicted));
         }
         freed
+    }
+
+    /// Evicts up to `rows` rows other than `keep`, from as many pages as a record of `record_bytes`
+    /// can need. Returns the bytes that were freed.
+    fn evict_least_used(
+        &mut self,
+        variable: VariableId,
+        mut rows: u64,
+        keep: &[u64],
+        record_bytes: usize,
+    ) -> u64 {
+        let mut bytes = 0;
+        for _ in 0..SPARE_PAGES + record_bytes / BYTES_PER_PAGE {
+            let table = self.state.table_mut(variable).filter(|_| rows > 0);
+            let Some((table, lineage)) = table else { break };
+            let keys = table.select_least_used(rows, keep, lineage);
+            rows -= keys.len() as u64;
+            bytes += keys.len() as u64 * table.row_cost();
+            self.evict(variable, &keys, EvictionReason::MemoryLimit);
+        }
+        bytes
     }
 
     fn evict(&mut self, variable: VariableId, keys: &[u64], reason: EvictionReason) {

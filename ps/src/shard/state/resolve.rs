@@ -80,7 +80,7 @@ impl ShardState {
     }
 
     /// Returns true if a push would fit into `headroom` even if all its keys were new.
-    fn surely_fits(&self, push: &Push, headroom: u64) -> bool {
+    pub(crate) fn surely_fits(&self, push: &Push, headroom: u64) -> bool {
         let max_cost = |update: &Update| match (self.table(update.variable), update.change.rows()) {
             (Some(table), Some((keys, _))) => Keys::trusted(keys).len() as u64 * table.row_cost(),
             _ => 0,

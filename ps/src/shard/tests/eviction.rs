@@ -198,6 +198,25 @@ fn table_that_evicts_accepts_new_keys_at_the_memory_limit() {
 }
 
 #[test]
+fn large_table_makes_room_for_a_new_one_on_a_full_server() {
+    let [mut large] = cluster();
+    let [mut new] = cluster();
+    touch(&mut large, 0..900);
+    set(&mut large, COUNTS, "eviction=lru");
+    set(&mut new, COUNTS, "eviction=lru");
+    for first in (0..1000).step_by(10) {
+        let updates = vec![rows(COUNTS, 1, &Vec::from_iter(first..first + 10), 1.0)];
+        for shortage in new.shortages(&push_of(SESSION, 1, updates.clone()), 0) {
+            let lender = large.lender(shortage);
+            let freed = lender.map_or(0, |(_, table)| large.lend(table, shortage.bytes));
+            new.accept_loan(shortage, freed);
+        }
+        assert_eq!(send(&mut new, updates, 0), None);
+    }
+    assert_eq!((large.state().rows(), new.state().rows()), (580, 320));
+}
+
+#[test]
 fn rows_expire_after_a_time_but_only_while_they_are_trained() {
     let [mut shard] = cluster();
     set(&mut shard, COUNTS, "expire_after=100s");

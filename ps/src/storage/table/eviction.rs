@@ -75,6 +75,16 @@ pub(super) struct Local {
     /// The rows and removed keys that the snapshot being loaded has announced, and not yet
     /// delivered in the case of the keys.
     expected: (Option<u64>, u64),
+    loan: Loan,
+}
+
+/// The memory that larger tables have freed for a table on a full server.
+#[derive(Debug, Default)]
+pub(crate) struct Loan {
+    /// What new rows have not used yet.
+    pub(crate) bytes: u64,
+    /// The number of pushes until the table asks again, after no table could lend.
+    pub(crate) backoff_pushes: u32,
 }
 
 impl Lifecycle {
@@ -155,12 +165,26 @@ impl Table {
         self.lifecycle.storage.policy().is_some()
     }
 
+    /// Returns the memory of the rows that may be evicted at the memory limit, in bytes.
+    pub(crate) fn evictable_bytes(&self) -> u64 {
+        if self.evicts() { (self.rows() - self.pinned_rows()) * self.row_cost() } else { 0 }
+    }
+
+    pub(crate) fn loan(&mut self) -> &mut Loan {
+        &mut self.lifecycle.local.loan
+    }
+
     fn is_pinned(&self, row: u32) -> bool {
         self.optimizer.frozen || self.is_imported(row)
     }
 
     fn pinned_rows(&self) -> u64 {
         if self.optimizer.frozen { self.rows() } else { self.lifecycle.imported_rows }
+    }
+
+    /// Returns true if more memory would not let the table grow.
+    pub(crate) fn is_at_budget(&self) -> bool {
+        self.rows() >= self.rows_max - self.rows_max / BATCH_DIVISOR
     }
 
     /// Returns true if rows must be evicted. Pinned rows may exceed the shard's share, because keys
