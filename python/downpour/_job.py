@@ -4,13 +4,13 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
 from typing import Any, Literal, SupportsFloat
 
 import torch
 
-from downpour import _check, _export, _native
+from downpour import _check, _evaluate, _export, _native
 from downpour._model import AttachedModel
+from downpour._outputs import Outputs
 from downpour._table import Table
 from downpour.data._batch import Batch
 from downpour.data._keys import KeyKinds
@@ -275,14 +275,17 @@ class Job:
         schema: SchemaSource | None = None,
         predict: Callable[[Batch], torch.Tensor] | None = None,
         *,
+        outputs: Outputs = None,
         batch_size: int = 4096,
         progress: bool | None = None,
     ) -> dict[str, Any]:
         """Scores the model on all of `data`, in evaluation mode and without creating rows.
 
         Args:
-            predict: Returns logits for binary labels and predictions otherwise, in the shape of
-                `batch.labels`. Default: the attached model, called with the batch.
+            predict: Returns logits or probabilities for binary labels and predictions otherwise, in
+                the shape of `batch.labels`. Default: the attached model, called with the batch.
+            outputs: Whether the results for binary labels are "logits" or "probabilities", or a
+                dictionary that says so for each label. Default: as for `export`.
 
         The other arguments are those of `loader`.
 
@@ -298,13 +301,10 @@ class Job:
         modes = [(one, one.training) for one in module.modules()]
         module.eval()
         try:
-            with torch.no_grad(), closing(iter(loader)) as batches:
-                for batch in batches:
-                    loader._score(batch, (module if predict is None else predict)(batch))
+            return _evaluate.evaluate(self._attached(), loader, predict, outputs)
         finally:
             for one, mode in modes:
                 one.training = mode
-        return loader._report
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
         """Adds points to curves of the job's MLflow run, without waiting for the server.
@@ -367,7 +367,7 @@ class Job:
         example: Any = None,
         *,
         predict: Callable[..., Any] | None = None,
-        outputs: Literal["logits", "values"] | Mapping[str, str] | None = None,
+        outputs: Outputs = None,
         rows: Literal["f32", "fp16", "int8"] = "f32",
         unseen: Literal["initial", "zero"] = "initial",
         min_count: int = 0,
@@ -392,9 +392,10 @@ class Job:
                 with the vectors `user` and `item`, the export is a retrieval model, whose `score`
                 is their dot product.
             outputs: "logits" to turn the model's results into probabilities with the sigmoid, or
-                "values" to keep them as they are, or a dictionary that has one of these for each
-                prediction's name. Default: "logits" for the binary labels of the schema, unless the
-                model returns probabilities already, and "values" for all others.
+                "probabilities" or "values" to keep them as they are, or a dictionary that has one
+                of these for each prediction's name. By default, the result for a binary label is
+                a logit unless it comes from a sigmoid or a softmax, and others are "values". A
+                doubtful case logs a warning (docs/reference/python.md).
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
             min_count: Leaves out the rows of keys that occur less often in `data`, unless they are

@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from downpour import _check, _native
+from downpour import _check, _native, _outputs
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
@@ -92,6 +92,8 @@ class AttachedModel:
         self.is_binary: dict[str, bool] = {}
         #: The `example`, `predict` and `outputs` of the last export that had any.
         self.exported: tuple[Any, ...] | None = None
+        #: What `outputs` has declared the module's own results to be, by name.
+        self._kinds: dict[str, str] = {}
         self.samples: Counter[int] = Counter()
         self.embeddings = [
             child for child in module.modules() if isinstance(child, EmbeddingModule)
@@ -241,6 +243,16 @@ class AttachedModel:
         for index, name in enumerate(schema.labels):
             if self.is_binary.get(name, True):
                 self.is_binary[name] = not is_other[index :: len(schema.labels)].any()
+
+    def declared_kind(self, name: str, outputs: _outputs.Outputs, is_own: bool) -> str | None:
+        """Returns what the user has declared a result to be.
+
+        A declaration lasts if `is_own`, which means that no `predict` function was involved.
+        """
+        kind = _outputs.declared(outputs, name)
+        if is_own and kind in ("logits", "probabilities"):
+            self._kinds[name] = kind
+        return kind or (self._kinds.get(name) if is_own else None)
 
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self.samples[id(module)] += samples

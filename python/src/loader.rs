@@ -262,11 +262,17 @@ impl Loop {
     }
 
     /// Adds the model's outputs for the current batch of an evaluation to its metrics.
-    fn score(&self, py: Python<'_>, outputs: FloatsIn<'_>) -> PyResult<()> {
+    fn score(
+        &self,
+        py: Python<'_>,
+        outputs: FloatsIn<'_>,
+        probabilities: Vec<bool>,
+    ) -> PyResult<()> {
         let outputs = to_vec(&outputs);
         self.with(py, move |running, _| {
             let Running::Evaluating(evaluating) = running else { return Ok(()) };
             let (step, evaluation) = &mut **evaluating;
+            evaluation.scorer.expect_probabilities(&probabilities);
             step.as_ref().map_or(Ok(()), |step| evaluation.scorer.add(step.batch(), &outputs))
         })
     }

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from downpour import _check
+from downpour import _outputs
 from downpour._export import _onnx
 from downpour._export._columns import derive_schema
 from downpour._model import AttachedModel
@@ -28,8 +28,6 @@ _log = logging.getLogger("downpour")
 
 #: The number of synthetic samples of `check`.
 _CHECK_ROWS = 3
-#: The settings of a label that only a binary one can have.
-_BINARY_SETTINGS = {"positive", "threshold", "positive_weight", "negative_weight"}
 
 
 def build(
@@ -38,12 +36,12 @@ def build(
     """Returns the network, and for each of its predictions a sentence on how it is computed."""
     if predict is not None and not callable(predict):
         raise TypeError(f"predict must be a function, got {type(predict).__name__}")
-    for kind in outputs.values() if isinstance(outputs, Mapping) else [outputs or "values"]:
-        _check.choice("outputs", kind, ("logits", "values"))
+    _outputs.check(outputs)
     _onnx.require_packages()
     with _onnx.evaluating(model):
         dense = _onnx.Dense(model, example, predict)
-        results = dense.record()
+        with _outputs.tracing() as trace:
+            results = dense.record()
         try:
             proto = _onnx.convert(dense, list(results))
             session = _Session(dense, proto)
@@ -59,7 +57,7 @@ def build(
                 "method must use only PyTorch operations, and must not branch on the values of "
                 "tensors or on the batch size"
             ) from error
-        predictions, notes = _predictions(model, session, results, outputs)
+        predictions, notes = _predictions(model, dense, trace, results, outputs, predict is None)
         check = session.check()
     inputs = {name: dense.inputs[name] for name in session.names if name in dense.inputs}
     weights = [name for name in session.names if name not in inputs]
@@ -210,57 +208,13 @@ class _Session:
             "outputs": [result.flatten().tolist() for result in expected],
         }
 
-    def could_be_logits(self) -> list[Any]:
-        """Returns for each column of each output whether it behaves like a logit.
-
-        With the trained weights, a probability stays between 0 and 1 for all inputs, however the
-        model computes it. With any weights, a log-probability or a rate has only one sign.
-        """
-        size = 64
-        generator = torch.Generator().manual_seed(0)
-        real = self._values(size)
-        synthetic = self._synthetic(size)
-        runs = []
-        for draw in range(24):
-            values = dict(real)
-            for name, source in self.dense.inputs.items() if draw else ():
-                if source.description["kind"] == "rows":
-                    noise = torch.randn(real[name].shape, generator=generator)
-                    values[name] = noise * 10.0 ** (draw % 4 - 1)
-                elif source.value.is_floating_point() and draw > 3:
-                    # A negative number could be outside of the model's domain.
-                    values[name] = (
-                        real[name] * 100 * torch.rand(real[name].shape, generator=generator)
-                    )
-            for name, variable in self.dense.variables.items() if draw >= 8 else ():
-                is_flipped = not variable.momentum and torch.rand((), generator=generator) < 0.5
-                values[name] = -synthetic[name] if is_flipped else synthetic[name]
-            try:
-                runs.append((draw < 8, self._run(values)))
-            except Exception:
-                if not draw:
-                    raise
-        found = []
-        for at in range(len(runs[0][1])):
-            trained = np.concatenate(
-                [run[at].reshape(size, -1) for is_real, run in runs if is_real]
-            )
-            every = np.concatenate([run[at].reshape(size, -1) for _, run in runs])
-            is_unbounded = (np.abs(trained - 0.5) > 0.501).any(0)
-            found.append(is_unbounded & (every < -1e-3).any(0) & (every > 1e-3).any(0))
-        return found
-
 
 def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | None:
     """Returns whether a label of the schema is binary, or `None` if that is unknown."""
     assert dense.schema is not None
-    label = dense.schema._spec["label"][index]
     batch = dense.batch
-    if "objective" in label or label.keys() & _BINARY_SETTINGS:
-        return bool(label.get("objective") != "regression")
-    # As in `Job.evaluate`, the values decide for a label that names no objective.
-    if (seen := model.is_binary.get(dense.schema.labels[index])) is not None:
-        return seen
+    if (known := _outputs.is_binary(dense.schema, index, model.is_binary)) is not None:
+        return known
     if batch is None or batch._spec.get("label") != dense.schema._spec["label"]:
         return None
     values = set(batch.labels.reshape(len(batch), -1)[:, index].nan_to_num(0).tolist())
@@ -268,10 +222,15 @@ def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | N
 
 
 def _predictions(
-    model: AttachedModel, session: _Session, results: Values, outputs: Any
+    model: AttachedModel,
+    dense: _onnx.Dense,
+    trace: _outputs.Trace,
+    results: Values,
+    outputs: Any,
+    is_own: bool,
 ) -> tuple[list[Json], dict[str, str]]:
     """Names the results, and decides which of them get the sigmoid."""
-    schema = session.dense.schema
+    schema = dense.schema
     labels, specs = (schema.labels, schema._spec.get("label", ())) if schema else ((), ())
     objectives = zip(labels, (spec.get("objective") for spec in specs), strict=True)
     regressions = [name for name, objective in objectives if objective == "regression"]
@@ -285,7 +244,6 @@ def _predictions(
                 "model returns a `score` that is not the dot product of `user` and `item`, by "
                 "which items are ranked; scale the vectors instead, or give the score another name"
             )
-    could_be_logits = session.could_be_logits() if labels or outputs else []
     predictions = []
     notes = {}
     for at, (output, (key, tensor)) in enumerate(zip(results, named.items(), strict=True)):
@@ -295,26 +253,32 @@ def _predictions(
             spans = [(label, start, 1) for start, label in enumerate(labels)]
         for name, start, count in spans:
             is_label = name in labels and count == 1 and name not in vectors
-            is_binary = _is_binary(model, session.dense, labels.index(name)) if is_label else None
-            is_logit = could_be_logits and could_be_logits[at][start : start + count].all()
-            kind = outputs.get(name) if isinstance(outputs, Mapping) else outputs
+            is_binary = _is_binary(model, dense, labels.index(name)) if is_label else None
+            found = trace.classify(tensor.reshape(len(tensor), -1)[:, start : start + count])
+            kind = model.declared_kind(name, outputs, is_own)
             is_fixed = name in vectors or (vectors and name == "score")
-            if is_fixed or (isinstance(outputs, str) and name in regressions):
+            is_named = isinstance(outputs, Mapping) and name in outputs
+            if is_fixed or (name in regressions and not is_named):
                 kind = "values"
-            if kind == "logits" and not is_logit:
-                _log.warning("`outputs` says that %r is a logit, but it does not behave so", name)
-            sigmoid = kind == "logits" if kind else bool(is_binary and is_logit)
+            if is_binary is False and not _outputs.declared(outputs, name):
+                kind = "values"
+            if kind == "logits" and found == _outputs.Finding("probabilities"):
+                _log.warning("`outputs` says that %r is a logit, but it is a probability", name)
+            if not kind and is_binary:
+                kind = found.kind
+                if found.is_guess:
+                    _log.warning("%s", _outputs.describe_guess(name, kind))
+            sigmoid = kind == "logits"
             if sigmoid:
                 notes[name] = "the sigmoid of the model's result"
-            elif kind or is_binary is False:
+            elif kind:
                 notes[name] = "the model's result"
             else:
-                cause = "it does not behave like one" if is_binary else "no binary label says so"
                 notes[name] = (
-                    f"the model's result, which is not taken as a logit because {cause}; pass "
-                    "outputs='logits' to apply the sigmoid"
+                    "the model's result, which is not taken as a logit because no binary label "
+                    "says so; pass outputs='logits' to apply the sigmoid"
                 )
-            is_in_doubt = is_label and not kind and is_binary is None
+            is_in_doubt = is_label and not kind
             _log.log(
                 logging.WARNING if is_in_doubt else logging.INFO, "%r is %s", name, notes[name]
             )

@@ -11,7 +11,6 @@ The dense variables are inputs as well, so that those of any checkpoint can be f
 import importlib
 import inspect
 import math
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -25,15 +24,13 @@ from torch.utils import _pytree as pytree
 from downpour import _native, nn
 from downpour._export._columns import Ids, Input
 from downpour._model import AttachedModel
+from downpour._outputs import tracing_lock
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn._jagged import Jagged
 
 Json = dict[str, Any]
-
-# Tracing replaces methods of classes, in PyTorch as well as here.
-_tracing = threading.Lock()
 
 
 def require_packages() -> None:
@@ -50,7 +47,7 @@ def require_packages() -> None:
 @contextmanager
 def evaluating(model: AttachedModel) -> Iterator[None]:
     """Puts the model into evaluation mode, and undoes what its forward passes change."""
-    with _tracing, torch.inference_mode(False), ExitStack() as undo:
+    with tracing_lock, torch.inference_mode(False), ExitStack() as undo:
         for module in model.module.modules():
             undo.callback(setattr, module, "training", module.training)
         model.module.eval()

@@ -289,15 +289,9 @@ class Loader:
         is_pending = model.has_gradients and is_finite
         model.refresh(keep_buffers=is_pending and self.best is None)
 
-    def _score(self, batch: Batch, outputs: Any) -> None:
+    def _score(self, results: torch.Tensor, probabilities: list[bool]) -> None:
         assert self._loop is not None
-        _check.instance("the result of predict", outputs, torch.Tensor)
-        shape = [len(batch), len(self.schema.labels)]
-        if list(outputs.shape) not in (shape, list(batch.labels.shape)):
-            raise ValueError(
-                f"predict must return shape {list(batch.labels.shape)}, got {list(outputs.shape)}"
-            )
-        self._loop.score(outputs.to("cpu", torch.float32).numpy().ravel())
+        self._loop.score(results.to("cpu", torch.float32).numpy().ravel(), probabilities)
 
 
 def _advance(bar: Any, arrays: dict[str, Any], loss: float | None) -> None:

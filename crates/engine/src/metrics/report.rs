@@ -69,6 +69,14 @@ impl Scorer {
         Self { labels: labels.collect(), samples: 0 }
     }
 
+    /// Sets for each label whether the model returns probabilities in place of logits. This does
+    /// not affect a regression. Default: logits.
+    pub fn expect_probabilities(&mut self, probabilities: &[bool]) {
+        for ((_, metrics), &is_probability) in self.labels.iter_mut().zip(probabilities) {
+            metrics.is_probability = is_probability;
+        }
+    }
+
     /// Adds the model's output for `batch`, a row-major `[samples, labels]` matrix of logits or
     /// predictions.
     ///
@@ -103,6 +111,8 @@ impl Scorer {
 #[derive(Default)]
 struct Accumulator {
     objective: Option<Objective>,
+    /// True if the model returns probabilities.
+    is_probability: bool,
     rows: Coverage,
     auc: Auc,
     user_auc: UserAuc,
@@ -120,14 +130,15 @@ impl Accumulator {
     fn add(&mut self, batch: &Encoded, label: usize, logits: &[f32]) -> Result<()> {
         let width = batch.labels.len() / batch.rows().max(1);
         for i in 0..batch.rows() {
-            let logit = logits[i * width + label];
+            let output = logits[i * width + label];
             let target = batch.labels[i * width + label];
-            if !logit.is_finite() {
+            if !output.is_finite() {
                 let rows = batch.describe_rows();
                 return Err(Error::usage(format!(
-                    "the model returned {logit} for a sample in {rows}"
+                    "the model returned {output} for a sample in {rows}"
                 )));
             }
+            let logit = if self.is_probability { logit_of(output) } else { output };
             let weight = batch.weights.get(i).copied().unwrap_or(1.0);
             if let Some(&user) = batch.users.get(i) {
                 // Adding a row that is left out with weight 0 still counts its user.
@@ -145,7 +156,7 @@ impl Accumulator {
             self.log_loss.add(logit, target, weight);
             self.accuracy.add(logit, target, weight);
             self.rmse_of_probability.add(probability, target, weight);
-            self.rmse.add(logit, target, weight);
+            self.rmse.add(output, target, weight);
         }
         Ok(())
     }
@@ -190,4 +201,11 @@ impl Accumulator {
             coverage,
         }
     }
+}
+
+/// Inverts the sigmoid. A probability that was rounded to 0 or 1 gets a finite logit.
+fn logit_of(probability: f32) -> f32 {
+    let highest = 1.0 - f64::from(f32::EPSILON) / 4.0;
+    let probability = f64::from(probability).clamp(f32::MIN_POSITIVE.into(), highest);
+    (probability / (1.0 - probability)).ln() as f32
 }
