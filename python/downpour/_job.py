@@ -138,7 +138,8 @@ class Job:
 
         The first worker's dense weights initialize a new job. On all other workers, and in a job
         that exists, the model receives the job's weights. Floating-point buffers, such as the
-        statistics of BatchNorm, are averaged by the servers. A job has one model at a time.
+        statistics of BatchNorm, are averaged by the servers, and other buffers are stored exactly.
+        A job has one model at a time.
 
         Args:
             model: A module that may contain modules of `downpour.nn`.
@@ -157,6 +158,7 @@ class Job:
         skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
         attached = AttachedModel(self, model, trains=True, shares_dense=dense is not None)
         self._close_loop()
+        self._store_buffers()
         return Optimizer(attached, sparse, dense, groups, skip)
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
@@ -177,6 +179,7 @@ class Job:
             if (dim := self.table(name).dim) != rows.table.dim:
                 raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
         self._close_loop()
+        self._store_buffers()
         attached.attach(None, False)
 
     def refresh(self) -> None:
@@ -357,6 +360,7 @@ class Job:
         if location is None and self.checkpoints is None:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
         uri = _check.location("location", location or self.checkpoints).uri()
+        self._store_buffers()
         name = self._native.save(uri)
         self._is_changed &= uri != self.checkpoints
         return name
@@ -459,6 +463,7 @@ class Job:
         native = self._native
         try:
             self._close_loop()
+            self._store_buffers()
             native.finish()
             is_due = self._is_changed and not (self._saved_by_others and native.other_workers())
             if self.checkpoints and is_due:
@@ -476,6 +481,10 @@ class Job:
             native.abort(
                 not (error is None or is_terminated or isinstance(error, KeyboardInterrupt))
             )
+
+    def _store_buffers(self) -> None:
+        if self._model is not None:
+            self._model.store_exact_buffers()
 
     def _mark_changed(self) -> None:
         self._is_changed, self._saved_by_others = True, False

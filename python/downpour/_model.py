@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from downpour import _check, _native, _outputs
+from downpour import _check, _exact, _native, _outputs
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.float32]
 Definition = tuple[str, dict[str, float]]
+
+#: Comparing a larger buffer with its stored values would slow down every step.
+_COMPARED_ELEMENTS_MAX = 1 << 16
+#: The interval at which the buffers that a step does not compare are stored.
+_STORE_ALL_STEPS = 100
 
 
 def floats(tensor: Tensor) -> Floats:
@@ -50,6 +55,13 @@ class Variable:
         tensor: Tensor = getattr(self.module, self.attribute)
         return tensor
 
+    def encode(self) -> Tensor:
+        """Returns the tensor in the form of the job's variable."""
+        return self.tensor.detach()
+
+    def decode(self, stored: Tensor) -> Tensor:
+        return stored
+
     def is_changed(self, by_value: bool) -> bool:
         tensor = self.tensor
         if tensor._version != self.version:
@@ -67,6 +79,28 @@ class Variable:
             # An earlier step overflowed and was not pushed. The next write repairs the buffer.
             return None
         return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
+
+
+class ExactBuffer(Variable):
+    """A buffer that cannot be averaged, such as a counter or a mask. Its last writer wins."""
+
+    def __init__(self, variable: Variable) -> None:
+        super().__init__(variable.path, variable.module, variable.attribute)
+        self.name += _exact.SUFFIX
+        #: The tensor as it was last loaded or stored.
+        self.shared = self.tensor.detach().clone()
+
+    def encode(self) -> Tensor:
+        return _exact.encode(self.tensor)
+
+    def decode(self, stored: Tensor) -> Tensor:
+        return _exact.decode(stored.view(-1, *self.tensor.shape), self.tensor.dtype)
+
+    @property
+    def is_stored_every_step(self) -> bool:
+        # BatchNorm's counter changes no score, so it is not worth a request per step.
+        is_small = self.tensor.numel() <= _COMPARED_ELEMENTS_MAX
+        return is_small and self.attribute != "num_batches_tracked"
 
 
 class AttachedModel:
@@ -103,6 +137,7 @@ class AttachedModel:
         self.table_of: dict[int, TableRows] = {}
         self.parameters: list[Variable] = []
         self.buffers: list[Variable] = []
+        self.exact_buffers: list[ExactBuffer] = []
         #: The parameters and buffers, in the order of the native module's arrays.
         self.variables: list[Variable] = []
         self._hooks: list[Any] = []
@@ -140,6 +175,7 @@ class AttachedModel:
 
     def _find_dense(self) -> None:
         seen = set(self.table_of)
+        stored = set(self.job._native.variables())
         for prefix, module in self.module.named_modules():
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 raise ValueError(
@@ -161,11 +197,16 @@ class AttachedModel:
                     if not tensor.is_floating_point():
                         raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
                     self.parameters.append(variable)
-                elif _is_statistic(tensor, variable):
+                elif not _is_stored(variable):
+                    continue
+                elif _is_exact(variable, stored):
+                    self.exact_buffers.append(ExactBuffer(variable))
+                else:
                     is_norm = variable.attribute in ("running_mean", "running_var")
                     variable.momentum = (is_norm and getattr(module, "momentum", None)) or 0.1
                     self.buffers.append(variable)
-        names = Counter(variable.name for variable in self.parameters + self.buffers)
+        variables = [*self.parameters, *self.buffers, *self.exact_buffers]
+        names = Counter(variable.name for variable in variables)
         for name in (name for name, count in names.items() if count > 1):
             raise ValueError(f"model has two tensors that would be stored as {name!r}; rename one")
 
@@ -180,17 +221,13 @@ class AttachedModel:
                 momentum = variable.momentum
                 rule = ("Average", {"momentum": momentum}) if momentum else rule_of(variable)
             groups.setdefault(repr(rule), ([], rule))[0].append(variable)
-        dense = [
-            (
-                [(variable.name, variable.tensor.shape) for variable in group],
-                [floats(variable.tensor) for variable in group],
-                rule,
-            )
-            for group, rule in groups.values()
-        ]
+        dense = [_dense_group(group, rule) for group, rule in groups.values()]
+        # No step pushes to these variables, so their rule only marks them as untrained.
+        untrained = ("Average", {"momentum": 1.0}) if rule_of else None
+        exact = _dense_group(self.exact_buffers, untrained) if self.exact_buffers else None
         tables = [(rows.table, rule_of(rows) if rule_of else None) for rows in self.tables.values()]
         frozen = self._frozen() if self.trains else {}
-        values = self.job._native.define(tables, dense, frozen, skip)
+        values = self.job._native.define(tables, dense, exact, frozen, skip)
         for previous in {self.job._model, *(module._model for module in self.embeddings)}:
             if previous is not None:
                 previous.detach()
@@ -205,6 +242,29 @@ class AttachedModel:
             if rows.parameter.requires_grad:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
         self._write(values)
+        self._load_exact_buffers()
+
+    def store_exact_buffers(self, in_step: bool = False) -> None:
+        """Overwrites the job's values of the exact buffers that this worker has changed."""
+        stores_all = not in_step or self.steps % _STORE_ALL_STEPS == _STORE_ALL_STEPS - 1
+        for buffer in self.exact_buffers if self.trains else ():
+            tensor = buffer.tensor
+            is_due = stores_all or buffer.is_stored_every_step
+            if is_due and not torch.equal(tensor, buffer.shared.to(tensor.device)):
+                self.native.write_dense(buffer.name, floats(buffer.encode()))
+                buffer.shared = tensor.detach().clone()
+                self.job._is_changed = True
+
+    @torch.no_grad()
+    def _load_exact_buffers(self) -> None:
+        if not self.exact_buffers:
+            return
+        values = self.native.read_dense([buffer.name for buffer in self.exact_buffers])
+        for buffer, array in zip(self.exact_buffers, values, strict=True):
+            buffer.shared = buffer.decode(torch.from_numpy(array)).to(buffer.tensor.device)
+            # A constant may be an expanded view, which cannot be written.
+            if not torch.equal(buffer.tensor, buffer.shared):
+                buffer.tensor.copy_(buffer.shared)
 
     def _frozen(self) -> dict[str, bool]:
         """Returns for each table and dense parameter whether it has `requires_grad=False`."""
@@ -279,7 +339,11 @@ class AttachedModel:
 
     def refresh(self, keep_buffers: bool = False) -> None:
         self.check_unchanged(by_value=True)
-        self.load(self.native.refresh(), keep_buffers)
+        values = self.native.refresh()
+        self.load(values, keep_buffers)
+        self.store_exact_buffers()
+        if values is not None:
+            self._load_exact_buffers()
 
     def check_unchanged(self, by_value: bool = False) -> None:
         """Fails if a parameter was changed locally, because the next load would undo that.
@@ -320,11 +384,25 @@ class AttachedModel:
             variable.version = variable.tensor._version
 
 
-def _is_statistic(buffer: Tensor, variable: Variable) -> bool:
-    """Counters, masks with infinities and buffers outside the state dict stay local."""
-    is_saved = variable.attribute not in variable.module._non_persistent_buffers_set
-    is_floats = buffer.is_floating_point() and buffer.layout == torch.strided
-    return is_saved and is_floats and bool(buffer.isfinite().all())
+def _is_stored(buffer: Variable) -> bool:
+    """Sparse and complex buffers, and those outside the state dict, stay local."""
+    is_saved = buffer.attribute not in buffer.module._non_persistent_buffers_set
+    return is_saved and buffer.tensor.layout == torch.strided and not buffer.tensor.is_complex()
+
+
+def _is_exact(buffer: Variable, stored: set[str]) -> bool:
+    """A buffer keeps the form that the job has `stored`, even if it has lost its infinities."""
+    if not buffer.tensor.is_floating_point() or buffer.name + _exact.SUFFIX in stored:
+        return True
+    return not buffer.tensor.isfinite().all()
+
+
+def _dense_group(
+    variables: Sequence[Variable], rule: Definition | None
+) -> tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]:
+    tensors = {variable.name: variable.encode() for variable in variables}
+    shapes = [(name, tensor.shape) for name, tensor in tensors.items()]
+    return shapes, [floats(tensor) for tensor in tensors.values()], rule
 
 
 def _reject_direct_use(_: Tensor) -> None:

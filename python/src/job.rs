@@ -88,20 +88,22 @@ type LookupResult<'py> = (Array<'py, i64>, Vec<usize>, Array<'py, f32>, Array<'p
 #[pymethods]
 impl Job {
     /// Defines the variables of a model and returns the dense values. Variables without an
-    /// optimizer must exist already.
+    /// optimizer must exist already. The `exact` ones are not part of steps, and are not returned.
     fn define<'py>(
         &self,
         py: Python<'py>,
         tables: Vec<(TableDefinition, Option<Optimizer>)>,
         dense: Vec<DenseGroup<'py>>,
+        exact: Option<DenseGroup<'py>>,
         frozen: BTreeMap<String, bool>,
         skip_nonfinite: bool,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
         let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
             (shapes, Vec::from_iter(values.iter().map(to_vec)), optimizer)
         };
+        let step_variables = dense.iter().map(|(shapes, ..)| shapes.len()).sum();
         let dense: Vec<(Vec<_>, DenseValues, Option<Optimizer>)> =
-            dense.into_iter().map(copied).collect();
+            dense.into_iter().chain(exact).map(copied).collect();
         let values = self.with_state(py, move |job, state| {
             state.end_manual()?;
             let mut new = Vec::new();
@@ -123,6 +125,7 @@ impl Job {
                 };
                 ids.extend(defined.into_iter().map(|(id, _)| id));
             }
+            ids.truncate(step_variables);
             declare_frozen(job, frozen)?;
             job.finish_warm_start()?;
             // A model that trains is checked by its loop, so that it can repeat an import first.
@@ -235,6 +238,27 @@ impl Job {
     /// Returns the job's name on the cluster, which is generated for a job from a checkpoint.
     fn name(&self, py: Python<'_>) -> PyResult<String> {
         Ok(self.0.get(py)?.job.job_name())
+    }
+
+    fn variables(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        Ok(self.0.get(py)?.job.variable_names())
+    }
+
+    fn read_dense<'py>(
+        &self,
+        py: Python<'py>,
+        names: Vec<String>,
+    ) -> PyResult<Vec<Array<'py, f32>>> {
+        let values = self.with_job(py, move |job| {
+            let ids = names.iter().map(|name| job.variable_id(name));
+            job.dense_values(&ids.collect::<Result<Vec<_>>>()?)
+        })?;
+        Ok(values.into_iter().map(|(_, values)| array(py, values)).collect())
+    }
+
+    fn write_dense(&self, py: Python<'_>, name: String, values: FloatsIn<'_>) -> PyResult<()> {
+        let values = to_vec(&values);
+        self.with_job(py, move |job| job.assign_dense(&name, &values))
     }
 
     fn table_dim(&self, py: Python<'_>, table: &str) -> PyResult<u32> {

@@ -167,6 +167,35 @@ def test_raw_rows_score_like_the_live_model(job, data, tmp_path):
     assert (after - before).abs().max() > 1e-3
 
 
+def test_checkpoints_have_buffers_of_every_type(cluster, job, tmp_path):
+    def forward(self, ids):
+        weights = self.mask.exp() * self.is_used * (self.steps + 2**60)
+        return (self.item(ids) * weights).sum(1)
+
+    def new_model():
+        model = Model(forward, item=Embedding("item", 3, init=INIT))
+        model.register_buffer("steps", torch.tensor(1 - 2**60))
+        model.register_buffer("is_used", torch.tensor([True, False, True]))
+        model.register_buffer("mask", torch.tensor([0, -torch.inf, 0]))
+        return model
+
+    model = new_model()
+    ids = torch.arange(4)
+    optimizer = job.optimizer(model)
+    job.export(tmp_path / "model", ids)
+    model.steps += 2
+    model.mask = torch.tensor([0.5, 0, -torch.inf])
+    step(optimizer, model(ids))
+    # No step follows this change.
+    model.is_used[1] = True
+    expected = model(ids)
+    actual = score(export_again(job, tmp_path), {"arguments.0": ids.numpy()}, "output")
+    assert_close(actual, expected)
+    with cluster.open(job.name, checkpoint=tmp_path / "checkpoints") as saved:
+        saved.attach(restored := new_model())
+        torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
 @pytest.mark.full
 def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
     def forward(self, ids):

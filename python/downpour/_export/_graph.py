@@ -18,7 +18,7 @@ from torch import Tensor
 from downpour import _outputs
 from downpour._export import _onnx
 from downpour._export._columns import derive_schema
-from downpour._model import AttachedModel
+from downpour._model import AttachedModel, ExactBuffer
 from downpour.errors import DownpourError, UsageError
 
 Json = dict[str, Any]
@@ -151,7 +151,11 @@ class _Session:
                     f"model cannot be exported, because its results for a batch of {other} and one "
                     f"of {size} disagree; the result for a sample must not depend on other samples"
                 )
-        values = self._example | {name: self._example[name] * 0.9 for name in self.dense.variables}
+        values = self._example | {
+            name: self._example[name] * 0.9
+            for name, variable in self.dense.variables.items()
+            if not isinstance(variable, ExactBuffer)
+        }
         if not self._agrees(values, self.dense.run(values), self._tolerance):
             raise UsageError(
                 "model cannot be exported, because the graph would keep a copy of its current "
@@ -246,7 +250,7 @@ def _predictions(
             )
     predictions = []
     notes = {}
-    for at, (output, (key, tensor)) in enumerate(zip(results, named.items(), strict=True)):
+    for output, (key, tensor) in zip(results, named.items(), strict=True):
         width = tensor[0].numel()
         spans = [(output if key.isdigit() else key, 0, width)]
         if len(results) == 1 and width == len(labels):

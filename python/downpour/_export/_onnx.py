@@ -21,9 +21,9 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
-from downpour import _native, nn
+from downpour import _exact, _native, nn
 from downpour._export._columns import Ids, Input
-from downpour._model import AttachedModel
+from downpour._model import AttachedModel, ExactBuffer, Variable
 from downpour._outputs import tracing_lock
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
@@ -138,7 +138,8 @@ class Dense(torch.nn.Module):
         model = getattr(attached.module, "_orig_mod", attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
-        self.variables = {variable.name: variable for variable in attached.variables}
+        variables = [*attached.variables, *attached.exact_buffers]
+        self.variables = {variable.name: variable for variable in variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
         self._functions = [getattr(function, "forward", function) for function in self._predict]
@@ -361,7 +362,7 @@ class Dense(torch.nn.Module):
     def example(self) -> dict[str, Tensor]:
         """Returns the inputs and weights of the graph for the example, in the graph's types."""
         tensors = {name: source.value for name, source in self.inputs.items()}
-        tensors |= {name: variable.tensor.detach() for name, variable in self.variables.items()}
+        tensors |= {name: variable.encode() for name, variable in self.variables.items()}
         return {
             name: tensor.to(
                 torch.float32 if tensor.is_floating_point() else torch.int64
@@ -372,7 +373,10 @@ class Dense(torch.nn.Module):
     def run(self, values: Mapping[str, Tensor]) -> list[Tensor]:
         """Runs the model in PyTorch, on values like those of `example`."""
         with _replacing(
-            [(variable.tensor, values[name]) for name, variable in self.variables.items()]
+            [
+                (variable.tensor, variable.decode(values[name]))
+                for name, variable in self.variables.items()
+            ]
         ):
             tensors = [values[name].to(source.value.device) for name, source in self.inputs.items()]
             return [output.detach() for output in self(tensors)]
@@ -505,16 +509,40 @@ def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
             continue
         if name not in inputs:
             kind = ir.TensorType(ir.DataType.FLOAT)
-            inputs[name] = ir.Value(name=name, type=kind, shape=ir.Shape(tensor.shape))
+            shape = ir.Shape(dense.variables[name].encode().shape)
+            inputs[name] = ir.Value(name=name, type=kind, shape=shape)
             graph.inputs.append(inputs[name])
-        nodes = [ir.node("Cast", [inputs[name]], {"to": int(old.dtype)})]
-        if dense.variables[name].attribute == "running_var":
-            # The workers raise a negative average to zero as well.
-            nodes.insert(0, ir.node("Relu", [inputs[name]]))
-            nodes[1].replace_input_with(0, nodes[0].outputs[0])
+        nodes = _decoding_nodes(dense.variables[name], inputs[name], old.dtype)
         new = nodes[-1].outputs[0]
         new.type = old.type
         new.shape = old.shape
         graph.insert_before(graph[0], nodes)
         ir.convenience.replace_all_uses_with(old, new)
         del graph.initializers[key]
+
+
+def _decoding_nodes(variable: Variable, stored: Any, dtype: Any) -> list[Any]:
+    """Returns the nodes that compute a tensor from its variable, as `Variable.decode` does."""
+    ir = importlib.import_module("onnxscript").ir
+    nodes = []
+
+    def add(operator: str, *inputs: Any, **attributes: Any) -> Any:
+        nodes.append(ir.node(operator, inputs, attributes))
+        return nodes[-1].outputs[0]
+
+    def part(parts: Any, index: int) -> Any:
+        return add("Gather", parts, add("Constant", value_int=index))
+
+    if not isinstance(variable, ExactBuffer):
+        # The workers raise a negative average to zero as well.
+        value = add("Relu", stored) if variable.attribute == "running_var" else stored
+    elif variable.tensor.is_floating_point():
+        value = add("Div", part(stored, 0), part(stored, 1))
+    else:
+        digits = add("Cast", stored, to=int(ir.DataType.INT64))
+        value = part(digits, 0)
+        for index in range(1, stored.shape[0]):
+            factor = add("Constant", value_int=2 ** (_exact.DIGIT_BITS * index))
+            value = add("Add", value, add("Mul", part(digits, index), factor))
+    add("Cast", value, to=int(dtype))
+    return nodes

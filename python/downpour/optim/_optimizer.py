@@ -246,6 +246,7 @@ class Optimizer(torch.optim.Optimizer):
             group.apply(entry, model)
         self._warn_of_missing_gradients()
         model.declare_newly_frozen()
+        model.store_exact_buffers(in_step=True)
         tables = [
             (name, rows.keys, floats(rows.parameter.grad))
             for name, rows in model.tables.items()

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use downpour_client::{Assignment, Content};
 use downpour_core::id::SessionId;
+use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
 use downpour_model::labels::{UNFINISHED_IMPORTS, require_finished};
 use downpour_proto::v1;
 
-use super::{Job, ModelSpec, best, resume};
+use super::{Job, ModelSpec, best, resume, with_session_error};
 use crate::spec::TableHandle;
 use crate::{Error, Result};
 
@@ -72,6 +73,25 @@ impl Job {
         Assignment { variable: table.id(), keys, values, content, imported: true }
             .check(&state.view)?;
         self.run_import(table, write)
+    }
+
+    /// Overwrites a dense variable with row-major `values`, and resets its optimizer state.
+    ///
+    /// # Errors
+    /// Fails if the job has no such variable, or if the values do not fit it or are not finite.
+    pub fn assign_dense(&self, name: &str, values: &[f32]) -> Result<()> {
+        let session = self.session();
+        let state = session.state();
+        let found = state.variable_named(name).map(|found| (found.id, &found.spec.shape));
+        let Some((variable, Shape::Dense(dense))) = found else {
+            return Err(Error::usage(format!("the job has no dense variable {name:?}")));
+        };
+        let keys = &Vec::from_iter(0..u64::from(dense.blocks()));
+        let assignment =
+            Assignment { variable, keys, values, content: Content::Weights, imported: false };
+        self.cluster().block_on_interruptible(async {
+            with_session_error(session, session.assign(assignment).await.map_err(Into::into)).await
+        })
     }
 
     /// Passes all stored rows of a table to `each`, about 512 KiB at a time: their keys, and their

@@ -88,6 +88,13 @@ impl Job {
         !self.session().state().view.variables.is_empty()
     }
 
+    /// Returns the names of the job's tables and dense variables.
+    #[must_use]
+    pub fn variable_names(&self) -> Vec<String> {
+        let state = self.session().state();
+        state.view.variables.iter().map(|variable| variable.spec.name.clone()).collect()
+    }
+
     /// Returns the ID of a table or dense variable.
     ///
     /// # Errors
