@@ -1,6 +1,7 @@
 """Rows and scores stay right where features meet: limits, freezing, warm starts and exports."""
 
 import numpy as np
+import pyarrow as pa
 import pytest
 import torch
 from support import DIM, SCHEMA, Net, psctl, stored, train, write_parquet
@@ -37,13 +38,15 @@ def test_a_write_is_kept_whole_or_refused_whole(cluster, job):
     cluster.delete_job(warm.name)
 
 
-def test_min_count_keeps_imported_rows(job, tmp_path):
+def test_an_export_keeps_imported_rows_and_refuses_new_lists(job, tmp_path):
     model = Net()
     optimizer = job.optimizer(model)
     job.table("t").write([1, 9], np.ones((2, DIM)))
     train(model, optimizer, job.loader(write_day(tmp_path / "day.parquet", [1, 2, 3, 3]), SCHEMA))
     exported = job.export(tmp_path / "model", min_count=2)
     assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
+    with pytest.raises(downpour.DataError, match="takes one value here"):
+        downpour.load(tmp_path / "model").predict(pa.table({"t": [[1, 3]], "row": [0]}))
 
 
 EXPIRING = SCHEMA | {"table": [{"expire_after": "1run"}]}

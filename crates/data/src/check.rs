@@ -227,6 +227,20 @@ impl DataCheck {
         is_open.then(|| format!("{}: in the rows read so far, {}", self.name, findings.summarize()))
     }
 
+    /// Returns the name of each feature, and whether the types of its columns allow several keys in
+    /// one row. That is assumed if they are unknown.
+    #[must_use]
+    pub fn list_features(&self) -> Vec<(&str, bool)> {
+        let tally = self.tally();
+        let is_nested = |column: &String| tally.is_nested.get(column).copied().unwrap_or(true);
+        let is_list = |source: &Source| match source {
+            Source::Column { column, separator, .. } => separator.is_some() || is_nested(column),
+            Source::Bucket { .. } | Source::Cross { .. } => false,
+        };
+        let features = self.schema.features().iter();
+        features.map(|feature| (feature.name.as_str(), is_list(&feature.source))).collect()
+    }
+
     /// Returns the inputs whose values are too large for a model without normalization.
     #[must_use]
     pub fn large_values(&self) -> Option<LargeValues> {
@@ -289,6 +303,11 @@ impl DataCheck {
         let batch = encoder.encode(&Arc::new(task.clone()), chunk)?;
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
+        let fields = chunk.batch.schema_ref().fields().iter();
+        for field in fields.filter(|field| !field.data_type().is_null()) {
+            *tally.is_nested.entry(field.name().clone()).or_default() |=
+                field.data_type().is_nested();
+        }
         let labels = self.schema.labels();
         let rules = Rules::new(&self.schema.spec().missing);
         let mut scratch = Scratch::default();

@@ -324,6 +324,7 @@ impl TrainBuilder {
         // After a stop signal, the loop has no steps and nothing to wait for.
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
+            self.job.store_list_features(&data)?;
             self.job.finish_warm_start()?;
             self.job.require_whole_model()?;
             if layout.checked && !start_position.done {

@@ -26,6 +26,8 @@ pub static DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
 pub static GRAPH: Label<Graph> = Label::json("graph");
 /// The paths of the latest training data, which exports profile.
 pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
+/// For each feature, whether any training data had lists for it.
+pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
 /// The Delta tables and versions of the current run, for people to read.
 pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 /// The datasets that the job has trained on.

@@ -22,7 +22,7 @@ use downpour_model::Network;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::labels::{DESCRIPTION, GRAPH, TRAINING_DATA, require_finished};
+use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA, require_finished};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -121,6 +121,8 @@ pub async fn write(
     // Invalid labels should fail before the slow part.
     let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
     let trained_on = TRAINING_DATA.get(&manifest.labels)?;
+    let mut single_valued = LIST_FEATURES.get(&manifest.labels)?.unwrap_or_default();
+    single_valued.retain(|_, is_list| !*is_list);
     if options.graph.is_none() {
         options.graph = stored_graph(&manifest)?;
     }
@@ -162,6 +164,7 @@ pub async fn write(
         frozen: frozen.collect(),
         onnx: None,
         inputs: Vec::new(),
+        single_valued: single_valued.into_keys().collect(),
         files: BTreeMap::new(),
         model,
     };

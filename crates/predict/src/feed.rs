@@ -47,7 +47,7 @@ pub(crate) struct Feed {
     inputs: Vec<(Plan, usize)>,
     /// The value of each number when it is missing.
     defaults: Vec<f32>,
-    /// The features that are used without pooling.
+    /// The features that are used without pooling, or that had one key per row in training.
     slots: Vec<Slots>,
 }
 
@@ -61,9 +61,13 @@ impl Feed {
         tables: &[Table],
         inputs: &[Input],
         ports: &[Port],
+        single_valued: &[String],
     ) -> Result<Self, String> {
         let defaults = schema.numbers().iter().map(|number| number.default).collect();
-        let mut feed = Self { inputs: Vec::new(), defaults, slots: Vec::new() };
+        let features = schema.features().iter().enumerate();
+        let single = features.filter(|(_, feature)| single_valued.contains(&feature.name));
+        let slots = single.map(|(index, _)| (index, 1)).collect();
+        let mut feed = Self { inputs: Vec::new(), defaults, slots };
         for Port { name, width, .. } in ports {
             let input = inputs.iter().find(|input| input.name == *name);
             let plan =

@@ -98,7 +98,8 @@ impl Predictor {
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
-        let feed = Feed::new(&schema, &tables, &graph.inputs, network.inputs());
+        let feed =
+            Feed::new(&schema, &tables, &graph.inputs, network.inputs(), &features.single_valued);
         let feed = feed.map_err(|problem| invalid(&problem))?;
         let mut profile = Profile::empty(&schema, &graph.predictions);
         if features.files.contains_key(PROFILE_FILE) {
@@ -222,7 +223,9 @@ impl Predictor {
             file: origin.task.file.clone(),
             row: origin.task.row_in_file(origin.row),
             column: self.schema().features()[feature].name.clone(),
-            reason: "the model takes one value here, but the row has a list".into(),
+            reason:
+                "the model takes one value here, but the row has a list; send one row per value"
+                    .into(),
         }))
     }
 

@@ -72,6 +72,8 @@ pub(super) struct Tally {
     pub(super) has_all_texts: bool,
     /// The key columns whose text looks like a list, each with an example.
     pub(super) printed_lists: BTreeMap<String, String>,
+    /// For each sampled column that has a type, whether it holds lists, maps or vectors.
+    pub(super) is_nested: BTreeMap<String, bool>,
     unseen: HashSet<Task>,
 }
 
@@ -98,6 +100,7 @@ impl Tally {
             rows: 0,
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
+            is_nested: BTreeMap::new(),
             unseen: tasks.iter().cloned().collect(),
         }
     }

@@ -3,8 +3,8 @@
 
 use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
-use downpour_data::Schema;
-use downpour_model::labels::{DESCRIPTION, GRAPH};
+use downpour_data::{DataCheck, Schema};
+use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES};
 use downpour_model::{ModelSpec, Network};
 
 use super::Job;
@@ -112,6 +112,17 @@ impl Job {
     /// Stores the schema of a training loop.
     pub(crate) fn store_layout(&self, layout: &Layout) -> Result<()> {
         model_of(layout).map_or(Ok(()), |model| self.store_model(&model))
+    }
+
+    /// Records which features are lists in the training data. Exports refuse a list for the others.
+    pub(crate) fn store_list_features(&self, data: &DataCheck) -> Result<()> {
+        self.labels().update(LIST_FEATURES, |features| {
+            for (name, is_list) in data.list_features() {
+                *features.get_or_insert_default().entry(name.into()).or_default() |= is_list;
+            }
+            Ok(())
+        })?;
+        Ok(())
     }
 
     /// Returns the stored model as this process last saw it.

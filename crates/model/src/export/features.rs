@@ -96,6 +96,9 @@ pub struct Features {
     /// The raw columns that the model reads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<Column>,
+    /// The features whose columns had one value per row in training, and so cannot take a list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub single_valued: Vec<String>,
     /// All other files of the export, by name.
     pub files: BTreeMap<String, FileInfo>,
     /// The description that training stored with the job.
