@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_data::{BatchOptions, Batches, Encoder};
+use downpour_data::{BatchOptions, Batches, Encoded, Encoder};
 
 use crate::{Error, Result, Schema, Source};
 
@@ -16,7 +16,7 @@ pub struct Catalog {
 
 impl Catalog {
     /// Reads the interactions in `source`. The schema's first feature is the user, and its second
-    /// is the item.
+    /// is the item. If it has a label, only the rows where the first is above 0 are interactions.
     pub fn read(source: impl Source, schema: &Schema) -> Result<Self> {
         if schema.features().len() < 2 {
             return Err(Error::usage(
@@ -33,6 +33,9 @@ impl Catalog {
                 let users = batch.features[0].row(row);
                 let items = batch.features[1].row(row);
                 catalog.items.extend(items);
+                if !is_positive(&batch, row) {
+                    continue;
+                }
                 for user in users {
                     catalog.by_user.entry(*user).or_default().extend(items);
                 }
@@ -57,4 +60,10 @@ impl Catalog {
     pub fn has(&self, user: u64, item: u64) -> bool {
         self.by_user.get(&user).is_some_and(|items| items.contains(&item))
     }
+}
+
+/// Returns true if a row is an interaction: it has no labels, or its first one is above 0.
+pub(super) fn is_positive(batch: &Encoded, row: usize) -> bool {
+    let labels_per_row = batch.labels.len() / batch.rows();
+    batch.labels.get(row * labels_per_row).is_none_or(|&label| label > 0.0)
 }

@@ -6,6 +6,7 @@ use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 use tch::{Kind, Tensor};
 
+use super::catalog::is_positive;
 use super::{Catalog, weighted_mean};
 use crate::metrics::{Coverage, Ranking, rank_of};
 use crate::{Error, Job, Result, Step, TableHandle};
@@ -52,7 +53,7 @@ impl MatrixFactorization {
     /// should differ between workers.
     ///
     /// # Errors
-    /// Fails if the tables' dimensions differ or `seen` has fewer than two items.
+    /// Fails if the tables' dimensions differ or `seen` has fewer than two items or no interaction.
     pub fn new(
         users: TableHandle,
         items: TableHandle,
@@ -67,6 +68,12 @@ impl MatrixFactorization {
         if candidates.len() < 2 {
             return Err(Error::usage("mf-bpr needs at least two items in the training data"));
         }
+        if seen.users().next().is_none() {
+            return Err(Error::usage(
+                "mf-bpr trains on the rows whose label is above 0, but the training data has none; \
+                 correct the label, or remove it from the schema",
+            ));
+        }
         Ok(Self { users, items, seen, candidates, l2, seed })
     }
 
@@ -76,21 +83,36 @@ impl MatrixFactorization {
     }
 
     /// Returns the scalar BPR loss: the weighted mean of −ln σ(⟨user, item⟩ − ⟨user, negative⟩),
-    /// plus the L2 penalty.
+    /// plus the L2 penalty. Rows whose first label is 0 or missing contribute to neither.
     pub fn loss(&self, step: &Step) -> Result<Tensor> {
         let negatives = step.lookup(&self.items, &self.sample_negatives(step))?;
         let user = step.embedding_at(0);
         let item = step.embedding_at(1);
         let difference = Self::score(&user, &item.f_sub(&negatives)?)?;
-        let loss = weighted_mean(&difference.f_log_sigmoid()?.f_neg()?, &step.weights())?;
+        let batch = step.batch();
+        // Returns 1 for each interaction and 0 for each other row, repeated `count(row)` times.
+        let mask = |count: &dyn Fn(usize) -> usize| {
+            let of_row = |row| std::iter::repeat_n(f32::from(is_positive(batch, row)), count(row));
+            let values = Vec::from_iter((0..batch.rows()).flat_map(of_row));
+            Tensor::f_from_slice(&values)?.f_to_device(user.device())
+        };
+        let positives = mask(&|_| 1)?;
+        let weights = step.weights().f_mul(&positives)?;
+        let loss = weighted_mean(&difference.f_log_sigmoid()?.f_neg()?, &weights)?;
         if self.l2 == 0.0 {
             return Ok(loss);
         }
-        let rows = [step.unpooled_embedding_at(0), step.unpooled_embedding_at(1), negatives];
-        let squares = rows.map(|rows| rows.square().sum(Kind::Float));
-        let [user, item, negatives] = &squares;
-        let penalty =
-            user.f_add(item)?.f_add(negatives)?.f_mul_scalar(self.l2 / step.len() as f64)?;
+        let squares = |rows: &Tensor, mask: &Tensor| {
+            rows.square().f_mul(&mask.f_unsqueeze(1)?)?.f_sum(Kind::Float)
+        };
+        let of_feature = |index: usize| {
+            let mask = mask(&|row| batch.features[index].row(row).len())?;
+            squares(&step.unpooled_embedding_at(index), &mask)
+        };
+        let sum =
+            of_feature(0)?.f_add(&of_feature(1)?)?.f_add(&squares(&negatives, &positives)?)?;
+        let interactions = (0..batch.rows()).filter(|&row| is_positive(batch, row)).count();
+        let penalty = sum.f_mul_scalar(self.l2 / interactions.max(1) as f64)?;
         Ok(loss.f_add(&penalty)?)
     }
 
@@ -131,6 +153,7 @@ impl MatrixFactorization {
         catalog.dedup();
         let index_of = |item: &u64| catalog.binary_search(item).ok();
         job.inner.wait_for_pushes()?;
+        job.inner.require_whole_model()?;
         let items = job.rows(&self.items, &catalog)?.f_tr()?;
         let mut ranking = Ranking::at(ks);
         let users: Vec<(u64, Vec<usize>)> = test
