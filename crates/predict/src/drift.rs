@@ -5,7 +5,7 @@
 //! and `m` rows (Yurdakul and Naranjo, 2020, "Statistical properties of the population stability
 //! index"), so the limit for an alert rises for small samples.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use downpour_core::hash::mix64;
@@ -14,6 +14,7 @@ use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
 use crate::feed::Lookups;
+use crate::table::Table;
 use crate::{Output, Predictions};
 
 /// The customary PSI above which a shift is significant.
@@ -28,12 +29,20 @@ const QUANTILES: usize = 10;
 const FREQUENT_KEYS_MAX: usize = 16;
 /// All other keys are hashed into this many bins.
 const RARE_KEY_BINS: usize = 8;
+/// The lengths of lists are binned at powers of two: 0, 1, 2, up to 4, and so on.
+const LENGTH_BINS: usize = 12;
+/// A feature has drifted if fewer than this share of the expected known keys are known.
+const KNOWN_SHARE_MIN: f64 = 0.25;
+/// With this many expected known keys, chance gives that share less than once in a million samples.
+const KNOWN_KEYS_MIN: f64 = 50.0;
 
 /// The distributions of the training data, which `profile.json` holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Profile {
     /// The size of the sample, or 0 if the export has no profile.
     pub(crate) rows: u64,
+    /// The size of an unweighted sample that is as precise (Kish, 1965, "Survey Sampling").
+    effective_rows: f64,
     features: Vec<Histogram>,
     numbers: Vec<Histogram>,
     scores: Vec<Histogram>,
@@ -52,6 +61,9 @@ struct Histogram {
     keys: Vec<u64>,
     /// The count in each bin. The last bin holds missing values.
     counts: Vec<u64>,
+    /// For features, the number of rows with each binned number of keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lengths: Vec<u64>,
     /// For scores, the counts when the sample's rarest keys are unseen. New rows have such keys,
     /// and the model has not memorized their labels, so their scores lie between the two.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -68,6 +80,8 @@ pub struct Tally {
     rows: u64,
     /// The bins of each histogram: features, then numbers, then scores.
     counts: Vec<Vec<u64>>,
+    /// The bins of the lengths of each feature.
+    lengths: Vec<[u64; LENGTH_BINS]>,
     lookups: Vec<Lookups>,
 }
 
@@ -120,6 +134,8 @@ impl Tally {
         self.rows += other.rows;
         let counts = self.counts.iter_mut().flatten().zip(other.counts.iter().flatten());
         counts.for_each(|(count, other)| *count += other);
+        let lengths = self.lengths.iter_mut().flatten().zip(other.lengths.iter().flatten());
+        lengths.for_each(|(count, other)| *count += other);
         self.add_lookups(&other.lookups);
     }
 
@@ -127,6 +143,7 @@ impl Tally {
     pub fn clear(&mut self) {
         self.rows = 0;
         self.counts.iter_mut().for_each(|counts| counts.fill(0));
+        self.lengths.fill([0; LENGTH_BINS]);
         self.lookups.fill((0, 0));
     }
 
@@ -186,14 +203,65 @@ fn key_counts(sample: &[Encoded], feature: usize) -> HashMap<u64, u64> {
 
 /// Returns `sample` with unseen keys in place of those that occur once. New data has about as many
 /// unseen keys (Good, 1953, "The population frequencies of species").
-pub(crate) fn with_novel_keys(sample: &[Encoded], features: &BTreeSet<usize>) -> Vec<Encoded> {
+///
+/// Most keys that occur once in a small sample recur in the rest of the data, which is `scale`
+/// times as large. No more keys can occur once in all of it than their table has rows. `tables` has
+/// the table of each feature.
+pub(crate) fn with_novel_keys(
+    sample: &[Encoded],
+    scale: f64,
+    tables: &BTreeMap<usize, &Table>,
+) -> Vec<Encoded> {
     let mut novel = sample.to_vec();
-    for &feature in features {
-        let counts = key_counts(sample, feature);
+    for (&feature, table) in tables {
+        let mut once = key_counts(sample, feature);
+        once.retain(|&key, count| *count == 1 && table.position(key).is_some());
+        let novel_share = table.keys().len() as f64 / (scale * once.len() as f64);
+        let is_novel =
+            |key: u64| once.contains_key(&key) && share(mix64(!key), u64::MAX) <= novel_share;
         let keys = novel.iter_mut().flat_map(|batch| &mut batch.features[feature].keys);
-        keys.filter(|key| counts[*key] == 1).for_each(|key| *key = mix64(!*key));
+        keys.filter(|key| is_novel(**key)).for_each(|key| *key = mix64(!*key));
     }
     novel
+}
+
+/// Replaces the sample weights by whole numbers with a mean of 1, as systematic resampling does.
+/// Returns the effective size of the sample.
+pub(crate) fn round_weights(sample: &mut [Encoded]) -> f64 {
+    let rows = sample.iter().map(Encoded::rows).sum::<usize>() as f64;
+    let total: f64 = sample.iter().flat_map(|batch| &batch.weights).copied().map(f64::from).sum();
+    if total == 0.0 {
+        sample.iter_mut().for_each(|batch| batch.weights.clear());
+        return rows;
+    }
+    let mut remainder = 0.5;
+    let mut squares = 0.0;
+    for weight in sample.iter_mut().flat_map(|batch| &mut batch.weights) {
+        remainder += f64::from(*weight) * rows / total;
+        *weight = remainder.floor() as f32;
+        squares += remainder.floor().powi(2);
+        remainder = remainder.fract();
+    }
+    rows * rows / squares
+}
+
+/// Returns how many times each row counts. Only the training sample has weights.
+fn weights(batch: &Encoded) -> impl Iterator<Item = u64> {
+    (0..batch.rows()).map(|row| batch.weights.get(row).map_or(1, |&weight| weight as u64))
+}
+
+fn length_bin(length: usize) -> usize {
+    ((2 * length).next_power_of_two().ilog2() as usize).min(LENGTH_BINS - 1)
+}
+
+/// Returns the share of unseen keys above which `keys` independent keys count as drifted.
+fn unseen_limit(expected: f64, keys: u64) -> f64 {
+    // By Hoeffding's inequality, chance exceeds the last term once in a million samples.
+    let limit = expected + UNSEEN_MARGIN + (7.0 / keys as f64).sqrt();
+    // With a long tail of IDs, that limit is above 1, and would miss that no key is known.
+    let known = 1.0 - expected;
+    let is_telling = known * keys as f64 >= KNOWN_KEYS_MIN;
+    limit.min(if is_telling { 1.0 - known * KNOWN_SHARE_MIN } else { 1.0 })
 }
 
 /// Returns the PSI of two histograms, and the number of bins that either uses.
@@ -224,6 +292,7 @@ impl Profile {
         let scores = outputs.iter().enumerate().filter(|(_, output)| output.width == 1);
         let mut profile = Self {
             rows: 0,
+            effective_rows: 0.0,
             features: features.map(|(at, feature)| new(&feature.name, at..at + 1)).collect(),
             numbers: numbers.collect(),
             scores: scores.map(|(at, output)| new(&output.name, at..at + 1)).collect(),
@@ -272,10 +341,20 @@ impl Profile {
 
     /// Records the tallies of the sample and of its novel form as the reference. `keys` has counted
     /// the lookups of the novel form, before the bins were known.
-    pub(crate) fn with_counts(mut self, sample: Tally, mut novel: Tally, keys: &Tally) -> Self {
+    pub(crate) fn with_counts(
+        mut self,
+        sample: Tally,
+        mut novel: Tally,
+        keys: &Tally,
+        effective_rows: f64,
+    ) -> Self {
+        self.effective_rows = effective_rows;
         self.rows = sample.rows;
         for (feature, &(keys, unseen)) in self.features.iter_mut().zip(&keys.lookups) {
             feature.unseen = Some(share(unseen, keys));
+        }
+        for (feature, lengths) in self.features.iter_mut().zip(sample.lengths) {
+            feature.lengths = lengths.into();
         }
         for output in self.scores.iter_mut().rev() {
             output.novel_counts = novel.counts.pop().unwrap_or_default();
@@ -290,7 +369,8 @@ impl Profile {
         let others =
             self.numbers.iter().chain(&self.scores).map(|histogram| histogram.edges.len() + 1);
         let counts = features.chain(others).map(|bins| vec![0; bins + 1]).collect();
-        Tally { rows: 0, counts, lookups: vec![(0, 0); self.features.len()] }
+        let lengths = vec![[0; LENGTH_BINS]; self.features.len()];
+        Tally { rows: 0, counts, lengths, lookups: vec![(0, 0); self.features.len()] }
     }
 
     pub(crate) fn count(
@@ -303,36 +383,35 @@ impl Profile {
         tally.rows += predictions.rows as u64;
         tally.add_lookups(lookups);
         let mut all = tally.counts.iter_mut();
-        for (feature, counts) in self.features.iter().zip(&mut all) {
+        for ((feature, counts), lengths) in
+            self.features.iter().zip(&mut all).zip(&mut tally.lengths)
+        {
             let missing = counts.len() - 1;
-            for keys in batches.iter().map(|batch| &batch.features[feature.at.start]) {
-                counts[missing] +=
-                    keys.offsets.windows(2).filter(|bounds| bounds[0] == bounds[1]).count() as u64;
-                for &key in &keys.keys {
-                    let rare = || feature.keys.len() + mix64(key) as usize % RARE_KEY_BINS;
-                    counts[feature
-                        .keys
-                        .iter()
-                        .position(|&frequent| frequent == key)
-                        .unwrap_or_else(rare)] += 1;
+            for batch in batches {
+                for (row, weight) in weights(batch).enumerate() {
+                    let keys = batch.features[feature.at.start].row(row);
+                    lengths[length_bin(keys.len())] += weight;
+                    counts[missing] += weight * u64::from(keys.is_empty());
+                    keys.iter().for_each(|&key| counts[feature.key_bin(key)] += weight);
                 }
             }
         }
+        let row_weights = || batches.iter().flat_map(|batch| weights(batch));
         for (number, counts) in self.numbers.iter().zip(&mut all) {
             let values = batches.iter().flat_map(|batch| numbers(batch, &number.at));
-            values.for_each(|x| counts[number.bin(x)] += 1);
+            let weights =
+                row_weights().flat_map(|weight| std::iter::repeat_n(weight, number.at.len()));
+            values.zip(weights).for_each(|(x, weight)| counts[number.bin(x)] += weight);
         }
         for (output, counts) in self.scores.iter().zip(all) {
-            predictions.values[output.at.start].iter().for_each(|&x| counts[output.bin(x)] += 1);
+            let values = predictions.values[output.at.start].iter();
+            values.zip(row_weights()).for_each(|(&x, weight)| counts[output.bin(x)] += weight);
         }
     }
 
     pub(crate) fn report(&self, tally: &Tally) -> Report {
-        let lookups = tally.lookups.iter().copied().map(Some).chain(std::iter::repeat(None));
-        let all = self.histograms().zip(&tally.counts).zip(lookups);
-        let drift = all.map(|((histogram, counts), keys)| {
-            histogram.drift(self.rows, counts, tally.rows, keys)
-        });
+        let all = self.histograms().take(tally.counts.len()).enumerate();
+        let drift = all.map(|(index, histogram)| histogram.drift(self, tally, index));
         let mut features = Vec::from_iter(drift);
         let scores = features.split_off(features.len().saturating_sub(self.scores.len()));
         Report { rows: tally.rows, features, scores }
@@ -370,7 +449,17 @@ impl Histogram {
         }
     }
 
-    fn drift(&self, trained: u64, counts: &[u64], rows: u64, lookups: Option<Lookups>) -> Drift {
+    fn key_bin(&self, key: u64) -> usize {
+        let own = self.keys.iter().position(|&frequent| frequent == key);
+        own.unwrap_or_else(|| self.keys.len() + mix64(key) as usize % RARE_KEY_BINS)
+    }
+
+    /// Compares this histogram of `profile` with number `index` of `tally`.
+    fn drift(&self, profile: &Profile, tally: &Tally, index: usize) -> Drift {
+        let trained = profile.rows;
+        let rows = tally.rows;
+        let counts = &tally.counts[index];
+        let lookups = tally.lookups.get(index).copied();
         let missing = |counts: &[u64], rows: u64| {
             share(counts.last().copied().unwrap_or(0), rows * self.at.len() as u64)
         };
@@ -381,15 +470,16 @@ impl Histogram {
             psi(self.counts.iter().zip(novel).map(mixed), counts)
         };
         let nearer = |a: (f64, usize), b: (f64, usize)| if b.0 < a.0 { b } else { a };
-        let (psi, bins) =
-            [0.25, 0.5, 0.75, 1.0].into_iter().map(against).fold(against(0.0), nearer);
+        let of_values = [0.25, 0.5, 0.75, 1.0].into_iter().map(against).fold(against(0.0), nearer);
+        // Lists that are cut short or emptied keep the distribution of their keys.
+        let trained_lengths = self.lengths.iter().map(|&count| count as f64);
+        let of_lengths = tally.lengths.get(index).map(|lengths| psi(trained_lengths, lengths));
+        let (psi, bins) = of_lengths.filter(|lengths| lengths.0 > of_values.0).unwrap_or(of_values);
         // Six standard deviations above the mean of χ².
         let noise = bins as f64 + 6.0 * (2.0 * bins as f64).sqrt();
-        let sizes = 1.0 / rows as f64 + 1.0 / trained as f64;
+        let sizes = 1.0 / rows as f64 + 1.0 / profile.effective_rows;
         let has_both = trained > 0 && rows > 0;
         let (keys, unseen_keys) = lookups.unwrap_or_default();
-        // By Hoeffding's inequality, chance exceeds the last term once in a million samples.
-        let unseen_limit = |new: f64| new + UNSEEN_MARGIN + (7.0 / rows.min(keys) as f64).sqrt();
         let mut drift = Drift {
             name: self.name.clone(),
             psi: has_both.then_some(psi),
@@ -402,7 +492,7 @@ impl Histogram {
             unseen_limit: self
                 .unseen
                 .filter(|_| keys > 0)
-                .map(|unseen| unseen_limit(unseen).min(1.0)),
+                .map(|unseen| unseen_limit(unseen, rows.min(keys).min(trained))),
             drifted: false,
         };
         let excess = exceeds(drift.psi, drift.psi_limit)

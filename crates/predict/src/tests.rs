@@ -328,3 +328,55 @@ async fn only_shifted_features_are_reported() {
     let shifted = report(traffic(50, 2000).map(shifts[1].0).collect());
     assert!(shifted.scores[0].drifted, "{shifted:?}");
 }
+
+/// Returns the names of the features and outputs that have drifted in `samples`.
+fn drifted(model: &Predictor, samples: &[Sample]) -> Vec<String> {
+    let mut tally = model.tally();
+    model.run_and_count(&[&model.encode(&batch(samples)).unwrap()], &mut tally).unwrap();
+    let Report { features, scores, .. } = model.report(&tally);
+    let all = features.into_iter().chain(scores);
+    all.filter(|drift| drift.drifted).map(|drift| drift.name).collect()
+}
+
+#[tokio::test]
+async fn renamed_ids_are_reported_although_the_sample_has_few() {
+    let mut fixture = Fixture::new().await;
+    let users = Vec::from_iter((0..12_000).map(|user| format!("u{user}")));
+    let rows = Vec::from_iter(users.iter().map(|user| ("user", &**user, 0.0)));
+    fixture.job.save(&rows, 0.1, false).await;
+    let user = |row| &users[mix64(mix64(row)) as usize % users.len()];
+    // The smaller data stands for the last of many days, in which few users recur.
+    for (data_rows, renamed_rows) in [(48_000, 700), (2000, 1000)] {
+        let data = fixture.data((0..data_rows).map(|row| (user(row).clone(), None)));
+        let (model, _) = fixture.export(&data_rows.to_string(), data).await.unwrap();
+        let new = Vec::from_iter((0..renamed_rows).map(|user| format!("U{user}")));
+        for (names, expected) in [(&[][..], &[][..]), (&new, &["user"])] {
+            let names = names.iter().chain(&users).take(1000);
+            let samples = Vec::from_iter(names.map(|name| (Some(&**name), &["a"][..], None)));
+            assert_eq!(drifted(&model, &samples), expected, "{data_rows} rows");
+        }
+    }
+}
+
+#[tokio::test]
+async fn profile_has_sample_weights_and_the_lengths_of_lists() {
+    let fixture = Fixture::new().await;
+    let (plain, _) = fixture.export("plain", Options::default()).await.unwrap();
+    let schema = Some(plain.schema().with_weight("weight").spec().clone());
+    let graph = Some(Graph { schema, ..testing::graph() });
+    let options = Options { graph, ..fixture.data([("ada".into(), None)].into_iter()) };
+    let (_, summary) = fixture.export("unweighted", options.clone()).await.unwrap();
+    assert_eq!(summary.profile_rows, 1);
+
+    let rows = "ada,a,1,1\nalan,a,2,19\n".repeat(500);
+    fs::write(fixture.path("data.csv"), format!("user,tags,price,weight\n{rows}")).unwrap();
+    let (model, _) = fixture.export("weighted", options).await.unwrap();
+    let traffic = |tags: &'static [&str], common_rows| {
+        let mut samples = vec![(Some("alan"), tags, Some(2.0)); common_rows];
+        samples.resize(1000, (Some("ada"), tags, Some(1.0)));
+        drifted(&model, &samples)
+    };
+    assert_eq!(traffic(&["a"], 950), [""; 0]);
+    assert_eq!(traffic(&["a"], 500), ["user", "price", "click"]);
+    assert_eq!(traffic(&["a"; 4], 950), ["tags"]);
+}

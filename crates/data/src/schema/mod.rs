@@ -205,6 +205,12 @@ impl Schema {
         Self { spec, numbers: numbers.collect(), labels: Vec::new(), ..self.clone() }
     }
 
+    /// Returns this schema with another column of sample weights.
+    #[must_use]
+    pub fn with_weight(&self, column: &str) -> Self {
+        Self { spec: Spec { weight: Some(column.into()), ..self.spec.clone() }, ..self.clone() }
+    }
+
     /// Returns the embedding features: keys, then buckets, then crosses, each in file order.
     #[must_use]
     pub fn features(&self) -> &[Feature] {

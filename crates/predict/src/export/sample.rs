@@ -7,14 +7,14 @@ use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
+use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Schema, Task, prefetching};
 
 use super::Options;
-use crate::drift::{Profile, with_novel_keys};
+use crate::drift::{Profile, round_weights, with_novel_keys};
 use crate::{Error, Predictions, Predictor, Result};
 
 /// The approximate size of the sample, in rows.
-const SAMPLE_ROWS: u64 = 50_000;
+const SAMPLE_ROWS: u64 = if cfg!(test) { 3000 } else { 50_000 };
 /// The sample is drawn from at most this many rows, in tasks spread evenly over the data.
 const READ_ROWS_MAX: u64 = 2_000_000;
 const READ_TASKS_MAX: usize = 256;
@@ -40,16 +40,28 @@ impl Data {
         };
         match paths.ok_or_else(|| unreadable("the job did not record its path".into()))? {
             paths if paths.is_empty() => Ok(None),
-            paths => match Self::read(model, &paths, options) {
+            paths => match Self::read_weighted(model, &paths, options) {
                 Ok(data) if data.sample.is_empty() => Err(unreadable("there are no rows".into())),
                 read => read.map(Some).map_err(|error| unreadable(error.to_string())),
             },
         }
     }
 
-    fn read(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
-        let files = Arc::new(downpour_data::open(paths, model.schema())?);
-        let encoder = Encoder::new(model.schema().clone());
+    /// Reads the sample weights too, if the data has them. Held-out data often does not.
+    fn read_weighted(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
+        let trained = model.shared.features.schema()?;
+        if let Some(column) = trained.as_ref().and_then(|schema| schema.spec().weight.as_ref()) {
+            match Self::read(&model.schema().with_weight(column), paths, options) {
+                Err(Error::Data(downpour_data::Error::MissingColumn { .. })) => {}
+                read => return read,
+            }
+        }
+        Self::read(model.schema(), paths, options)
+    }
+
+    fn read(schema: &Schema, paths: &[String], options: &Options) -> Result<Self> {
+        let files = Arc::new(downpour_data::open(paths, schema)?);
+        let encoder = Encoder::new(schema.clone());
         let all = files.tasks()?;
         let count = all.len().min(READ_TASKS_MAX);
         let tasks = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
@@ -126,7 +138,7 @@ impl Data {
     /// Profiles the sample and its scores. If the model was made smaller, also returns the mean and
     /// the largest difference from the predictions of the `exact` one.
     pub(super) fn profile(
-        self,
+        mut self,
         model: &Predictor,
         exact: Option<&Predictor>,
     ) -> Result<(Profile, Option<[f32; 2]>)> {
@@ -146,8 +158,12 @@ impl Data {
         let mean = changes.iter().sum::<f32>() / changes.len() as f32;
         let change = changes.into_iter().reduce(f32::max).map(|largest| [mean, largest]);
 
-        let looked_up = model.shared.feed.lookups().into_iter().map(|(feature, _)| feature);
-        let novel = with_novel_keys(&self.sample, &looked_up.collect());
+        let effective_rows = round_weights(&mut self.sample);
+        let sampled_rows: usize = self.sample.iter().map(Encoded::rows).sum();
+        let scale = self.files.summary().rows as f64 / sampled_rows as f64;
+        let looked_up = model.shared.feed.lookups().into_iter();
+        let tables = looked_up.map(|(feature, table)| (feature, &model.tables[table]));
+        let novel = with_novel_keys(&self.sample, scale, &tables.collect());
         let mut lookups = model.tally();
         for batch in &novel {
             scores.push(model.run_and_count(&[batch], &mut lookups)?);
@@ -163,6 +179,6 @@ impl Data {
         let (scores, novel_scores) = scores.split_at(self.sample.len());
         let sample = count(&self.sample, scores);
         let novel = count(&novel, novel_scores);
-        Ok((profile.with_counts(sample, novel, &lookups), change))
+        Ok((profile.with_counts(sample, novel, &lookups, effective_rows), change))
     }
 }
