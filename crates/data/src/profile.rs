@@ -7,8 +7,10 @@
 mod distinct;
 mod frequent;
 mod keys;
+mod overlaps;
 mod quantiles;
 mod scan;
+mod separators;
 mod suggest;
 mod values;
 
@@ -22,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use distinct::Distinct;
 pub use frequent::Frequent;
 pub use keys::TableKeys;
+use overlaps::{Overlaps, Positives};
 pub use quantiles::Quantiles;
 pub use scan::{Scan, Scanned, Statistics};
 pub use suggest::Suggestion;
@@ -44,6 +47,7 @@ pub struct Profile {
     /// Strings that count as missing values.
     missing: Vec<String>,
     first_file: Option<String>,
+    overlaps: Overlaps,
 }
 
 /// The statistics of one column.
@@ -151,17 +155,25 @@ impl Statistics for Profile {
         let fields = chunk.batch.schema_ref().fields();
         let positions = self.align(&task.file, fields.iter().map(|field| field.name()));
         let rules = Rules::new(&self.missing);
+        let mut numeric = Vec::new();
         for ((at, field), array) in positions.into_iter().zip(fields).zip(chunk.batch.columns()) {
             let column = &mut self.columns[at];
             if let Err(reason) = column.add(&task.file, field, array, &rules) {
                 column.unsupported.get_or_insert(reason);
+            } else if column.shape == Some(Shape::Single)
+                && let Ok(values) = Column::new(field, array, &rules)
+            {
+                numeric
+                    .extend(Positives::new(&values, array.len()).map(|rows| (field.name(), rows)));
             }
         }
+        self.overlaps.add(&numeric);
         Ok(())
     }
 
     fn merge(&mut self, other: &Self) {
         let Some(file) = &other.first_file else { return };
+        self.overlaps.merge(&other.overlaps);
         let positions = self.align(file, other.columns.iter().map(|column| &column.name));
         for (at, column) in positions.into_iter().zip(&other.columns) {
             self.columns[at].merge(column);

@@ -17,7 +17,17 @@ const CATEGORIES_MAX: u64 = 32;
 const LABEL_NAMES: &str = "label target click clicked is_click y class outcome converted rating";
 /// An integer column whose name ends with one of these words holds IDs or codes.
 const ID_WORDS: &str = "id ids uid qid uuid key code hash zip zipcode sku type category cat user \
-                        item userid itemid movieid productid adid";
+                        item ad adgroup advertiser album app article artist author brand campaign \
+                        channel city country creative customer device genre idx merchant movie \
+                        product publisher region seller session shop site song store tag track \
+                        video";
+/// The words that end in "id" without naming an ID, as `userid` does.
+const NOT_ID_ENDINGS: [&str; 8] =
+    ["paid", "bid", "valid", "acid", "liquid", "solid", "fluid", "humid"];
+/// A column with two values and one of these names, also after `is_`, is an outcome like the label.
+const OUTCOME_NAMES: &str = "label target click clicked purchase purchased buy bought conversion \
+                             converted install installed like liked share shared follow forward \
+                             comment finish add_to_cart ordered";
 /// An integer column whose name ends with one of these words may hold Unix times.
 const TIME_WORDS: &str = "time timestamp ts date at";
 
@@ -88,7 +98,9 @@ impl Profile {
         };
         let inputs = self.columns.iter().filter(|column| !is_label(column) && !is_weights(column));
         let (mut used, unused): (Vec<_>, Vec<_>) = inputs
-            .map(|column| (column, self.section(column)))
+            .map(|column| {
+                (column, self.outcome(column, &labels).unwrap_or_else(|| self.section(column)))
+            })
             .partition(|(_, section)| section.unused.is_none());
         if !used.iter().any(|(_, section)| section.kind == "key") {
             // DeepFM and Wide & Deep need embeddings.
@@ -125,6 +137,21 @@ impl Profile {
             notes.extend(
                 section.unused.iter().map(|why| format!("left out {:?}: {why}", column.name)),
             );
+        }
+        for (column, _) in &used {
+            let name = &column.name;
+            if let Some(separator) = separator(column) {
+                notes.push(format!("took {name:?} for lists with the separator {separator:?}"));
+            }
+            let requiring =
+                labels.iter().filter(|label| self.overlaps.implies(&label.name, name, label.rows));
+            notes.extend(requiring.map(|label| {
+                format!(
+                    "label {:?} is positive only where {name:?} is; remove that column if it is \
+                     an earlier outcome",
+                    label.name
+                )
+            }));
         }
         let integers = used.iter().filter(|(column, section)| {
             section.kind == "number" && column.values.kind() == Kind::Integer
@@ -188,6 +215,26 @@ impl Profile {
                 && weights.values.are_numbers()
                 && weights.values.missing == 0
         })
+    }
+
+    /// Returns an unused section if a column seems to be known only after the prediction. As an
+    /// input, it would give the label away.
+    fn outcome(&self, column: &ColumnProfile, labels: &[&ColumnProfile]) -> Option<Section> {
+        let name = column.name.to_ascii_lowercase();
+        let name = name.strip_prefix("is_").unwrap_or(&name);
+        let is_binary = column.shape == Some(Shape::Single) && column.values.distinct_count() == 2;
+        let implied = labels
+            .iter()
+            .find(|label| self.overlaps.implies(&column.name, &label.name, label.rows));
+        let evidence = match implied {
+            Some(label) => format!("it is above 0 only where {:?} is", label.name),
+            None if is_binary && OUTCOME_NAMES.split(' ').any(|outcome| outcome == name) => {
+                "it is named like an outcome".into()
+            }
+            None => return None,
+        };
+        let (section, _) = label(column, &mut Vec::new()).ok()?;
+        Some(section.unused(format!("{evidence}, so it is probably a second label")))
     }
 
     fn section(&self, column: &ColumnProfile) -> Section {
@@ -255,7 +302,7 @@ fn single(column: &ColumnProfile) -> Section {
     let is_whole = matches!(kind, Kind::Integer | Kind::Float) && values.fractions == 0;
     let is_time = is_whole && min > 1e8 && ends_with_word(&column.name, TIME_WORDS);
     // Criteo and Avazu call their categories C1, C2 and so on. Hashes are too large to be amounts.
-    let is_id = ends_with_word(&column.name, ID_WORDS)
+    let is_id = is_id_name(&column.name)
         || column.name.strip_prefix('C').is_some_and(|digits| digits.parse::<u32>().is_ok())
         || (kind == Kind::Integer && (column.is_string() || max.max(-min) > 1e15))
         || (kind == Kind::Integer && is_unique && max - min < 1.1 * present as f64);
@@ -266,8 +313,8 @@ fn single(column: &ColumnProfile) -> Section {
         number(values)
     } else if (is_time || kind == Kind::Time) && distinct > CATEGORIES_MAX {
         key.unused("later data has other times; derive a column such as the hour or the weekday")
-    } else if kind == Kind::Text && values.with_separator * 5 >= present {
-        Section::new("key", "separator = \"|\"\npool = \"mean\"\n")
+    } else if let Some(separator) = separator(column) {
+        Section::new("key", format!("separator = {}\npool = \"mean\"\n", quote(separator)))
     } else if kind == Kind::Text && values.fractions * 2 > present && distinct > CATEGORIES_MAX {
         let example = values.not_a_number.as_deref().unwrap_or("some values are not numbers");
         number(values).unused(format!("{example}; correct such values, or list them in `missing`"))
@@ -278,6 +325,22 @@ fn single(column: &ColumnProfile) -> Section {
     } else {
         key
     }
+}
+
+/// Returns the separator of a column whose texts are lists.
+fn separator(column: &ColumnProfile) -> Option<&'static str> {
+    let values = &column.values;
+    let found = values.separators.find(values.present());
+    found.filter(|_| column.shape == Some(Shape::Single))
+}
+
+/// Returns true for a name such as `user_id`, `videoid`, `id_shop` or `merchant`.
+fn is_id_name(name: &str) -> bool {
+    let lowercase = name.to_ascii_lowercase();
+    let is_word = NOT_ID_ENDINGS.iter().any(|ending| lowercase.ends_with(ending));
+    let is_amount = lowercase.split('_').any(|word| ["n", "num", "per", "count"].contains(&word));
+    let has_id = lowercase.starts_with("id_") || (lowercase.ends_with("id") && !is_word);
+    has_id || (ends_with_word(name, ID_WORDS) && !is_amount)
 }
 
 /// Returns true if the last word of a name such as `user_id`, `userId` or `cat3` is among `words`.

@@ -7,6 +7,7 @@ use arrow_schema::DataType;
 use downpour_core::hash::{FNV_OFFSET, fnv1a};
 use serde::{Deserialize, Serialize};
 
+use super::separators::Separators;
 use super::{Distinct, Frequent, Quantiles, keep_first};
 use crate::encode::canonical;
 use crate::encode::column::{Column, Scratch, show};
@@ -68,8 +69,7 @@ pub struct Values {
     pub(super) markers: BTreeMap<String, u64>,
     /// Number of numbers that are not whole.
     pub(super) fractions: u64,
-    /// Number of texts that contain `|`.
-    pub(super) with_separator: u64,
+    pub(super) separators: Separators,
     /// The first value that cannot be a number, and the first that cannot be a key.
     pub(super) not_a_number: Option<String>,
     pub(super) not_a_key: Option<String>,
@@ -196,7 +196,7 @@ impl Values {
                 None => {
                     let example = || format!("{} is not a number in {file}", show(bytes));
                     self.not_a_number.get_or_insert_with(example);
-                    self.with_separator += u64::from(bytes.contains(&b'|'));
+                    self.separators.add(text);
                     self.add_kind(Kind::Text, None);
                 }
             },
@@ -228,7 +228,7 @@ impl Values {
             *self.markers.entry(marker.clone()).or_default() += count;
         }
         self.fractions += other.fractions;
-        self.with_separator += other.with_separator;
+        self.separators.merge(&other.separators);
         keep_first(&mut self.not_a_number, &other.not_a_number);
         keep_first(&mut self.not_a_key, &other.not_a_key);
     }

@@ -11,7 +11,7 @@ use arrow_array::{
     StructArray, TimestampMillisecondArray,
 };
 use downpour_data::profile::{ColumnProfile, Profile, Scan, Scanned, TableKeys};
-use downpour_data::{FileSpec, LabelRule, Objective, Schema, Spec, Transform};
+use downpour_data::{FileSpec, LabelRule, Objective, Schema, Source, Spec, Transform};
 use downpour_data::{open, open_all_columns};
 
 use crate::{TestDir, all, message, parquet, schema};
@@ -87,6 +87,41 @@ fn text_columns_get_their_types_and_sections() {
     assert_eq!(schema.spec().missing, ["NA"]);
     let rule = LabelRule::OneOf { positive: vec!["yes".into()], negative: vec!["no".into()] };
     assert_eq!(schema.labels()[0].rule, rule);
+}
+
+#[test]
+fn second_labels_lists_and_ids_are_recognized() {
+    let dir = TestDir::new();
+    let header = "click,deal,dwell,is_like,mobile,videoid,merchant,paid,viewed,bought,genres,job";
+    let text = csv(header, 400, |i| {
+        let click = u64::from(i % 4 == 0);
+        let ids = Vec::from_iter((0..=i % 4).map(|at| format!("i{}", i * 7 + at)));
+        let genres = ["pop", "hip hop", "jazz", "rock", "folk"].into_iter().enumerate();
+        let genres = genres.filter(|(bit, _)| i >> bit & 1 == 1).map(|(_, genre)| genre);
+        let numbers =
+            [click, u64::from(i % 8 == 0), click * i, i % 3 % 2, i % 5 % 2, i % 70, i % 80, i % 90];
+        format!(
+            "{},{},{},{},{}",
+            numbers.map(|number| number.to_string()).join(","),
+            ids.join("^"),
+            ids.join(" "),
+            Vec::from_iter(genres).join(";"),
+            if i % 3 == 0 { "head of sales".into() } else { format!("job{}", i % 50) }
+        )
+    });
+    let (profile, schema) = suggest(&[&dir.file("a.csv", text)], &[]);
+    assert_eq!(
+        tables(&schema),
+        ["mobile", "videoid", "merchant", "viewed", "bought", "genres", "job"]
+    );
+    let separators = schema.features()[3..].iter().map(|feature| match &feature.source {
+        Source::Column { separator, .. } => separator.as_deref(),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(separators), [Some("^"), Some(" "), Some(";"), None]);
+    assert_eq!(Vec::from_iter(schema.numbers().iter().map(|number| &*number.column)), ["paid"]);
+    let notes = profile.suggest(&[], &Spec::default()).unwrap().notes;
+    assert_eq!(notes.iter().filter(|note| note.contains("second label")).count(), 3, "{notes:?}");
 }
 
 #[test]
