@@ -159,13 +159,16 @@ impl Pusher {
             input_batch.drain(..).for_each(|input| self.input(input));
             event_batch.drain(..).for_each(|event| self.event(event));
             self.send();
-            self.report();
+            // A caller whose push fails asks whether the session has ended, so that goes first.
             if let Some(error) = self.outbox.failed() {
                 self.ended.send_if_modified(|ended| {
                     let first = ended.is_none();
                     ended.get_or_insert_with(|| error.clone());
                     first
                 });
+            }
+            self.report();
+            if self.outbox.failed().is_some() {
                 break;
             }
         }
