@@ -15,7 +15,7 @@ use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
-use downpour_model::labels::GRAPH;
+use downpour_model::labels::{GRAPH, require_finished};
 use prost::Message as _;
 
 use crate::export::{self, Options};
@@ -189,6 +189,7 @@ impl Follower {
     }
 
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
+        require_finished(&format!("checkpoint {}", target.checkpoint), &target.labels)?;
         let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
             (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
             _ => self.export(catalog, &target).await?,
