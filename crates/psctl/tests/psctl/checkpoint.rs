@@ -79,8 +79,9 @@ fn format_1_checkpoints_still_restore() {
         run(cluster.psctl(&line).current_dir(&dir)).success();
     };
     run("export adult --to direct --from URI", &fixture.join("checkpoints"));
-    run("checkpoint restore URI adult", &fixture.join("checkpoints"));
-    run("export adult --take --to restored --from URI", &dir.path().join("checkpoints"));
+    // A restore under the same name would be recorded in the fixture.
+    run("checkpoint restore URI adult --as copy", &fixture.join("checkpoints"));
+    run("export copy --take --to restored --from URI", &dir.path().join("checkpoints"));
     for file in ["table-1.safetensors", "table-2.safetensors", "dense.safetensors"] {
         let expected = fs::read(fixture.join("export").join(file)).expect("fixture");
         for export in ["direct", "restored"] {

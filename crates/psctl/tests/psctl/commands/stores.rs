@@ -4,6 +4,9 @@
 use std::fs;
 use std::path::Path;
 
+use downpour_local::testing::wait_until;
+use rustix::process::Signal;
+
 use super::*;
 
 #[test]
@@ -23,14 +26,25 @@ fn bad_location_is_refused_and_failed_restore_leaves_no_job() {
         operator.assert_fails(&line, "check the path");
     }
     operator.run_json(&format!("checkpoint schedule adult --every-steps 99999 --to {uri}/new"));
-    assert_eq!(fs::read_dir(dir.path().join("new")).unwrap().count(), 0, "no test file remains");
-    // Only the servers write below the location.
-    fs::write(dir.path().join("new/adult"), "").unwrap();
-    operator.assert_fails("checkpoint create adult", "failed: on server");
+    let job = || operator.run_json("job list")[0].to_string();
+    wait_until("the restored job is saved in its new location", || job().contains("/new"));
+    let names =
+        fs::read_dir(dir.path().join("new")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(Vec::from_iter(names), ["adult"], "no test file remains");
+    // Only the servers write shard files. They are suspended until their directory is unusable.
+    cluster.servers.iter().for_each(|server| server.signal(Signal::STOP).unwrap());
+    let started = operator.run_json("checkpoint create adult --no-wait");
+    let checkpoint = started["checkpoint"].as_str().unwrap();
+    fs::write(dir.path().join("new/adult").join(checkpoint), "").unwrap();
+    cluster.servers.iter().for_each(|server| server.signal(Signal::CONT).unwrap());
+    wait_until("the checkpoint fails", || job().contains("ago: on server"));
+    fs::rename(dir.path().join("new"), dir.path().join("moved")).unwrap();
+    fs::write(dir.path().join("new"), "").unwrap();
+    operator.assert_fails("checkpoint create adult", "failed: on the coordinator");
 
-    for checkpoint in fs::read_dir(copy.join("adult")).unwrap() {
-        let files =
-            fs::read_dir(checkpoint.unwrap().path()).unwrap().map(|entry| entry.unwrap().path());
+    let entries = fs::read_dir(copy.join("adult")).unwrap().map(|entry| entry.unwrap().path());
+    for checkpoint in entries.filter(|path| path.is_dir()) {
+        let files = fs::read_dir(checkpoint).unwrap().map(|entry| entry.unwrap().path());
         for file in files
             .filter(|file| file.extension().is_some_and(|extension| extension == "safetensors"))
         {
