@@ -3,7 +3,9 @@
 //! `features.json` lists the other files and is written last, so an export exists only once it is
 //! complete.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +14,11 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_model::export::{Export, FEATURES_FILE};
 
 use crate::{Error, Result, Scratch};
+
+/// The prefix of the object that names the files of an upload in progress. It lets a retry replace
+/// what a killed process left, and nothing else.
+const UPLOAD_PREFIX: &str = ".downpour-upload-";
+const UPLOAD_LIST_BYTES_MAX: u64 = 16 << 20;
 
 enum Place {
     Directory(PathBuf),
@@ -71,7 +78,7 @@ impl Destination {
         let (is_empty, parent) = match &place {
             Place::Bucket(store) => {
                 let store = Store::connect(store.uri(), Access::Write).await?;
-                (store.list_sizes("").await?.is_empty(), std::env::temp_dir())
+                (leftovers(&store).await?.is_some(), std::env::temp_dir())
             }
             Place::Directory(directory) => match fs::read_dir(directory) {
                 // An existing directory may be a mount point, which a rename cannot replace.
@@ -182,8 +189,20 @@ async fn upload(
     interrupted: impl Fn() -> bool + Clone + Send + 'static,
     progress: impl Fn(u64) + Clone + Send + 'static,
 ) -> Result<()> {
+    let overtaken = || Error::model(store.uri(), "another export has taken it; choose a new one");
+    let old = leftovers(store).await?.ok_or_else(overtaken)?;
+    // The new list covers the old files too, in case this process is killed while it deletes them.
+    let list = format!("{UPLOAD_PREFIX}{:016x}", RandomState::new().hash_one(()));
+    let text = format!("{}\n{}", old.join("\n"), names.join("\n"));
+    store.create(&list, text.len() as u64, io::Cursor::new(text)).await?;
+    for name in &old {
+        store.delete(name).await?;
+    }
     let mut sent = 0;
     for (done, name) in names.iter().enumerate() {
+        if !store.exists(&list).await? {
+            return Err(overtaken());
+        }
         let path = directory.join(name);
         let file = File::open(&path).map_err(Error::io(&path))?;
         let bytes = file.metadata().map_err(Error::io(&path))?.len();
@@ -192,14 +211,61 @@ async fn upload(
         if let Err(error) = store.create(name, bytes, content).await {
             // A failed request may have taken effect, but an existing file is someone else's.
             let is_own = !matches!(error, downpour_checkpoint::Error::Exists(_));
-            for name in names[..done + usize::from(is_own)].iter().rev() {
-                if store.delete(name).await.is_err() && done > 0 {
-                    let problem = format!("{error}; delete the files that were already uploaded");
-                    return Err(Error::model(store.uri(), problem));
-                }
-            }
+            // If this fails too, the list remains and the next attempt deletes the files.
+            _ = withdraw(store, &list, &names[..done + usize::from(is_own)]).await;
             return Err(error.into());
         }
     }
+    if !store.exists(&list).await? {
+        return Err(overtaken());
+    }
+    Ok(store.delete(&list).await?)
+}
+
+/// Deletes the files of a failed upload, unless another export has taken its place.
+async fn withdraw(store: &Store, list: &str, names: &[&str]) -> Result<()> {
+    if store.exists(list).await? {
+        for name in names.iter().rev().chain([&list]) {
+            store.delete(name).await?;
+        }
+    }
     Ok(())
+}
+
+/// Returns the objects of unfinished uploads, with their lists first. Returns `None` if the store
+/// holds anything else.
+async fn leftovers(store: &Store) -> Result<Option<Vec<String>>> {
+    let (lists, files): (Vec<_>, Vec<_>) =
+        store.list_sizes("").await?.into_keys().partition(|name| name.starts_with(UPLOAD_PREFIX));
+    let mut listed = BTreeSet::new();
+    for list in &lists {
+        let text = store.read(list, UPLOAD_LIST_BYTES_MAX).await?;
+        listed.extend(String::from_utf8_lossy(&text).lines().map(str::to_owned));
+    }
+    let is_unfinished = files.iter().all(|file| file != FEATURES_FILE && listed.contains(file));
+    Ok(is_unfinished.then(|| [lists, files].concat()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn upload_replaces_only_what_a_killed_one_left() {
+        let staged = tempfile::tempdir().unwrap();
+        let bucket = tempfile::tempdir().unwrap();
+        let location = Location::parse(bucket.path().to_str().unwrap()).unwrap();
+        let store = Store::open(location.uri(), Access::Write).unwrap();
+        let names = [FEATURES_FILE, "rows"];
+        names.iter().for_each(|name| fs::write(staged.path().join(name), "new").unwrap());
+        for name in [&format!("{UPLOAD_PREFIX}0"), "rows", "notes"] {
+            fs::write(bucket.path().join(name), "rows").unwrap();
+        }
+        let retry = async || upload(&store, staged.path(), names.into(), || false, |_| ()).await;
+        retry().await.expect_err("the user's file is there");
+        fs::remove_file(bucket.path().join("notes")).unwrap();
+        retry().await.unwrap();
+        assert_eq!(store.list_sizes("").await.unwrap(), names.map(|name| (name.into(), 3)).into());
+        retry().await.expect_err("a complete export is there");
+    }
 }
