@@ -145,7 +145,7 @@ impl Default for Config {
             nonfinite_steps_max: 100,
             raft_tick_ms: 50,
             raft_election_ticks: 10,
-            compact_entries: 8192,
+            compact_entries: 2048,
             // An idle server needs several to use its cores. A busy one sends them in turn.
             transfers_per_server: 4,
             moves_max: 64,

@@ -35,10 +35,12 @@ use sled::{Batch, Db, IVec};
 use super::log::{Admission, Change, Disk, Error, Identity, Image, Position};
 use super::snapshot_file::{self, SnapshotRecord};
 
-const SEGMENT_BYTES: usize = 8 << 20;
-const CACHE_BYTES: u64 = 32 << 20;
+/// sled keeps a few buffers of this size, which become resident as the log is written.
+const SEGMENT_BYTES: usize = 1 << 20;
+/// The log is read only at startup, because the driver has its own copy.
+const CACHE_BYTES: u64 = 1 << 20;
 /// Maximum bytes of an entry stored in one value.
-const PART_BYTES: usize = 48 << 10;
+const PART_BYTES: usize = 6 << 10;
 const CHECKSUM_BYTES: usize = 4;
 const WITNESS: &str = "witness";
 /// How long to wait for the directory lock, which an exiting process or sled's own threads may
