@@ -1,6 +1,7 @@
 """Mirrors a model's dense weights and buffers in the variables of a job."""
 
 import re
+import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -386,8 +387,16 @@ class AttachedModel:
 
 def _is_stored(buffer: Variable) -> bool:
     """Sparse and complex buffers, and those outside the state dict, stay local."""
-    is_saved = buffer.attribute not in buffer.module._non_persistent_buffers_set
-    return is_saved and buffer.tensor.layout == torch.strided and not buffer.tensor.is_complex()
+    if buffer.attribute in buffer.module._non_persistent_buffers_set:
+        return False
+    if buffer.tensor.layout == torch.strided and not buffer.tensor.is_complex():
+        return True
+    warnings.warn(
+        f"buffer {buffer.path} is sparse or complex, so checkpoints do not have it; register it "
+        "with persistent=False if your program computes it, or keep its parts in real buffers",
+        stacklevel=2,
+    )
+    return False
 
 
 def _is_exact(buffer: Variable, stored: set[str]) -> bool:
