@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_proto::transport::threads;
@@ -43,6 +43,7 @@ pub(crate) async fn save(
         locations: Vec::new(),
         failures: BTreeMap::new(),
         last_failed: String::new(),
+        is_taken_over: false,
     };
     let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
     while let Ok(step) = timeout_at(deadline, saving.step()).await {
@@ -50,6 +51,9 @@ pub(crate) async fn save(
             Ok(true) => return Ok(()),
             Ok(false) => {}
             Err(error) => cause = error,
+        }
+        if saving.is_taken_over && saving.locations.is_empty() {
+            break;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -72,6 +76,8 @@ struct FinalSave<'a> {
     failures: BTreeMap<String, u32>,
     /// The newest failed checkpoint that `failures` includes.
     last_failed: String,
+    /// Whether another cluster has taken over one of the job's locations.
+    is_taken_over: bool,
 }
 
 impl FinalSave<'_> {
@@ -99,7 +105,13 @@ impl FinalSave<'_> {
             return Ok(true);
         }
         self.locations.retain(|uri| now.location(uri).is_none_or(|known| !known.taken_over));
+        self.is_taken_over = now.locations.iter().any(|location| location.taken_over);
         if self.locations.is_empty() {
+            ensure!(
+                !self.is_taken_over,
+                "another cluster has taken over the job's checkpoint location; delete such a job \
+                 before its servers stop, or start them with --save-to"
+            );
             warn!(
                 job = self.name,
                 "discarding the last replicas of a job that has no checkpoint location; start \
@@ -204,15 +216,16 @@ impl FinalSave<'_> {
     }
 }
 
-/// Returns the location of the job's schedule, its other locations, and then `save_to`.
+/// Returns the location of the job's schedule, `save_to`, and then the job's other locations. Those
+/// come last, because the user may have saved one particular model there.
 async fn locations(checkpoints: &v1::JobCheckpoints, save_to: &str) -> Vec<String> {
     let mut uris = Vec::from_iter(checkpoints.schedule.iter().map(|schedule| schedule.uri.clone()));
+    uris.push(save_to.into());
     for v1::CheckpointLocation { uri, .. } in &checkpoints.locations {
         if !uris.contains(uri) && exists(uri).await {
             uris.push(uri.clone());
         }
     }
-    uris.push(save_to.into());
     uris.retain(|uri| !uri.is_empty());
     uris
 }
