@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
@@ -545,32 +545,53 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::ScheduleCheckpointsRequest>,
     ) -> RpcResult<v1::ScheduleCheckpointsResponse> {
-        if request.get_ref().check_only {
-            self.read().await?;
-            let handle = self.handle.clone();
-            let liveness = Arc::clone(&self.liveness);
-            let uri = self.writable(&request.into_inner().schedule.unwrap_or_default().uri)?;
-            // Use a task, so that the test object is deleted even if the caller goes away.
-            let checked = tokio::spawn(store_checks::check_location(handle, liveness, uri)).await;
-            let checked = checked.map_err(|error| Status::unavailable(error.to_string()))?;
-            checked.map_err(|failure| self.failure(failure))?;
-        } else {
-            let caller = Caller::of(&request);
-            let mut request = self.for_job(request, |request| request.job).await?;
-            let job = command::job(request.job)?;
-            access::check_schedule(&caller, request.schedule.as_ref())?;
-            if let Some(schedule) = request.schedule.as_mut().filter(|new| !new.uri.is_empty()) {
-                schedule.uri = self.writable(&schedule.uri)?;
-                let claiming = ownership::announce(&self.handle, job, &schedule.uri);
-                match tokio::time::timeout(CLAIM_TIMEOUT, claiming).await {
-                    // The first checkpoint tries again, and reports a failure of the store.
-                    Ok(Ok(()) | Err(Failure::Store(_))) | Err(_) => {}
-                    Ok(Err(failure)) => return Err(self.failure(failure)),
-                }
+        let caller = Caller::of(&request);
+        let mut request = self.for_job(request, |request| request.job).await?;
+        let job = command::job(request.job)?;
+        access::check_schedule(&caller, request.schedule.as_ref())?;
+        if let Some(schedule) = request.schedule.as_mut().filter(|new| !new.uri.is_empty()) {
+            schedule.uri = self.writable(&schedule.uri)?;
+            let claiming = ownership::announce(&self.handle, job, &schedule.uri);
+            match tokio::time::timeout(CLAIM_TIMEOUT, claiming).await {
+                // The first checkpoint tries again, and reports a failure of the store.
+                Ok(Ok(()) | Err(Failure::Store(_))) | Err(_) => {}
+                Ok(Err(failure)) => return Err(self.failure(failure)),
             }
-            self.propose(Body::ScheduleCheckpoints(request)).await?;
         }
+        self.propose(Body::ScheduleCheckpoints(request)).await?;
         Ok(Response::new(v1::ScheduleCheckpointsResponse {}))
+    }
+
+    async fn check_location(
+        &self,
+        request: Request<v1::CheckLocationRequest>,
+    ) -> RpcResult<v1::CheckLocationResponse> {
+        self.read().await?;
+        let handle = self.handle.clone();
+        let liveness = Arc::clone(&self.liveness);
+        let uri = self.writable(&request.get_ref().uri)?;
+        // Use a task, so that the test object is deleted even if the caller goes away.
+        let checked = tokio::spawn(store_checks::check_location(handle, liveness, uri)).await;
+        let checked = checked.map_err(|error| Status::unavailable(error.to_string()))?;
+        checked.map_err(|failure| self.failure(failure))?;
+        Ok(Response::new(v1::CheckLocationResponse {}))
+    }
+
+    async fn record_restore(
+        &self,
+        request: Request<v1::RecordRestoreRequest>,
+    ) -> RpcResult<v1::RecordRestoreResponse> {
+        let request = self.for_job(request, |request| request.job).await?;
+        let id = command::job(request.job)?;
+        let cluster = self.read().await?;
+        let job = cluster.job(id).ok_or_else(|| self.failure(Failure::NoJob(id)))?;
+        let restore = job.view.requests.restore.as_ref();
+        let restore = restore.filter(|restore| restore.job == job.view.spec.name);
+        let restore =
+            restore.ok_or_else(|| Invalid::new("job", "was not restored under its name"))?;
+        self.writable(&restore.uri)?;
+        let recorded = ownership::record_restore(&self.handle, job, restore, request.is_chosen);
+        recorded.await.map(Response::new).map_err(|failure| self.failure(failure))
     }
 
     async fn restore_job(
@@ -580,9 +601,6 @@ impl Coordinator for Service {
         self.check_restore(&Caller::of(&request), request.get_ref())?;
         let mut request = request.into_inner();
         request.uri = access::location(&request.uri)?.uri().into();
-        let keeps_name = request.name.is_empty() || request.name == request.job;
-        let record_in = self.writable(&request.uri).ok();
-        let record_in = record_in.filter(|_| keeps_name && !request.read_only);
         // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
         let restoring = restore::command(&self.handle, &self.liveness, request).await;
@@ -590,17 +608,6 @@ impl Coordinator for Service {
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch()) };
         info!(%job, %checkpoint, "restoring job from checkpoint");
-        // A rejected restore must leave the location alone, so the claim comes after the commit. If
-        // the leader fails in between, the caller's retry finds the job and gets here again.
-        if let Some(uri) = record_in {
-            match ownership::announce(&self.handle, job, &uri).await {
-                // The location may be a read-only copy.
-                Err(Failure::Store(error)) => warn!(%job, %error, "cannot record the restore"),
-                // "Not found" would tell the caller that there is no checkpoint.
-                Ok(()) | Err(Failure::NoJob(_)) => {}
-                Err(failure) => return Err(self.failure(failure)),
-            }
-        }
         Ok(Response::new(v1::RestoreJobResponse { job: job.0, checkpoint: checkpoint.to_string() }))
     }
 

@@ -56,6 +56,8 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/CreateJob", TRAIN),
     ("Coordinator/DeleteJob", TRAIN),
     ("Coordinator/RestoreJob", TRAIN),
+    ("Coordinator/RecordRestore", TRAIN),
+    ("Coordinator/CheckLocation", TRAIN),
     ("Coordinator/MarkInitialized", TRAIN),
     ("Coordinator/LabelJob", TRAIN),
     ("Coordinator/DefineTaskQueue", TRAIN),

@@ -1,6 +1,7 @@
 """Who owns a server's shards and a checkpoint location, and what a resume or a follower gets."""
 
 import os
+import shutil
 import subprocess
 import sys
 import urllib.error
@@ -8,7 +9,18 @@ from contextlib import ExitStack
 
 import pytest
 import seaweedfs
-from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, listed, wait_until
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    Follower,
+    counts,
+    current,
+    export,
+    listed,
+    wait_until,
+)
 
 import downpour
 
@@ -72,6 +84,85 @@ def test_old_cluster_stops_writing_after_a_resume_elsewhere(tmp_path, location):
             wait_until(lambda: resumed.table("t").write([1], [[0.0, 0.0]]))
         status = new.psctl("status", check=False)
         assert "no longer saved" in status.stdout + status.stderr
+
+
+def test_refused_resume_leaves_the_location_to_its_writer(tmp_path, location):
+    with Cluster(tmp_path) as old, Cluster(tmp_path) as new:
+        job = old.job(location)
+        model = Counter(job)
+        model.push()
+        job.save()
+        for options in [{"shards": 3}, {"warm_start": location}]:
+            with pytest.raises(downpour.DownpourError, match=r"shards|already has weights"):
+                new.job(location, **options)
+            model.push(times=2)
+            job.save()
+        # The copy that the refused attempts have loaded is out of date.
+        assert (
+            "taken over"
+            in new.psctl("checkpoint", "create", JOB, "--to", location, check=False).stderr
+        )
+        assert counts(new.job(location)) == all_keys(5)
+        model.push()
+        old.leave()
+        with pytest.raises(AssertionError, match="another cluster has taken over"):
+            old.stop(*old.servers)
+
+
+def test_failed_restore_does_not_change_the_current_model(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Counter(job).push()
+        damaged = job.save()
+        cluster.psctl("checkpoint", "create", JOB)
+        good = current(location)
+        cluster.connection.delete_job(JOB)
+        file = next((location / JOB / damaged).glob("*.safetensors"))
+        file.write_bytes(file.read_bytes()[:-4] + b"oops")
+        with pytest.raises(AssertionError, match="partly restored"):
+            cluster.restore(location, damaged)
+        assert current(location) == good
+
+
+def test_only_a_fresh_start_makes_a_resume_start_over(tmp_path):
+    location = tmp_path / "checkpoints"
+    backup = tmp_path / "backup"
+    with Cluster(tmp_path) as cluster:
+
+        def reopen(*arguments, **options):
+            cluster.leave()
+            cluster.connection.delete_job(JOB)
+            return cluster.job(*arguments, **options)
+
+        job = cluster.job(location)
+        Counter(job).push(times=3)
+        name = job.save(backup)
+        shutil.copytree(backup / JOB / name, location / JOB / name)
+        assert counts(reopen(location)) == all_keys(3)
+
+        # Neither an empty job nor one that was never saved hides the checkpoint.
+        reopen()
+        assert counts(cluster.job(location)) == all_keys(3)
+        Counter(reopen()).push()
+        cluster.psctl("checkpoint", "schedule", JOB, "--to", location, "--every-steps=1000")
+        assert counts(reopen(location)) == all_keys(3)
+
+        for fresh in [True, False]:
+            job = reopen(location, warm_start=backup, fresh=fresh)
+            Counter(job).push()
+            assert counts(job) == all_keys(4)
+
+
+def test_final_save_spares_the_location_of_a_single_save(tmp_path):
+    with Cluster(tmp_path, server_flags=[f"--save-to={tmp_path}/rescue"]) as cluster:
+        job = cluster.job()
+        Counter(job).push()
+        release = job.save(tmp_path / "release")
+        cluster.leave()
+        cluster.stop(*cluster.servers)
+    assert current(tmp_path / "release") == release
+    assert current(tmp_path / "rescue")
 
 
 def test_follower_and_resume_get_the_chosen_model(tmp_path, location):

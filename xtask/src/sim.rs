@@ -36,6 +36,9 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("forget-removals", 3),
     ("forget-admission-counts", 1),
     ("local-rounding", 2),
+    ("accept-other-cluster", 1),
+    ("keep-writing-after-takeover", 1),
+    ("newest-name-wins", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

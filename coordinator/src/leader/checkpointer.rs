@@ -630,7 +630,7 @@ async fn apply_retention(
     let Some(job) = cluster.job(id) else { return Ok(()) };
     let catalog = Catalog::new(open(uri, Access::Read).await?);
     let name = &job.view.spec.name;
-    if !ownership::may_delete(&catalog, name, cluster.id).await? {
+    if !ownership::is_writer(&catalog, name, cluster.id).await? {
         return Ok(());
     }
     let mut kept = Vec::new();

@@ -4,10 +4,13 @@
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::claim::{Claim, Takeover, Writer};
+use downpour_checkpoint::manifest::STARTED_OVER_LABEL;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
+use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::id::JobId;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::v1;
 use tracing::{info, warn};
 
 use crate::leader::checkpointer::{Failure, open};
@@ -19,24 +22,73 @@ use crate::state::command::saving::{LocationChange, UpdateLocation};
 /// The number of times that a writer tries to take the next epoch before others do.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Records in the location `uri` that the job has started or was restored, and will save there.
+/// The job ID in a claim that only stops the previous writer.
+const NO_JOB: u64 = 0;
+
+/// Records in the location `uri` that the job will save there.
 ///
 /// # Errors
 /// See [`claim`].
 pub(crate) async fn announce(handle: &Handle, id: JobId, uri: &str) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
-    let is_new = job.newest_checkpoint().is_none();
-    let takeover = if is_new { Takeover::FreshStart } else { Takeover::Save };
+    // Only the user's request may keep a resume from finding the location's model.
+    let is_fresh = job.labels.contains_key(STARTED_OVER_LABEL) && job.newest_checkpoint().is_none();
+    let takeover = if is_fresh { Takeover::FreshStart } else { Takeover::Save };
     let catalog = Catalog::new(open(uri, Access::Write).await?);
     claim(handle, &catalog, job, takeover).await.map(drop)
+}
+
+/// Makes a job that has been loaded the writer of the location that it came from.
+///
+/// # Errors
+/// See [`claim`].
+pub(crate) async fn record_restore(
+    handle: &Handle,
+    job: &Job,
+    restore: &RestoreSpec,
+    is_chosen: bool,
+) -> Result<v1::RecordRestoreResponse, Failure> {
+    let catalog = Catalog::new(open(&restore.uri, Access::Write).await?);
+    let chosen = CheckpointName::new(restore.checkpoint.as_str()).ok().filter(|_| is_chosen);
+    let claimed = claim(handle, &catalog, job, chosen.map_or(Takeover::Save, Takeover::Restore));
+    let is_outdated = match claimed.await {
+        Err(Failure::TakenOver { .. }) if !is_chosen && job.checkpoints.is_as_restored => {
+            // A writer that saves faster than this cluster loads would outdate every attempt.
+            fence(&catalog, &restore.job, handle.cluster().id).await?;
+            true
+        }
+        claimed => claimed.map(|_| false)?,
+    };
+    Ok(v1::RecordRestoreResponse { is_outdated })
+}
+
+/// Stops any other cluster from writing, and keeps the current model.
+async fn fence(catalog: &Catalog, job: &str, cluster: u64) -> Result<(), StoreError> {
+    let newest = catalog.newest_claim(job).await?;
+    let Some(other) = newest.filter(|claim| claim.writer.cluster != cluster) else { return Ok(()) };
+    let writer = Writer { cluster, job: NO_JOB };
+    match catalog.take_over(job, Some(&other), (writer, &other.life), &Takeover::Save).await {
+        Err(StoreError::Exists(_)) => Ok(()),
+        taken => taken.map(drop),
+    }
+}
+
+/// Returns the name of the current model, or an empty name if the location has no usable one.
+pub(crate) async fn current_model(catalog: &Catalog, job: &str) -> Result<String, StoreError> {
+    match catalog.latest(job).await {
+        Err(error) if error.is_damage() => Ok(String::new()),
+        latest => Ok(latest?.manifest.checkpoint.to_string()),
+    }
 }
 
 /// Returns the job's claim on a location. If the job has never had one, it takes the location over:
 /// as a restore if it came from there, and otherwise as `takeover`.
 ///
 /// # Errors
-/// Fails with [`Failure::TakenOver`] if the job has lost the location, or if the store fails.
+/// Fails with [`Failure::TakenOver`] if the job has lost the location, or if another cluster has
+/// saved there since the job was restored. [`Takeover::Restore`] overrides the latter. Also fails
+/// if the store does.
 pub(crate) async fn claim(
     handle: &Handle,
     catalog: &Catalog,
@@ -49,6 +101,7 @@ pub(crate) async fn claim(
     let writer = Writer { cluster: handle.cluster().id, job: id.0 };
     let known = job.checkpoints.location(uri).filter(|location| location.writer_epoch > 0);
     let restored = job.restored_from(uri).and_then(|name| CheckpointName::new(name).ok());
+    let may_be_outdated = restored.is_some() && !matches!(takeover, Takeover::Restore(_));
     let takeover = restored.map_or(takeover, Takeover::Restore);
     let mut attempts = 0;
     let claim = loop {
@@ -71,6 +124,15 @@ pub(crate) async fn claim(
             }
             previous => previous,
         };
+        let is_foreign =
+            |claim: &Claim| claim.writer.cluster != writer.cluster || claim.writer.job == NO_JOB;
+        if may_be_outdated
+            && known.is_none()
+            && previous.as_ref().is_some_and(is_foreign)
+            && current_model(catalog, name).await? != job.checkpoints.current_at_restore
+        {
+            return Err(Failure::TakenOver { job: name.clone(), uri: uri.into() });
+        }
         attempts += 1;
         match catalog.take_over(name, previous.as_ref(), (writer, &job.life), &takeover).await {
             Err(StoreError::Exists(_)) if attempts < ATTEMPTS_MAX => {}
@@ -84,8 +146,8 @@ pub(crate) async fn claim(
     Ok(claim)
 }
 
-/// Returns true if the cluster `cluster` may delete the checkpoints of `job` in a location.
-pub(crate) async fn may_delete(
+/// Returns true unless a cluster other than `cluster` is the writer of `job` in a location.
+pub(crate) async fn is_writer(
     catalog: &Catalog,
     job: &str,
     cluster: u64,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::history::History;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
@@ -222,23 +223,28 @@ async fn usable(uri: &str, job: &str, checkpoint: &str) -> Result<Manifest, Stor
 }
 
 /// Returns the location and the manifest of the newest usable checkpoint before `tried` that the
-/// job has saved anywhere or was restored from.
+/// job has saved anywhere or descends from.
 async fn fallback<'a>(
     job: &'a Job,
     tried: &str,
 ) -> Result<Option<(&'a str, Manifest)>, StoreError> {
     let mut candidates = Vec::new();
     for location in &job.checkpoints.locations {
-        let Some(last) = &location.complete else { continue };
+        let Some(last) = job.base(&location.uri) else { continue };
         let catalog = match open(&location.uri, Access::Read).await {
             Err(StoreError::Missing(_)) => continue,
             store => Catalog::new(store?),
         };
-        for (name, manifest) in catalog.list(&job.view.spec.name).await? {
-            let is_own = manifest.is_ok_and(|manifest| {
-                manifest.life == job.life && manifest.writer_epoch == location.writer_epoch
+        let claim = catalog.claim(&job.view.spec.name, location.writer_epoch).await?;
+        let mut history = History::new(&catalog, &job.view.spec.name, claim).await?;
+        // Earlier epochs lead to this job only in the location that it was restored from.
+        let is_origin = job.restored_from(&location.uri).is_some();
+        while let Some((name, manifest)) = history.next().await? {
+            let is_ancestor = manifest.is_ok_and(|manifest| {
+                manifest.life == job.life
+                    && (is_origin || manifest.writer_epoch == location.writer_epoch)
             });
-            if is_own && *name.as_str() <= *last.checkpoint {
+            if is_ancestor && name.as_str() <= last {
                 candidates.push((name.to_string(), &location.uri, &job.view.spec.name));
             }
         }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::leader::checkpointer::{Failure, newest_in_location};
 use crate::leader::liveness::Liveness;
+use crate::leader::ownership;
 use crate::leader::store_checks::ask_servers;
 use crate::raft::{Error as RaftError, Handle};
 use crate::state::Rejection;
@@ -41,7 +42,6 @@ pub async fn command(
         if_version,
         keep_task_queue,
         temporary,
-        read_only,
     } = request;
     let named =
         |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
@@ -57,20 +57,22 @@ pub async fn command(
     };
     let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
     let newest = checkpoint.is_empty();
-    let checkpoint = if newest {
-        let latest = catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest;
-        if name.is_empty()
-            && !read_only
-            && let Some(claim) = catalog.newest_claim(&job).await?
-            && claim.started_fresh
-            && claim.life != latest.life
-        {
-            let missing = format!("checkpoint of job {job:?} in {uri} since its fresh start");
-            return Err(none(StoreError::Missing(missing)));
-        }
-        latest.checkpoint
-    } else {
+    let keeps_name = name.is_empty() || name == job;
+    let cluster_id = handle.cluster().id;
+    if keep_task_queue && keeps_name && !ownership::is_writer(&catalog, &job, cluster_id).await? {
+        return Err(Failure::TakenOver { job, uri });
+    }
+    // This is read first, so that a checkpoint that completes in between makes the job outdated.
+    let current_at_restore = match keeps_name {
+        true => ownership::current_model(&catalog, &job).await?,
+        false => String::new(),
+    };
+    let checkpoint = if !newest {
         named(checkpoint)?
+    } else if keeps_name && damaged.is_none() {
+        catalog.resume_point(&job).await.map_err(none)?
+    } else {
+        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
     };
     handle.propose(Body::Pin(CheckpointList::of(&uri, &job, [&checkpoint]))).await?;
     let manifest = match catalog.manifest(&job, &checkpoint).await {
@@ -142,6 +144,7 @@ pub async fn command(
         task_queue: task_queue.as_ref().map(Into::into),
         consistency: Some((&consistency).into()),
         life: manifest.life.clone(),
+        current_at_restore,
         temporary,
     };
     Ok((command, manifest.checkpoint.clone()))

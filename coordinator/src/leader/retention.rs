@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::leader::checkpointer::{newest_in_location, open};
 use crate::leader::keyed_tasks::KeyedTasks;
-use crate::leader::ownership::may_delete;
+use crate::leader::ownership::is_writer;
 use crate::raft::Handle;
 use crate::state::Cluster;
 use crate::state::command::Body;
@@ -50,7 +50,7 @@ pub async fn run(handle: Handle, stop: CancellationToken) {
             let known = newest_in_location(&cluster, &uri, &job_name).is_some();
             tasks.spawn((uri.clone(), job_name.clone()), async move {
                 let own = handle.cluster().id;
-match delete(own, &uri, &job_name, &names, known).await {
+                match delete(own, &uri, &job_name, &names, known).await {
                     Ok(()) => {
                         let gone = CheckpointList::of(&uri, &job_name, &names);
                         // If this is not committed, a later iteration repeats the deletion.
@@ -95,7 +95,7 @@ async fn delete(
         return Err(StoreError::Missing(catalog.store().full_name(job_name)));
     }
     // The new writer may have resumed from one of them, and its retention covers the others.
-    if !may_delete(&catalog, job_name, cluster).await? {
+    if !is_writer(&catalog, job_name, cluster).await? {
         info!(job = job_name, uri, "checkpoints not deleted: another cluster writes there now");
         return Ok(());
     }

@@ -142,6 +142,8 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
             .map(|spec| v1::CheckpointSpec { newer_than: Vec::new(), ..spec.clone() }),
     });
     v1::JobCheckpoints {
+        current_at_restore: checkpoints.current_at_restore.clone(),
+        is_as_restored: checkpoints.is_as_restored,
         open,
         complete: checkpoints.complete.clone(),
         failed: checkpoints.failed.clone(),

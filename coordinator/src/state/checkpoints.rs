@@ -194,6 +194,7 @@ impl State {
             consistency,
             life,
             temporary,
+            current_at_restore,
         } = job_restore;
         let same = self.cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
         if let Some(job) = same {
@@ -202,6 +203,7 @@ impl State {
             // Treat a retry after a lost response as success. If the job has since been used or has
             // lost a shard, a replace request restores it again.
             let untouched = job.sessions.is_empty()
+                && job.checkpoints.current_at_restore == current_at_restore
                 && job.checkpoints.locations.iter().all(|location| !location.taken_over)
                 && view.sessions.high_water == high_water
                 && view.shards.iter().all(|route| route.primary.is_some());
@@ -267,7 +269,12 @@ impl State {
             life,
             labels,
             sessions: [].into(),
-            checkpoints: v1::JobCheckpoints { schedule, ..v1::JobCheckpoints::default() },
+            checkpoints: v1::JobCheckpoints {
+                schedule,
+                current_at_restore,
+                is_as_restored: true,
+                ..v1::JobCheckpoints::default()
+            },
             rollback_progress: RollbackProgress::default(),
         };
         self.cluster.jobs.insert(id, Arc::new(job));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::id::{JobId, SessionId};
+use downpour_proto::v1::SessionKind;
 
 use super::requests::CachedResponse;
 use super::size::SESSION_BYTES;
@@ -29,7 +30,9 @@ impl State {
         self.check_size_limit(SESSION_BYTES)?;
         self.last.session += 1;
         let session = SessionId(self.last.session);
-        self.job_mut(job).sessions.insert(session, Arc::new(Session { name, kind }));
+        let job = self.job_mut(job);
+        job.sessions.insert(session, Arc::new(Session { name, kind }));
+        job.checkpoints.is_as_restored &= kind == SessionKind::Evaluator;
         self.requests.insert(request, CachedResponse::Session(session));
         Ok(Reply::Opened(session))
     }

@@ -493,7 +493,9 @@ impl Catalog {
         let newest = complete.values().rev().take(later.saturating_add(count));
         let best: Vec<_> =
             complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();
-        let used = used.iter().chain(&best).filter_map(|name| complete.get(name));
+        // Abandoned checkpoints and those of an unfinished import must not displace a usable one.
+        let whole = self.whole_models(job, count).await?;
+        let used = used.iter().chain(&best).chain(&whole).filter_map(|name| complete.get(name));
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
             .flat_map(|manifest| manifest.chain.iter().chain([&manifest.checkpoint]))

@@ -2,11 +2,11 @@
 
 use downpour_core::sim_bugs::{Bug, planted};
 
-use crate::Error;
 use crate::catalog::Catalog;
 use crate::claim::Claim;
-use crate::manifest::Manifest;
+use crate::manifest::{IMPORTS_LABEL, Manifest};
 use crate::name::CheckpointName;
+use crate::{Error, Malformed};
 
 /// Yields the current model of a location and then its ancestors, newest first.
 ///
@@ -96,5 +96,56 @@ impl<'a> History<'a> {
             self.claim = self.catalog.claim(self.job, parent.epoch).await?.filter(wrote_parent);
         }
         Ok(())
+    }
+}
+
+impl Catalog {
+    /// Returns the checkpoint that a resume starts from.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Missing`] only if the job should start from scratch: the location has no
+    /// checkpoint, or none since a fresh start. Otherwise see [`Catalog::latest`].
+    pub async fn resume_point(&self, job: &str) -> Result<CheckpointName, Error> {
+        let fresh = self.newest_claim(job).await?.filter(|claim| claim.started_fresh);
+        let directory = self.store().full_name(&self.job_dir(job)?);
+        match self.latest(job).await {
+            Ok(latest) if fresh.as_ref().is_none_or(|fresh| fresh.life == latest.manifest.life) => {
+                return Ok(latest.manifest.checkpoint);
+            }
+            Ok(_) | Err(Error::Missing(_)) => {}
+            Err(error) => return Err(error),
+        }
+        match self.list(job).await?.pop() {
+            None => Err(Error::Missing(format!("complete checkpoint in {directory}"))),
+            Some((newest, _)) if fresh.is_some_and(|fresh| fresh.starts_after(&newest)) => {
+                Err(Error::Missing(format!("checkpoint in {directory} since the fresh start")))
+            }
+            Some((newest, _)) => {
+                let problem = format!(
+                    "the last one that was saved or restored is gone, but others such as {newest} \
+                     remain; choose one with `psctl checkpoint restore --checkpoint NAME`, or \
+                     start fresh"
+                );
+                Err(Malformed::new("checkpoints", problem).in_object(directory))
+            }
+        }
+    }
+
+    /// Returns the `count` newest checkpoints in the job's [`History`] that hold a whole model.
+    pub(crate) async fn whole_models(
+        &self,
+        job: &str,
+        count: usize,
+    ) -> Result<Vec<CheckpointName>, Error> {
+        let mut history = History::new(self, job, self.newest_claim(job).await?).await?;
+        let mut names = Vec::new();
+        while names.len() < count
+            && let Some((name, manifest)) = history.next().await?
+        {
+            if manifest.is_ok_and(|manifest| !manifest.labels.contains_key(IMPORTS_LABEL)) {
+                names.push(name);
+            }
+        }
+        Ok(names)
     }
 }

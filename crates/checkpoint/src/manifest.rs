@@ -27,6 +27,10 @@ pub const CHAIN_MAX: usize = 256;
 /// The key of the job label that names the validation whose model has the best score. Retention
 /// needs it. `downpour_model::labels` declares all labels.
 pub const BEST_LABEL: &str = "best-validation";
+/// The label that a job has while an import has written only some of its rows.
+pub const IMPORTS_LABEL: &str = "imports";
+/// The label of a job that the user has started fresh.
+pub const STARTED_OVER_LABEL: &str = "started-over";
 
 /// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
 #[must_use]

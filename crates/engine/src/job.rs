@@ -238,8 +238,12 @@ impl JobBuilder {
                 }
                 (false, Some(checkpoints)) => {
                     let to = &checkpoints.to;
-                    let read_only = options.kind != SessionKind::Worker;
-                    resume::restore(coordinators, &self.name, to, self.replicas, read_only).await?;
+                    // A worker whose options are refused must leave the location to its writer.
+                    let will_train = |spec: JobSpec| {
+                        options.kind == SessionKind::Worker && self.spec(Some(spec.clone())) == spec
+                    };
+                    resume::restore(coordinators, &self.name, to, self.replicas, will_train)
+                        .await?;
                 }
                 (false, None) => {}
             }
@@ -248,7 +252,7 @@ impl JobBuilder {
                 best::restore_if_due(coordinators, &self.name, false).await?;
             }
             let status = resume::status(coordinators, &self.name).await?;
-            let known = match status.and_then(|job| job.view?.spec?.try_into().ok()) {
+            let known = match status.as_ref().and_then(resume::spec) {
                 // This call reports why the job cannot be opened.
                 None if self.must_exist => Some(coordinators.job(&self.name).await?.spec),
                 known => known,

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::manifest::BEST_LABEL;
+use downpour_checkpoint::manifest::{BEST_LABEL, IMPORTS_LABEL, STARTED_OVER_LABEL};
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
 use serde::de::DeserializeOwned;
@@ -40,12 +40,12 @@ pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The tables whose import has begun but not finished, each with the session that writes it, or
 /// with `None` if the import has failed.
-pub static UNFINISHED_IMPORTS: Label<BTreeMap<String, Option<u64>>> = Label::json("imports");
+pub static UNFINISHED_IMPORTS: Label<BTreeMap<String, Option<u64>>> = Label::json(IMPORTS_LABEL);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
 /// The session of the chief that reset the job. Other workers that request a reset wait for this
 /// label and then join.
-pub static STARTED_OVER: Label<u64> = Label::plain("started-over");
+pub static STARTED_OVER: Label<u64> = Label::plain(STARTED_OVER_LABEL);
 /// The ID of the job's MLflow run.
 pub static MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
 /// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the

@@ -28,6 +28,7 @@ const INVARIANT: &str = "a location has the model that its one writer last saved
 const HOSTS: [(&str, &str); 2] = [("east-c", "east-s"), ("west-c", "west-s")];
 const JOB: &str = "handover";
 const ACTIONS: usize = 10;
+const LOAD_TIME: Duration = Duration::from_millis(100);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Long enough for an election and several heartbeats.
 const EMPTY_DISK_TIME: Duration = Duration::from_secs(3);
@@ -188,8 +189,11 @@ impl Operator {
             sleep(delay).await;
             restore(&self.clusters[self.active], "").await
         };
-        let (_, resumed) = tokio::join!(save(old), resume);
+        let (saved, resumed) = tokio::join!(save(old), resume);
         let resumed = resumed?;
+        if let Ok(saved) = saved {
+            ensure!(saved == resumed, "the old cluster saved {saved}, but {resumed} was resumed");
+        }
         if self.saved.iter().all(|(name, _)| *name != resumed) {
             self.current = self.saved.len();
             self.saved.push((resumed, self.count));
@@ -216,5 +220,14 @@ async fn restore(cluster: &Coordinators, checkpoint: &str) -> Result<String> {
         replace: true,
         ..v1::RestoreJobRequest::default()
     };
-    Ok(cluster.restore_job(&request).await.context("cannot restore the job")?.checkpoint)
+    loop {
+        let restored = cluster.restore_job(&request).await.context("cannot restore the job")?;
+        // The other cluster may complete a checkpoint while this one loads.
+        sleep(LOAD_TIME).await;
+        let record =
+            v1::RecordRestoreRequest { job: restored.job, is_chosen: !checkpoint.is_empty() };
+        if !cluster.record_restore(record).await?.is_outdated {
+            return Ok(restored.checkpoint);
+        }
+    }
 }

@@ -43,6 +43,9 @@ pub struct RestoreJob {
     /// See [`v1::RestoreJobRequest`].
     #[prost(bool, tag = "112")]
     pub temporary: bool,
+    /// See [`v1::JobCheckpoints`].
+    #[prost(string, tag = "113")]
+    pub current_at_restore: String,
 }
 
 /// Validated form of [`RestoreJob`].
@@ -61,6 +64,7 @@ pub struct JobRestore {
     pub consistency: Consistency,
     pub life: String,
     pub temporary: bool,
+    pub current_at_restore: String,
 }
 
 impl TryFrom<RestoreJob> for JobRestore {
@@ -81,8 +85,10 @@ impl TryFrom<RestoreJob> for JobRestore {
             consistency,
             life,
             temporary,
+            current_at_restore,
         } = restore;
         bounded("life", &life, TEXT_BYTES_MAX)?;
+        bounded("current_at_restore", &current_at_restore, TEXT_BYTES_MAX)?;
         let request: RestoreSpec = request.ok_or_else(missing("request"))?.into();
         check_uri(&request.uri)?;
         check_name("request.job", &request.job)?;
@@ -108,6 +114,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             consistency: consistency.unwrap_or_default().try_into()?,
             life,
             temporary,
+            current_at_restore,
         })
     }
 }

@@ -141,6 +141,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         consistency: Consistency::hybrid(1),
         life: "restored".into(),
         temporary: false,
+        current_at_restore: String::new(),
     })
 }
 

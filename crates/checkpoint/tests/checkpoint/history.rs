@@ -4,7 +4,7 @@ use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::claim::{Claim, Takeover, Writer};
 use downpour_checkpoint::history::History;
-use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::manifest::{IMPORTS_LABEL, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use tempfile::TempDir;
 
@@ -97,4 +97,34 @@ async fn earlier_life_is_kept_but_is_no_fallback() {
     location.overwrite(4, b"{}");
     let error = location.catalog.latest(JOB).await.unwrap_err();
     assert!(error.to_string().contains("all are damaged"), "{error}");
+}
+
+#[tokio::test]
+async fn retention_counts_only_whole_models_of_the_history() {
+    let location = Location::new();
+    let old = location.claim("a", Takeover::Save).await;
+    location.save(&old, &[1, 2, 3]).await;
+    let new = location.claim("a", Takeover::Restore(name(2))).await;
+    location.save(&new, &[4, 5]).await;
+    let mut unfinished = location.catalog.manifest(JOB, &name(5)).await.unwrap();
+    unfinished.labels.insert(IMPORTS_LABEL.into(), r#"{"t":null}"#.into());
+    location.overwrite(5, &unfinished.to_json());
+    let plan = location.catalog.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
+    assert_eq!(plan.kept, [2, 4, 5].map(name));
+}
+
+#[tokio::test]
+async fn resume_ignores_checkpoints_only_after_a_fresh_start() {
+    let location = Location::new();
+    let resume = async || location.catalog.resume_point(JOB).await;
+    let old = location.claim("a", Takeover::Save).await;
+    assert!(matches!(resume().await, Err(Error::Missing(_))));
+    location.save(&old, &[1, 2]).await;
+    location.claim("b", Takeover::Save).await;
+    assert_eq!(resume().await.unwrap(), name(2));
+    location.claim("a", Takeover::Restore(name(1))).await;
+    location.catalog.delete(JOB, &name(1)).await.unwrap();
+    assert!(resume().await.unwrap_err().to_string().contains("choose one"));
+    location.claim("c", Takeover::FreshStart).await;
+    assert!(matches!(resume().await, Err(Error::Missing(_))));
 }

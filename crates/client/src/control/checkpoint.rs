@@ -174,8 +174,13 @@ impl Coordinators {
     ) -> Result<(), Error> {
         let job = job.0;
         let schedule = schedule.into();
-        let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
-        self.with_extra_timeout(CLAIM_TIMEOUT).send_schedule("schedule checkpoints", request).await
+        self.with_extra_timeout(CLAIM_TIMEOUT)
+            .call("schedule checkpoints", |mut member| {
+                let request = v1::ScheduleCheckpointsRequest { job, schedule: schedule.clone() };
+                async move { member.schedule_checkpoints(request).await }
+            })
+            .await
+            .map(drop)
     }
 
     /// Checks that the leading coordinator and the servers can all write checkpoints to `uri`.
@@ -183,26 +188,32 @@ impl Coordinators {
     /// # Errors
     /// Fails with a message that names the process, the cause and the fix.
     pub async fn check_location(&self, uri: &str) -> Result<(), Error> {
-        let schedule = Some(v1::CheckpointSchedule { uri: uri.into(), ..Default::default() });
-        let request = v1::ScheduleCheckpointsRequest { job: 0, schedule, check_only: true };
-        let patient = self.with_extra_timeout(STORE_TIMEOUT);
-        patient.send_schedule("check the checkpoint location", request).await
+        self.with_extra_timeout(STORE_TIMEOUT)
+            .call("check the checkpoint location", |mut member| async move {
+                member.check_location(v1::CheckLocationRequest { uri: uri.into() }).await
+            })
+            .await
+            .map(drop)
     }
 
-    async fn send_schedule(
+    /// Makes a job that has been loaded the writer of the location that it was restored from.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be written, or the job has lost it to another cluster.
+    pub async fn record_restore(
         &self,
-        what: &'static str,
-        request: v1::ScheduleCheckpointsRequest,
-    ) -> Result<(), Error> {
-        self.call(what, |mut member| {
-            let request = request.clone();
-            async move { member.schedule_checkpoints(request).await }
-        })
-        .await
-        .map(drop)
+        request: v1::RecordRestoreRequest,
+    ) -> Result<v1::RecordRestoreResponse, Error> {
+        self.with_extra_timeout(STORE_TIMEOUT)
+            .call(
+                "record the restore",
+                |mut member| async move { member.record_restore(request).await },
+            )
+            .await
     }
 
-    /// Creates a job from a checkpoint. Each shard starts serving once it is loaded.
+    /// Creates a job from a checkpoint. Each shard starts serving once it is loaded. The location
+    /// does not change until [`Coordinators::record_restore`].
     ///
     /// # Errors
     /// Fails if the checkpoint does not exist, or a job with that name already exists.

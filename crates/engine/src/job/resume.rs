@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::id::JobId;
+use downpour_core::model::spec::JobSpec;
 use downpour_core::setting::Setting;
 use downpour_model::labels::STARTED_OVER;
 use downpour_proto::v1;
@@ -90,6 +91,23 @@ fn recovers_by_itself(status: &v1::JobStatus, uri: &str) -> bool {
     })
 }
 
+/// Returns true if the job was only opened, so that it is no reason to ignore a checkpoint.
+fn is_blank(status: &v1::JobStatus) -> bool {
+    status.labels.is_empty() && status.view.as_ref().is_some_and(|view| view.variables.is_empty())
+}
+
+/// Returns true if the job was restored from its own checkpoint in `uri`, and has no claim there.
+fn lacks_claim(status: &v1::JobStatus, name: &str, uri: &str) -> bool {
+    let restore = status.view.as_ref().and_then(|view| view.restore.as_ref());
+    let location = status.checkpoints.as_ref().and_then(|checkpoints| checkpoints.location(uri));
+    restore.is_some_and(|restore| restore.uri == uri && restore.job == name)
+        && location.is_none_or(|location| location.writer_epoch == 0)
+}
+
+pub(super) fn spec(status: &v1::JobStatus) -> Option<JobSpec> {
+    status.view.as_ref()?.spec.clone()?.try_into().ok()
+}
+
 pub(super) fn version(status: &v1::JobStatus) -> u64 {
     status.view.as_ref().map_or(0, |view| view.version)
 }
@@ -115,27 +133,46 @@ pub(super) struct LoadFailure {
 ///
 /// The first worker to arrive requests the restore. The others join, including workers that were
 /// already running (see [`was_recreated`]). If the servers find a corrupt file, falls back to the
-/// previous checkpoint. A job that cannot be loaded is deleted. Unless `read_only` is true, the job
-/// becomes the writer of the location.
+/// previous checkpoint. A job that cannot be loaded is deleted. A job that has been loaded becomes
+/// the writer of the location if `will_train` accepts it.
 pub(crate) async fn restore(
     coordinators: &Coordinators,
     name: &str,
     uri: &str,
     replicas: Option<u32>,
-    read_only: bool,
+    will_train: impl Fn(JobSpec) -> bool,
 ) -> Result<(), Error> {
     loop {
-        let job = wait_until_settled(coordinators, name, uri).await?;
-        let damaged = match &job {
-            Some(job) if !is_lost(job) => match wait_until_loaded(coordinators, name).await? {
-                Some(failure) if failure.damaged => Some(failure),
+        let mut job = wait_until_settled(coordinators, name, uri).await?;
+        let mut damaged = None;
+        if let Some(existing) = job.as_ref().filter(|job| !is_lost(job) && !is_blank(job)).map(id) {
+            match wait_until_loaded(coordinators, name).await? {
+                Some(failure) if failure.damaged => damaged = Some(failure),
                 Some(failure) => return Err(abandon(coordinators, &failure, "").await),
-                // Another process gave up on the restore. That is no reason to start from scratch.
-                None if status(coordinators, name).await?.is_none() => continue,
-                None => return Ok(()),
-            },
-            _ => None,
-        };
+                None => {
+                    job = status(coordinators, name).await?;
+                    // Another process may have given up on the restore, or repeated it.
+                    let Some(loaded) = job.as_ref().filter(|job| id(job) == existing) else {
+                        continue;
+                    };
+                    if !lacks_claim(loaded, name, uri) || !spec(loaded).is_some_and(&will_train) {
+                        return Ok(());
+                    }
+                    let request = v1::RecordRestoreRequest { job: existing.0, is_chosen: false };
+                    match coordinators.record_restore(request).await {
+                        Ok(recorded) if recorded.is_outdated => {
+                            tracing::info!(job = name, uri, "loading a newer checkpoint");
+                        }
+                        Err(Error::NotFound { .. })
+                            if was_recreated(coordinators, name, existing).await? =>
+                        {
+                            continue;
+                        }
+                        recorded => return recorded.map(drop),
+                    }
+                }
+            }
+        }
         // Replace the job atomically so that it never appears missing. The version check protects a
         // job that has changed since, for example because its shards were rolled back.
         let mut request = v1::RestoreJobRequest {
@@ -143,7 +180,6 @@ pub(crate) async fn restore(
             job: name.into(),
             replicas: replicas.unwrap_or(0),
             replace: job.is_some(),
-            read_only,
             if_version: job.as_ref().map_or(0, version),
             ..v1::RestoreJobRequest::default()
         };
@@ -163,7 +199,7 @@ pub(crate) async fn restore(
                     return Err(abandon(coordinators, failure, &note).await);
                 }
                 tracing::debug!(job = name, uri, "no checkpoint found; starting from scratch");
-                let Some(lost) = &job else { return Ok(()) };
+                let Some(lost) = job.as_ref().filter(|job| is_lost(job)) else { return Ok(()) };
                 ignore_not_found(coordinators.delete_job_if(id(lost), version(lost)).await)
             }
             result => result.map(drop),

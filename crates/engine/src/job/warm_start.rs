@@ -112,9 +112,8 @@ impl JobBuilder {
             let status = self.cluster.block_on_interruptible(async {
                 if let Some(checkpoints) = &self.checkpoints {
                     // A warm start that is refused must not take the location from its writer.
-                    let read_only = true;
                     let to = &checkpoints.to;
-                    resume::restore(coordinators, &self.name, to, self.replicas, read_only).await?;
+                    resume::restore(coordinators, &self.name, to, self.replicas, |_| false).await?;
                 }
                 resume::status(coordinators, &self.name).await
             })?;

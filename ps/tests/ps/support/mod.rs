@@ -242,6 +242,20 @@ impl Coordinator for Service {
         Err(Status::unimplemented("scripted"))
     }
 
+    async fn check_location(
+        &self,
+        _: Request<v1::CheckLocationRequest>,
+    ) -> Result<Response<v1::CheckLocationResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
+    async fn record_restore(
+        &self,
+        _: Request<v1::RecordRestoreRequest>,
+    ) -> Result<Response<v1::RecordRestoreResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
     async fn restore_job(
         &self,
         _: Request<v1::RestoreJobRequest>,

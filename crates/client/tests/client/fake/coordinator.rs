@@ -266,6 +266,20 @@ impl Coordinator for Member {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn check_location(
+        &self,
+        _: Request<CheckLocationRequest>,
+    ) -> RpcResult<CheckLocationResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    async fn record_restore(
+        &self,
+        _: Request<RecordRestoreRequest>,
+    ) -> RpcResult<RecordRestoreResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn restore_job(&self, _: Request<RestoreJobRequest>) -> RpcResult<RestoreJobResponse> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

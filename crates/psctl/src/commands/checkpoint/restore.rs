@@ -225,13 +225,19 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             }
         }
     };
-    let location = job.checkpoints.as_ref().and_then(|all| all.location(&request.uri));
-    if *job_name == request.job && location.is_none_or(|location| location.writer_epoch == 0) {
-        print_status!(
-            "warning: the coordinators cannot write to {}, so resumes and model servers there do \
-             not know of this restore",
-            args.selector.from
-        );
+    if *job_name == request.job {
+        let chosen = v1::RecordRestoreRequest { job: response.job, is_chosen: true };
+        if let Err(error) = coordinators.record_restore(chosen).await {
+            let problem = format!(
+                "the job is restored, but resumes and model servers in {} do not know of it",
+                args.selector.from
+            );
+            // A read-only copy is a fine source, unless its readers would get another model.
+            let current = catalog.resume_point(job_name).await;
+            let is_current = current.is_ok_and(|name| name.as_str() == response.checkpoint);
+            ensure!(is_current, "{problem}: {error}");
+            print_status!("warning: {problem}: {error}");
+        }
     }
     let schedule = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.schedule.as_ref());
     if schedule.is_none_or(|schedule| !schedule.is_enabled()) {

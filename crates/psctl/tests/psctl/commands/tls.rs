@@ -190,7 +190,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
         for by_operator in [None, Some(false), Some(true)] {
             let schedule = by_operator
                 .map(|by_operator| v1::CheckpointSchedule { by_operator, ..Default::default() });
-            let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
+            let request = v1::ScheduleCheckpointsRequest { job, schedule };
             let result =
                 secured.call::<()>("ads", "Coordinator/ScheduleCheckpoints", request).await;
             // Only an operator may set or clear the schedule that overrides the workers'.
