@@ -33,7 +33,7 @@ def new_address() -> str:
     return f"127.{128 + high}.{middle}.{low}:{next(_ports)}"
 
 
-def wait_until(condition: Callable[[], Any], seconds: float = 90) -> None:
+def wait_until(condition: Callable[[], Any], seconds: float = 120) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "the condition did not become true"

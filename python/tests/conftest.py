@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import mlflow_server
 import pytest
+import seaweedfs
 import torch
 
 import downpour
@@ -57,3 +58,17 @@ def experiment(mlflow_url: str, monkeypatch: pytest.MonkeyPatch) -> mlflow_serve
     monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_url)
     monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", name)
     return mlflow_server.Experiment(mlflow_url, name)
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    try:
+        server = seaweedfs.SeaweedFS(tmp_path_factory.mktemp("store"))
+    except seaweedfs.NotInstalled as error:
+        pytest.skip(str(error))
+    with server, pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            patch.delenv(name)
+        for name, value in server.environment.items():
+            patch.setenv(name, value)
+        yield server

@@ -118,6 +118,10 @@ class SeaweedFS:
         while True:
             try:
                 self._client.create_dir("data")
+                # The first object waits for the master's election and a volume.
+                with self._client.open_output_stream("data/ready") as stream:
+                    stream.write(bytes(4096))
+                self._client.delete_file("data/ready")
                 return self
             except OSError as error:
                 if self._process.poll() is not None or time.monotonic() > deadline:

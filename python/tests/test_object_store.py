@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import seaweedfs
 from support import SCHEMA, Net, loss_of, samples, train, write_parquet
 
 import downpour
@@ -18,20 +17,6 @@ from downpour.optim import SGD
 pytestmark = pytest.mark.full
 
 CASES = Path(__file__).resolve().parents[2] / "crates/data/tests/cases"
-
-
-@pytest.fixture(scope="module")
-def store(tmp_path_factory):
-    try:
-        server = seaweedfs.SeaweedFS(tmp_path_factory.mktemp("store"))
-    except seaweedfs.NotInstalled as error:
-        pytest.skip(str(error))
-    with server, pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            patch.delenv(name)
-        for name, value in server.environment.items():
-            patch.setenv(name, value)
-        yield server
 
 
 @pytest.fixture(scope="module")

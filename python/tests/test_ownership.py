@@ -1,6 +1,5 @@
 """Who owns a server's shards and a checkpoint location, and what a resume or a follower gets."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -8,7 +7,6 @@ import urllib.error
 from contextlib import ExitStack
 
 import pytest
-import seaweedfs
 from clusters import (
     JOB,
     KEYS,
@@ -26,20 +24,11 @@ import downpour
 
 
 @pytest.fixture(params=["directory", pytest.param("bucket", marks=pytest.mark.full)])
-def location(request, tmp_path, monkeypatch):
+def location(request, tmp_path):
     if request.param == "directory":
-        yield tmp_path / "checkpoints"
-        return
-    try:
-        store = seaweedfs.SeaweedFS(tmp_path / "store")
-    except seaweedfs.NotInstalled as error:
-        pytest.skip(str(error))
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in store.environment.items():
-        monkeypatch.setenv(name, value)
-    with store:
-        yield "s3://data/checkpoints"
+        return tmp_path / "checkpoints"
+    request.getfixturevalue("store")
+    return f"s3://data/{tmp_path.name}"
 
 
 def all_keys(count):
