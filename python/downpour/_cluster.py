@@ -8,13 +8,13 @@ import threading
 import traceback
 import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from downpour import _check, _environment, _native, _torchrun
 from downpour._job import Job, is_failure
 from downpour._programs import LAUNCHER
-from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError, UsageError
+from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError, RolledBackError, UsageError
 
 # The jobs that this process has joined as a worker, on any connection, and their options.
 _workers: weakref.WeakKeyDictionary[Job, object] = weakref.WeakKeyDictionary()
@@ -235,7 +235,9 @@ class Cluster:
         job = same[0] if same and not fresh else self._open(name, timeout, options, location)
         for old in here:
             if old is not job:
-                old.close()
+                # The new handle may have replaced an empty job by its checkpoint.
+                with suppress(RolledBackError):
+                    old.close()
         with _lock:
             _workers[job] = (options, timeout)
         if consistency is not None:
