@@ -85,6 +85,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     (PUSH, TRAIN),
     ("Clock/Advance", TRAIN),
     ("Clock/EndRound", TRAIN),
+    ("Clock/ReportSlots", TRAIN),
     (REPLICATE, &[Server]),
     ("Replica/Fence", &[Server]),
     ("Replica/FetchLog", &[Server]),

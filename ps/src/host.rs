@@ -14,6 +14,7 @@ pub(crate) mod memory_usage;
 pub(crate) mod nonfinite;
 pub(crate) mod origin;
 pub(crate) mod peers;
+pub(crate) mod ramp;
 pub(crate) mod redundancy;
 pub(crate) mod replication;
 pub(crate) mod report;

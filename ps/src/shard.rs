@@ -27,6 +27,7 @@ pub(crate) mod tests {
 }
 mod wait_set;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use downpour_checkpoint::write::VariableSize;
@@ -53,6 +54,8 @@ use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 /// Records are copied out of their requests only once the log exceeds `1 / DETACH_DIVISOR` of its
 /// limit. A smaller log is short-lived and not worth the copying.
 const DETACH_DIVISOR: usize = 32;
+/// The number of recent records that staleness can leave out.
+const BOOKKEEPING_RECORDS_MAX: usize = 1024;
 
 /// One replica of one shard.
 ///
@@ -86,6 +89,8 @@ pub struct Shard {
     /// True if this replica's state has diverged from a primary's.
     diverged: bool,
     write_stats: WriteStats,
+    /// The last records of this primary that made no gradient stale, such as clock updates.
+    bookkeeping: VecDeque<Lsn>,
     effects: Effects,
 }
 
@@ -278,6 +283,7 @@ impl Shard {
             check: None,
             diverged: false,
             write_stats: WriteStats::default(),
+            bookkeeping: VecDeque::new(),
             effects: Effects::default(),
         };
         shard.on_view(view);
@@ -509,7 +515,7 @@ impl Shard {
         if self.log.bytes() >= self.log_bytes_max {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
-        let staleness = context.read.map(|read| self.state.staleness(read));
+        let staleness = context.read.map(|read| self.staleness(read));
         self.limit_counters(&push, headroom);
         let freed = self.make_room(&push, headroom);
         let (push, rejected_keys) = self.state.resolve_with(push, headroom, &freed);
@@ -523,6 +529,12 @@ impl Shard {
         }
         let lsn = self.append(Body::Push(push));
         PushOutcome::Logged(Ticket { epoch, lsn, duplicate: false, rejection, staleness })
+    }
+
+    fn staleness(&self, read: ReadVersion) -> Staleness {
+        let Staleness { clocks, records } = self.state.staleness(read);
+        let bookkeeping = self.bookkeeping.partition_point(|&lsn| lsn > read.lsn) as u64;
+        Staleness { clocks, records: records.map(|records| records.saturating_sub(bookkeeping)) }
     }
 
     /// Checks whether a logged push can be acknowledged now. `contact` is the current state of
@@ -658,6 +670,10 @@ impl Shard {
         let lsn = record.lsn;
         if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {
             self.check = Some(DigestCheck { lsn, digest: self.state.sample_digest() });
+        }
+        if !matches!(record.body, Body::Push(_) | Body::EndRound(_) | Body::Define(_)) {
+            self.bookkeeping.truncate(BOOKKEEPING_RECORDS_MAX - 1);
+            self.bookkeeping.push_front(lsn);
         }
         self.write_stats.rows += record.rows();
         self.write_stats.bytes += record.bytes() as u64;

@@ -100,8 +100,17 @@ class Job:
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings about data and loss that this worker's loaders have logged so far."""
+        """The warnings about data, loss and staleness that this worker has logged so far."""
         return self._native.warnings()
+
+    @property
+    def staleness(self) -> float:
+        """The mean number of steps whose updates this worker's gradients have missed.
+
+        It is 0 for one worker and in synchronous rounds, and about N - 1 for N asynchronous workers
+        of equal speed. Above 12, the worker warns once (docs/guides/tuning.md).
+        """
+        return self._native.staleness()
 
     @property
     def run_id(self) -> str | None:

@@ -302,6 +302,15 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
+    fn staleness(&self, py: Python<'_>) -> PyResult<f64> {
+        Ok(self.0.get(py)?.job.staleness())
+    }
+
+    fn set_lockstep(&self, py: Python<'_>, is_lockstep: bool) -> PyResult<()> {
+        self.0.get(py)?.job.set_lockstep(is_lockstep);
+        Ok(())
+    }
+
     fn warnings(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         Ok(self.0.get(py)?.job.warnings())
     }

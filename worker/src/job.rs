@@ -162,6 +162,7 @@ forward!(Job {
         fn has_variables() -> bool;
         fn checkpoint() -> Option<&str>;
         fn warnings() -> Vec<String>;
+        fn staleness() -> f64;
         fn log_evaluation(report: &impl serde::Serialize);
     }
     fallible {

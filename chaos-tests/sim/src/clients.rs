@@ -203,7 +203,9 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
             rows.push(RowGradients { variable: fitted, keys, gradients });
         }
         let dense = vec![DenseTensor { variable: tensor, floats: (&[-1.0; 7]).into() }];
-        let batch = PushBatch { clock, rows, dense, ..PushBatch::default() };
+        // Every other push claims that its rows were pulled long ago, which shortens their steps.
+        let pulled = BTreeMap::from_iter((clock % 2 == 0).then_some((evicted, &noise[..])));
+        let batch = PushBatch { clock, rows, dense, pulled, ..PushBatch::default() };
         // A push that is rejected immediately was never sent, so it is not counted.
         if let Ok(ticket) = session.push(&batch).await {
             if ticket.await.is_ok() {

@@ -8,5 +8,6 @@ pub(crate) mod handover;
 pub(crate) mod isolated;
 pub(crate) mod min_in_sync;
 pub(crate) mod moves;
+pub(crate) mod ramp;
 pub(crate) mod reads;
 pub(crate) mod replicas;

@@ -16,7 +16,7 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, replicas,
+    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, ramp, replicas,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -99,6 +99,9 @@ fn simulate(run: Run) -> Outcome {
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
+    for index in 0..ramp::WORKERS {
+        sim.client(format!("ramp-{index}"), ramp::worker(Rc::clone(&shared), index));
+    }
     sim.client("monitor", monitor::watch(Rc::clone(&shared)));
 
     let mut injector = Injector::new(&shared);

@@ -93,6 +93,7 @@ pub use push::floats::{Floats, SharedFloats};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
 pub use session::barrier::WorkGuard;
 pub use session::bulk::{Page, RowCount, Scan};
+pub use session::clock::ramp::{Ramp, Slot};
 pub use session::clock::{Clock, StepInfo};
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};
 pub use transport::servers::Transport;

@@ -78,6 +78,12 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
+    /// For some tables, the weights that the gradients were computed from, in the same order. The
+    /// servers shorten the steps of rows that others have moved since. NaN stands for unknown.
+    pub pulled: BTreeMap<VariableId, &'a [f32]>,
+    /// The number of other workers' steps that the dense gradients are expected to miss, which
+    /// lowers Adam's momentum. Default: 0.
+    pub missed_steps: u32,
     /// Multipliers of the variables' learning rates, for this push only. Each must be finite and at
     /// least 0. Default: 1.
     pub lr_scales: BTreeMap<VariableId, f32>,
@@ -128,6 +134,8 @@ pub struct PushOutcome {
     /// The most that any shard's clock had advanced since [`PushBatch::read`], or `None` if no
     /// shard reported it.
     pub stale_clocks: Option<u64>,
+    /// The number of updates since that read, for each shard that reported it.
+    pub stale_records: Vec<u64>,
 }
 
 impl PushOutcome {
@@ -220,6 +228,7 @@ impl PushTicket {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(outcome)) => {
                     self.outcome.lsns.extend(outcome.lsns);
+                    self.outcome.stale_records.extend(outcome.stale_records);
                     self.outcome.rejections.extend(outcome.rejections);
                     self.outcome.stale_clocks = self.outcome.stale_clocks.max(outcome.stale_clocks);
                     self.pending.pop();

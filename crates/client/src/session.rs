@@ -161,6 +161,7 @@ struct Inner {
     /// The number of participant ids issued, across all training loops. Shard 0 ignores any id that
     /// is not greater than those that have left.
     participant_ids: AtomicU64,
+    slots: watch::Sender<clock::ramp::Slots>,
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     ended: watch::Sender<Option<Error>>,
     /// The background tasks, which are aborted when the session is dropped.
@@ -269,6 +270,7 @@ impl Session {
             group_bytes,
             outgoing: Mutex::default(),
             participant_ids: AtomicU64::new(0),
+            slots: watch::Sender::default(),
             progress,
             ended,
             _tasks: tasks,

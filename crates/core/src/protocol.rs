@@ -4,4 +4,5 @@ pub mod clocks;
 pub mod consistency;
 pub mod dedup;
 pub mod lineage;
+pub mod ramp;
 pub mod task_queue;

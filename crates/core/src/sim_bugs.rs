@@ -47,6 +47,10 @@ pub enum Bug {
     ForgetAdmissionCounts,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
+    /// A record lacks the pulled weights with which the primary has shortened its steps.
+    DampOnlyOnPrimary,
+    /// A new primary starts the ramp from the beginning.
+    ForgetRamp,
     /// A coordinator answers the servers of another cluster, which then drop their shards.
     AcceptOtherCluster,
     /// A job takes its location back from the cluster that has resumed from it.
@@ -57,7 +61,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 23] = [
+    pub const ALL: [(&'static str, Bug); 25] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -78,6 +82,8 @@ impl Bug {
         ("forget-removals", Bug::ForgetRemovals),
         ("forget-admission-counts", Bug::ForgetAdmissionCounts),
         ("local-rounding", Bug::LocalRounding),
+        ("damp-only-on-primary", Bug::DampOnlyOnPrimary),
+        ("forget-ramp", Bug::ForgetRamp),
         ("accept-other-cluster", Bug::AcceptOtherCluster),
         ("keep-writing-after-takeover", Bug::KeepWritingAfterTakeover),
         ("newest-name-wins", Bug::NewestNameWins),

@@ -39,6 +39,7 @@ use parking_lot::Mutex;
 
 use crate::batch::{Gather, Rows, lookup, pull};
 use crate::spec::{Table, TableHandle};
+use crate::train::Asynchrony;
 use crate::{Error, Result};
 pub(crate) use best::BestModel;
 pub use cluster::Cluster;
@@ -295,6 +296,7 @@ impl JobBuilder {
             progress: Mutex::default(),
             request_seq: Arc::default(),
             warnings: Warnings::default(),
+            asynchrony: Arc::default(),
         };
         let job = Job { inner: Arc::new(inner) };
         if self.start_over && self.worker == 0 {
@@ -358,6 +360,7 @@ struct Inner {
     /// The sequence counter for task requests, shared by all loops.
     request_seq: Arc<AtomicU64>,
     warnings: Warnings,
+    asynchrony: Arc<Mutex<Asynchrony>>,
     tracker: Tracker,
 }
 
@@ -704,6 +707,10 @@ impl Job {
     #[must_use]
     pub fn stopping(&self) -> bool {
         self.cluster().stopping()
+    }
+
+    pub(crate) fn asynchrony(&self) -> &Arc<Mutex<Asynchrony>> {
+        &self.inner.asynchrony
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

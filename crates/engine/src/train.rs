@@ -4,6 +4,7 @@
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 //! [`ManualLoop`] is for callers that read their own data.
 
+mod asynchrony;
 mod checks;
 mod early_stopping;
 mod epoch_progress;
@@ -40,6 +41,7 @@ use crate::job::{
 };
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
+pub(crate) use asynchrony::Asynchrony;
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
@@ -489,6 +491,7 @@ impl Steps {
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
+            takes_slots: context.trains && !job.asynchrony().lock().is_lockstep,
             depth,
             in_order,
             prepared,

@@ -64,6 +64,13 @@ pub fn updates_in_order(updates: &[v1::Update]) -> Result<(), Invalid> {
 pub fn update(update: &v1::Update) -> Result<(), Invalid> {
     required("updates.variable", update.variable)?;
     PushRate::from(update).validate().map_err(InvalidSpec::from)?;
+    let row_bytes = match &update.body {
+        Some(v1::update::Body::Rows(rows)) => rows.gradients.len(),
+        _ => 0,
+    };
+    if !update.pulled.is_empty() && update.pulled.len() != row_bytes {
+        return Err(Invalid::new("updates.pulled", "must have the size of the rows' gradients"));
+    }
     match &update.body {
         Some(v1::update::Body::Rows(rows)) => row_gradients(rows),
         Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense),

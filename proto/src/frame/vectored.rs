@@ -324,6 +324,8 @@ impl Gather for v1::Update {
             prost::encoding::float::encode(120, &scale, &mut out.open);
         }
         out.float(121, self.epoch);
+        out.bytes(122, &self.pulled);
+        out.uint(123, self.missed_steps);
     }
 }
 
@@ -531,7 +533,7 @@ mod tests {
             traceparent in tensor(),
         ) {
             let [request, job, session, incarnation, view_version, clock] = numbers;
-            let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body, lr_scale: (shard % 2 == 0).then_some(0.0), epoch: (shard % 3) as f32 });
+            let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body, lr_scale: (shard % 2 == 0).then_some(0.0), epoch: (shard % 3) as f32, pulled: traceparent.clone(), missed_steps: shard });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
@@ -551,7 +553,7 @@ mod tests {
             let parts = parts.into_iter().map(|(shard, result)| v1::PullPartResponse { shard, result });
             let parts: Vec<_> = parts.collect();
             assert_same_encoding(&v1::PullResponse { crowded: parts.len() % 2 == 1, parts })?;
-            let done = v1::PushOutcome { lsn, repeated: true, rejection: None, stale_clocks: Some(lsn) };
+            let done = v1::PushOutcome { lsn, repeated: true, rejection: None, stale_clocks: Some(lsn), stale_records: Some(0) };
             let result = Some(push_part_response::Result::Done(done));
             let part = v1::PushPartResponse { shard: 1, sequence: lsn, result };
             assert_same_encoding(&v1::PushResponse { request: lsn, parts: vec![part] })?;
@@ -569,7 +571,7 @@ mod tests {
             let [lsn, previous_lsn, session, clock] = numbers;
             let (learning_rate, beta1_power, beta2_power) = powers;
             let updates = updates.into_iter().map(|(variable, body)| {
-                let update = Some(v1::Update { variable, body, lr_scale: Some(0.5), epoch: 1.5 });
+                let update = Some(v1::Update { variable, body, lr_scale: Some(0.5), epoch: 1.5, ..Default::default() });
                 v1::ResolvedUpdate { update, learning_rate, step: clock, beta1_power, beta2_power }
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });

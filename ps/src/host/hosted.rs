@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::host::memory_usage::RoundBytes;
+use crate::host::ramp::SharedRamp;
 use crate::host::traces::TracedRecords;
 use crate::metrics::staleness::StalenessMetrics;
 use crate::shard::{CommitStatus, Contact, NotServed, Role, Shard, Ticket};
@@ -41,6 +42,8 @@ pub(crate) struct Hosted {
     pub(crate) changed: watch::Sender<()>,
     /// Notified when sessions waiting for other workers may be able to continue.
     pub(crate) clocks: watch::Sender<()>,
+    /// The job's slots, once this replica has served them as the primary of shard 0.
+    pub(crate) ramp: OnceLock<SharedRamp>,
     /// Set, under the lock, when the server saves the shard before it stops. Defers all pushes.
     pub(crate) frozen: AtomicBool,
     /// True while a task drives the shard's promotion.
@@ -102,6 +105,7 @@ impl Hosted {
             shard: Mutex::new(shard),
             changed: watch::Sender::new(()),
             clocks: watch::Sender::new(()),
+            ramp: OnceLock::new(),
             frozen: AtomicBool::new(false),
             promoting: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),

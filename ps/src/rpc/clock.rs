@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
+use downpour_core::protocol::ramp::{SlotGrant, SlotReport};
 use downpour_proto::access::Caller;
 use downpour_proto::convert::clock::{advance_request, end_round_request};
 use downpour_proto::v1;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
 use downpour_proto::v1::clock_server::Clock;
+use downpour_proto::v1::report_slots_response::Result as SlotsResult;
 use downpour_proto::v1::round_part_response::Result as RoundResult;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -55,6 +57,23 @@ impl Clock for Service {
             Err(not_served) => not_served_result(not_served),
         };
         Ok(Response::new(v1::AdvanceResponse { result: Some(result) }))
+    }
+
+    async fn report_slots(
+        &self,
+        request: Request<v1::ReportSlotsRequest>,
+    ) -> Result<Response<v1::ReportSlotsResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        let result = match self.slots(request.into_inner()).await {
+            Ok(SlotGrant { granted, is_limited, steps }) => {
+                SlotsResult::Grant(v1::SlotGrant { granted, is_limited, steps })
+            }
+            Err(NotServed::Redirect(redirect)) => SlotsResult::Redirect(redirect.into()),
+            Err(NotServed::Retry(reason)) => {
+                SlotsResult::Retry(v1::Retry { reason: reason.into() })
+            }
+        };
+        Ok(Response::new(v1::ReportSlotsResponse { result: Some(result) }))
     }
 
     async fn end_round(
@@ -103,6 +122,18 @@ impl Clock for Service {
 }
 
 impl Service {
+    async fn slots(&self, request: v1::ReportSlotsRequest) -> Result<SlotGrant, NotServed> {
+        let key = ShardKey { job: JobId(request.job), shard: CLOCK_SHARD };
+        let (host, hosted) = self.hosted(key, request.incarnation)?;
+        let epoch = PrimaryEpoch(request.epoch);
+        hosted.shard.lock().read(epoch, host.lease.contact())?;
+        let view = host.view(key.job).ok_or(NotServed::Retry(v1::RetryReason::NotReady))?;
+        let v1::ReportSlotsRequest { requested, granted, released, depth, steps, .. } = request;
+        let report = SlotReport { requested, granted, released, depth, steps };
+        let ramp = hosted.ramp.get_or_init(Default::default);
+        Ok(ramp.report((epoch, view), SessionId(request.session), report).await)
+    }
+
     fn hosted(
         &self,
         key: ShardKey,

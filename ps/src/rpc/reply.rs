@@ -36,6 +36,7 @@ pub(crate) fn push_done(ticket: &Ticket) -> PushResult {
         repeated: ticket.duplicate,
         rejection: ticket.rejection.map(Into::into),
         stale_clocks: ticket.staleness.map(|staleness| staleness.clocks),
+        stale_records: ticket.staleness.and_then(|staleness| staleness.records),
     })
 }
 

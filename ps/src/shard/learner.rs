@@ -147,6 +147,7 @@ impl Shard {
     ) -> Self {
         let id: ShardId = state.identity().shard;
         let mut shard = Shard {
+            bookkeeping: Default::default(),
             me,
             id,
             log_bytes_max,

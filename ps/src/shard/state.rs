@@ -40,7 +40,7 @@ use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
     self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
 };
-use crate::storage::table::{self, Access, RowHints, Table, TableConfig};
+use crate::storage::table::{self, Access, RowHints, StaleRows, Table, TableConfig};
 
 /// The immutable properties of a shard, which are not stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -866,6 +866,10 @@ impl VariableState {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 let keys = Keys::trusted(keys);
                 match format {
+                    _ if !update.pulled.is_empty() => {
+                        let rows = StaleRows::new(gradients, &update.pulled, format);
+                        table.push_stale(keys, hints, rows, scalars, lsn)
+                    }
                     RowFormat::F32 => table.push(keys, hints, gradients, scalars, lsn),
                     RowFormat::Bf16 => table.push(keys, hints, &widened(gradients), scalars, lsn),
                 }

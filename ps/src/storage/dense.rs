@@ -456,7 +456,8 @@ mod tests {
     fn pull_returns_only_newer_blocks() {
         let mut dense = dense();
         dense.put(&[0, 1, 2], &raw(1.0, 21), Lsn(1));
-        let scalars = StepScalars { learning_rate: 1.0, beta1_power: 0.0, beta2_power: 0.0 };
+        let scalars =
+            StepScalars { learning_rate: 1.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
         assert_eq!(dense.push(&[2], &raw(0.25, 5), &scalars, Lsn(2)), 0);
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![2], vec![0.75; 5]));
         assert_eq!(pulled(&dense, 2, ALL_BLOCKS), (vec![], vec![]));

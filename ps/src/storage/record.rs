@@ -7,6 +7,7 @@ use downpour_core::model::optimizer::{PushRate, StepScalars};
 use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -111,6 +112,8 @@ pub struct Update {
     pub variable: VariableId,
     /// The gradients or values to apply.
     pub change: Change,
+    /// Empty, or the weights that row gradients were computed from, in the same shape and format.
+    pub pulled: Bytes,
     /// The worker's inputs to the learning rate. Only a contribution needs them after it is
     /// resolved, because its round ends later.
     pub rate: PushRate,
@@ -209,7 +212,10 @@ impl Record {
     pub(crate) fn detached(&self) -> Record {
         let mut record = self.clone();
         if let Body::Push(push) = &mut record.body {
-            push.updates.iter_mut().for_each(|update| update.change = update.change.detached());
+            for update in &mut push.updates {
+                update.change = update.change.detached();
+                update.pulled = Bytes::copy_from_slice(&update.pulled);
+            }
         }
         record
     }
@@ -234,12 +240,13 @@ impl Update {
             rate: PushRate::from(&update),
             change: required("updates.body", update.body)?.try_into()?,
             step: 0,
-            scalars: StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 },
+            pulled: update.pulled,
+            scalars: StepScalars { missed_steps: update.missed_steps, ..scalars(0.0, 0.0, 0.0)? },
         })
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Update>() + self.change.bytes()
+        size_of::<Update>() + self.change.bytes() + self.pulled.len()
     }
 }
 
@@ -495,7 +502,15 @@ impl From<&Push> for v1::PushRecord {
 impl From<&Update> for v1::ResolvedUpdate {
     fn from(update: &Update) -> Self {
         v1::ResolvedUpdate {
-            update: Some(update.change.to_proto(update.variable, update.rate)),
+            update: Some(v1::Update {
+                pulled: if planted(Bug::DampOnlyOnPrimary) {
+                    Bytes::new()
+                } else {
+                    update.pulled.clone()
+                },
+                missed_steps: update.scalars.missed_steps,
+                ..update.change.to_proto(update.variable, update.rate)
+            }),
             learning_rate: update.scalars.learning_rate,
             step: update.step,
             beta1_power: update.scalars.beta1_power,
@@ -581,7 +596,11 @@ impl TryFrom<v1::ResolvedUpdate> for Update {
             rate: PushRate::from(&update),
             change: required("record.update.body", update.body)?.try_into()?,
             step: resolved.step,
-            scalars: scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?,
+            pulled: update.pulled,
+            scalars: StepScalars {
+                missed_steps: update.missed_steps,
+                ..scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?
+            },
         })
     }
 }
@@ -592,7 +611,7 @@ fn scalars(learning_rate: f32, beta1_power: f64, beta2_power: f64) -> Result<Ste
     {
         return Err(Invalid::new("record.learning_rate", "rate or beta power is not finite"));
     }
-    Ok(StepScalars { learning_rate, beta1_power, beta2_power })
+    Ok(StepScalars { learning_rate, beta1_power, beta2_power, missed_steps: 0 })
 }
 
 fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
@@ -607,7 +626,12 @@ mod tests {
 
     #[test]
     fn record_round_trips_through_proto() {
-        let scalars = StepScalars { learning_rate: 0.5, beta1_power: 0.9, beta2_power: 0.999 };
+        let scalars = StepScalars {
+            learning_rate: 0.5,
+            beta1_power: 0.9,
+            beta2_power: 0.999,
+            missed_steps: 0,
+        };
         let change = Change::Rows {
             keys: Bytes::copy_from_slice(&7u64.to_le_bytes()),
             gradients: Bytes::copy_from_slice(&1f32.to_le_bytes()),
@@ -615,6 +639,7 @@ mod tests {
         let update = Update {
             variable: VariableId(3),
             change,
+            pulled: Bytes::new(),
             rate: PushRate { scale: 0.5, epoch: 1.5 },
             step: 9,
             scalars,
@@ -646,6 +671,7 @@ mod tests {
         let gradients = Box::new(Change::Gradients(blocks));
         let contributed = [rows(3), Change::Contribution { round: 3, gradients }];
         let update = |(variable, change)| Update {
+            pulled: Bytes::new(),
             variable,
             change,
             rate: Default::default(),

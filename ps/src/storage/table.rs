@@ -14,6 +14,7 @@
 mod assignment;
 mod eviction;
 mod row_hints;
+mod stale;
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -33,6 +34,7 @@ use eviction::Lifecycle;
 pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
 pub use row_hints::RowHints;
+pub(crate) use stale::StaleRows;
 
 use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
 use crate::storage::index::{BATCH, Index, NONE};
@@ -264,7 +266,9 @@ impl Table {
         let update = self.optimizer.update(scalars);
         self.written = true;
         if self.admits {
-            let (keys, gradients) = self.admit(keys, gradients, lsn);
+            let dropped = self.admit(keys, lsn);
+            let keys = remove_items(keys.as_bytes(), KEY_BYTES, &dropped);
+            let gradients = remove_items(gradients, self.dim * FLOAT_BYTES, &dropped);
             return self.push_batches(Keys::trusted(&keys), &gradients, &update, lsn);
         }
         if let Some((rows, samples)) = hints.take(keys) {
@@ -280,10 +284,9 @@ impl Table {
         self.push_batches(keys, gradients, &update, lsn)
     }
 
-    /// Counts the keys that have no row. Returns the keys that have one or get one now, and their
-    /// gradients.
+    /// Counts the keys that have no row. Returns the positions of those that get none yet.
     #[inline(never)]
-    fn admit(&mut self, keys: Keys<'_>, gradients: &[u8], lsn: Lsn) -> (Bytes, Bytes) {
+    fn admit(&mut self, keys: Keys<'_>, lsn: Lsn) -> Vec<usize> {
         let mut new = Vec::new();
         self.for_each_new(keys, Admission::Always, |position| new.push(position));
         let key = |position| keys.get(position).unwrap_or_default();
@@ -299,8 +302,7 @@ impl Table {
             dropped.push(at);
         }
         self.unadmitted += dropped.len() as u64;
-        let gradients = remove_items(gradients, self.dim * FLOAT_BYTES, &dropped);
-        (remove_items(keys.as_bytes(), KEY_BYTES, &dropped), gradients)
+        dropped
     }
 
     /// Returns and resets the number of gradients that were dropped before admission.
@@ -337,6 +339,7 @@ impl Table {
         update: &Update,
         lsn: Lsn,
     ) -> u64 {
+        let seed = self.rounding_seed(lsn);
         let finder = Finder { index: &self.index, salt: self.salt };
         let prefetch_floats = samples.is_none().then_some(self.arena.width());
         let mut batch = Batch::<_, N>::new(&mut self.arena);
@@ -355,11 +358,16 @@ impl Table {
             if self.layout.is_plain() {
                 return update.apply_all(self.dim, rows, gradients);
             }
-            let local =
-                if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
-            let seed = mix64(lsn.0 ^ local) ^ self.salt;
-            apply_encoded((self.dim, self.layout), update, (keys, rows), gradients, seed)
+            let mut gradients = gradients.chunks_exact(self.dim * FLOAT_BYTES);
+            apply_encoded((self.dim, self.layout), (keys, rows), seed, |weights, state| {
+                update.apply(weights, state, gradients.next().unwrap_or_default())
+            })
         })
+    }
+
+    fn rounding_seed(&self, lsn: Lsn) -> u64 {
+        let local = if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
+        mix64(lsn.0 ^ local) ^ self.salt
     }
 
     /// Creates the missing rows, and saves the existing ones for open snapshots.
@@ -602,27 +610,25 @@ fn overwrite(layout: RowLayout, words: &mut [f32], write: impl FnOnce(&mut [f32]
     layout.encode(&values, words);
 }
 
-/// Applies gradients to rows that are packed or count their updates. The rounding of a row depends
-/// on its key and on `seed`.
+/// Calls `apply` with the weights and slots of each row, which may be packed or count its updates.
+/// The rounding of a row depends on its key and on `seed`.
 #[inline(never)]
 fn apply_encoded(
     (dim, layout): (usize, RowLayout),
-    update: &Update,
     (keys, rows): (Keys<'_>, &mut [&mut [f32]]),
-    gradients: &[u8],
     seed: u64,
+    mut apply: impl FnMut(&mut [f32], &mut [f32]) -> u32,
 ) -> u64 {
     let mut values = vec![0.0; layout.values()];
     let mut skipped = 0;
-    let gradients = gradients.chunks_exact(dim * FLOAT_BYTES);
     InstructionSet::best().run(
         #[inline(always)]
         || {
-            for ((words, key), gradient) in rows.iter_mut().zip(keys.iter()).zip(gradients) {
+            for (words, key) in rows.iter_mut().zip(keys.iter()) {
                 layout.decode(words, &mut values);
                 let (floats, updates) = values.split_at_mut(layout.floats);
                 let (weights, state) = floats.split_at_mut(dim);
-                skipped += u64::from(update.apply(weights, state, gradient));
+                skipped += u64::from(apply(weights, state));
                 updates.iter_mut().for_each(|updates| *updates += 1.0);
                 layout.encode_stochastically(&values, words, mix64(key ^ seed) as u32);
             }
@@ -633,6 +639,10 @@ fn apply_encoded(
 
 /// Copies items of `width` bytes, omitting those at the ascending `positions`.
 pub(crate) fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
+    // An optional tensor stays absent.
+    if items.is_empty() {
+        return Bytes::new();
+    }
     let mut rest = Vec::with_capacity(items.len() - positions.len() * width);
     let mut start = 0;
     for position in positions {
@@ -744,7 +754,12 @@ mod tests {
     pub(super) fn push_with_hints(table: &mut Table, keys: &[u64], hints: &mut RowHints, lsn: u64) {
         let gradients: Vec<u8> =
             (0..keys.len() * table.dim()).flat_map(|_| 1f32.to_le_bytes()).collect();
-        let scalars = StepScalars { learning_rate: -1.0, beta1_power: 0.0, beta2_power: 0.0 };
+        let scalars = StepScalars {
+            learning_rate: -1.0,
+            beta1_power: 0.0,
+            beta2_power: 0.0,
+            missed_steps: 0,
+        };
         let raw = raw_keys(keys.iter().copied());
         assert_eq!(table.push(Keys::trusted(&raw), hints, &gradients, &scalars, Lsn(lsn)), 0);
     }

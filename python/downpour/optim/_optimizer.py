@@ -178,6 +178,9 @@ class Optimizer(torch.optim.Optimizer):
             rules.update(dict.fromkeys(group.members, group.rule._definition()))
         _keep_freed_memory()
         model.attach(rules.__getitem__, skip_nonfinite)
+        # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
+        is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
+        model.native.set_lockstep(is_distributed and dense is None)
         for group in self._groups:
             group.apply(group.entry, model, force=True)
 

@@ -10,8 +10,7 @@ use downpour_proto::v1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PullPosition {
     /// For each shard read, the LSN up to which the values include every record (the minimum over
-    /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
-    /// number of records in between: `x.count() - lsn.count() - 1`.
+    /// several messages).
     pub lsns: BTreeMap<ShardId, Lsn>,
     /// For each shard read, its clock (also the minimum): the most steps that any worker was known
     /// to have finished.

@@ -42,7 +42,8 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
     let dense = dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES);
     let assigned =
         batch.assignments.iter().map(|one| size_of_val(one.keys) + size_of_val(one.values));
-    rows.chain(dense).chain(assigned).sum()
+    let pulled = batch.pulled.values().map(|pulled| size_of_val(*pulled));
+    rows.chain(dense).chain(assigned).chain(pulled).sum()
 }
 
 /// A batch that has been validated against the job's variables. Parts are encoded incrementally, so
@@ -74,6 +75,8 @@ struct Source<'a> {
 enum Payload<'a> {
     Rows {
         rows: RowGradients<'a>,
+        /// See [`PushBatch::pulled`].
+        pulled: Option<&'a [f32]>,
         columns: TableLayout,
         partition: Partition,
         /// The gradients in wire format, if each shard's rows can be sent without copying.
@@ -88,6 +91,7 @@ enum Payload<'a> {
 struct Tensor<'a> {
     floats: Floats<'a>,
     layout: Arc<DenseLayout>,
+    missed_steps: u32,
     /// The floats in wire format, if the blocks can be sent without copying.
     zero_copy: Option<Bytes>,
 }
@@ -102,13 +106,19 @@ impl<'a> Encoder<'a> {
         view: &JobView,
         layouts: &Layouts,
     ) -> Result<Self, Error> {
+        // The gradients of a round are never stale.
+        let may_be_stale =
+            |id| batch.round.as_ref().is_none_or(|round| !round.variables.contains(&id));
+        // The pulled weights are optional, so they must not make a large push fail.
+        let has_room = size(batch) / view.spec.shards as usize <= PART_BYTES_MAX / 2;
         let tensor = |dense: &DenseTensor<'a>| {
+            let missed_steps = if may_be_stale(dense.variable) { batch.missed_steps } else { 0 };
             let layout = layouts.get(view, dense.variable)?;
             check_floats("dense", dense.floats.len(), layout.floats)?;
             // Small blocks would be copied later anyway, and each would cost a buffer of its own.
             let large = layout.range(0).len() * FLOAT_BYTES >= OWN_BUFFER_BYTES;
             let zero_copy = dense.floats.bytes().filter(|_| large);
-            Ok::<_, Error>(Tensor { floats: dense.floats, layout, zero_copy })
+            Ok::<_, Error>(Tensor { floats: dense.floats, layout, missed_steps, zero_copy })
         };
         let mut sources =
             Vec::with_capacity(batch.rows.len() + batch.dense.len() + batch.values.len());
@@ -118,7 +128,12 @@ impl<'a> Encoder<'a> {
             let partition = Partition::new(rows.keys, columns.arrangement)?;
             let wire_compatible = partition.arranged() && columns.format == RowFormat::F32;
             let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
-            let payload = Payload::Rows { rows, columns, partition, zero_copy };
+            let pulled = batch.pulled.get(&rows.variable).copied();
+            let pulled = pulled.filter(|_| has_room && may_be_stale(rows.variable));
+            if let Some(pulled) = pulled {
+                check_floats("pulled", pulled.len(), rows.gradients.len())?;
+            }
+            let payload = Payload::Rows { rows, pulled, columns, partition, zero_copy };
             sources.push(Source {
                 variable: rows.variable,
                 rate: batch.rate(rows.variable),
@@ -208,6 +223,7 @@ impl Source<'_> {
     /// Returns true if the floats must be copied into a buffer before sending.
     fn is_copied(&self) -> bool {
         match &self.payload {
+            Payload::Rows { pulled: Some(_), .. } => true,
             Payload::Rows { zero_copy, .. }
             | Payload::Gradients(Tensor { zero_copy, .. })
             | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
@@ -218,8 +234,9 @@ impl Source<'_> {
     /// Returns the size in bytes of this variable's tensors for `shard`.
     fn bytes(&self, shard: ShardId) -> usize {
         match &self.payload {
-            Payload::Rows { columns, partition, .. } => {
-                let row_bytes = KEY_BYTES + columns.format.row_bytes(columns.dim);
+            Payload::Rows { columns, partition, pulled, .. } => {
+                let tensors = 1 + usize::from(pulled.is_some());
+                let row_bytes = KEY_BYTES + tensors * columns.format.row_bytes(columns.dim);
                 partition.on(shard).len() * row_bytes
             }
             Payload::Gradients(Tensor { layout, .. }) | Payload::Values(Tensor { layout, .. }) => {
@@ -233,8 +250,9 @@ impl Source<'_> {
     }
 
     fn update(&self, shard: ShardId, out: &mut BytesMut) -> Option<v1::Update> {
+        let mut update = v1::Update { variable: self.variable.0, ..Default::default() };
         let body = match &self.payload {
-            Payload::Rows { rows, columns, partition, zero_copy } => {
+            Payload::Rows { rows, pulled, columns, partition, zero_copy } => {
                 let positions = partition.on(shard);
                 if positions.is_empty() {
                     return None;
@@ -250,14 +268,20 @@ impl Source<'_> {
                         out.split().freeze()
                     }
                 };
+                if let Some(pulled) = pulled {
+                    put_rows(out, columns.format, pulled, columns.dim, &positions);
+                    update.pulled = out.split().freeze();
+                }
                 Body::Rows(v1::RowGradients { keys, gradients })
             }
-            Payload::Gradients(tensor) => Body::Gradients(tensor.blocks_on(shard, out)?),
+            Payload::Gradients(tensor) => {
+                update.missed_steps = tensor.missed_steps;
+                Body::Gradients(tensor.blocks_on(shard, out)?)
+            }
             Payload::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
             Payload::Assignment(parts) => Body::Assignment(parts.get(&shard)?.clone()),
         };
-        let mut update =
-            v1::Update { variable: self.variable.0, body: Some(body), ..Default::default() };
+        update.body = Some(body);
         update.set_rate(self.rate);
         Some(update)
     }

@@ -538,7 +538,7 @@ impl Outbox {
         self.pushes.first_key_value().is_none_or(|(oldest, _)| *oldest > push)
     }
 
-    fn done(&mut self, sent: Sent, Done { lsn, rejection, stale_clocks }: Done) {
+    fn done(&mut self, sent: Sent, Done { lsn, rejection, stale_clocks, stale_records }: Done) {
         let queue = &mut self.shards[sent.shard.0 as usize];
         if sent.rollback_epoch != queue.rollback_epoch {
             // The part with this sequence number was rolled back, or is being resent under a new
@@ -575,6 +575,7 @@ impl Outbox {
         pending.outcome.lsns.insert(sent.shard, lsn);
         pending.outcome.rejections.extend(rejection.map(|rejection| (sent.shard, rejection)));
         pending.outcome.stale_clocks = pending.outcome.stale_clocks.max(stale_clocks);
+        pending.outcome.stale_records.extend(stale_records);
         pending.parts_left -= 1;
         if pending.parts_left == 0
             && let Some(pending) = self.pushes.remove(&push)
@@ -632,6 +633,7 @@ struct Done {
     lsn: Lsn,
     rejection: Option<Rejection>,
     stale_clocks: Option<u64>,
+    stale_records: Option<u64>,
 }
 
 impl PartResponse {
@@ -640,8 +642,8 @@ impl PartResponse {
             PartResult::Done(outcome) => {
                 let rejection = outcome.rejection.map(Rejection::try_from).transpose();
                 let rejection = rejection.map_err(|_| "rejection has no reason")?;
-                let v1::PushOutcome { lsn, stale_clocks, .. } = outcome;
-                PartResponse::Done(Done { lsn: Lsn(lsn), rejection, stale_clocks })
+                let v1::PushOutcome { lsn, stale_clocks, stale_records, .. } = outcome;
+                PartResponse::Done(Done { lsn: Lsn(lsn), rejection, stale_clocks, stale_records })
             }
             PartResult::Redirect(redirect) => {
                 let primary = redirect.primary.map(ServerRef::try_from).transpose();

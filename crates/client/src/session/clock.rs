@@ -2,6 +2,8 @@
 //! clock to shard 0 of the job, waits there until it may start a step, and announces the end of
 //! each round to all shards.
 
+pub(crate) mod ramp;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

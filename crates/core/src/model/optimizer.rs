@@ -32,6 +32,7 @@ mod adagrad;
 mod adam;
 mod adam_w;
 mod average;
+mod damping;
 mod ftrl;
 mod momentum;
 mod options;
@@ -178,6 +179,8 @@ pub struct StepScalars {
     pub beta1_power: f64,
     /// `beta2^step`; 0 for optimizers without betas.
     pub beta2_power: f64,
+    /// The number of other workers' steps that a dense gradient has missed. See [`Adam`].
+    pub missed_steps: u32,
 }
 
 impl OptimizerSpec {
@@ -282,7 +285,12 @@ impl OptimizerSpec {
             }
             _ => (0.0, 0.0),
         };
-        StepScalars { learning_rate: self.learning_rate(time), beta1_power, beta2_power }
+        StepScalars {
+            learning_rate: self.learning_rate(time),
+            beta1_power,
+            beta2_power,
+            missed_steps: 0,
+        }
     }
 
     /// Builds the kernel that applies one update to all of its rows.

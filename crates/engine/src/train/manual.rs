@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use downpour_client::{Clock, DenseCache, PullPosition, StepInfo};
+use downpour_client::{Clock, DenseCache, PullPosition, Ramp, Slot, StepInfo};
 use downpour_core::id::VariableId;
 use downpour_data::Encoded;
 use downpour_node::trace::Span;
@@ -29,6 +29,10 @@ pub struct ManualLoop {
     clocks: Clock,
     /// The permission for the current step. `None` while other workers do not wait for this one.
     grant: Option<StepInfo>,
+    /// The current step's slot. It is declared before the ramp, which then reports its release.
+    slot: Option<Slot>,
+    /// `None` if the workers run in lockstep.
+    ramp: Option<Ramp>,
     clock: u64,
     /// True until the first push.
     adopt_job_clock: bool,
@@ -58,7 +62,11 @@ impl Job {
         let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
         let context = Context::new(self, Some(metrics), on_nonfinite);
         let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
+        let takes_slots = !self.asynchrony().lock().is_lockstep;
+        let ramp = async { takes_slots.then(|| Ramp::new(self.session(), 1)) };
         Ok(ManualLoop {
+            slot: None,
+            ramp: self.cluster().block_on(ramp)?,
             job: self.clone(),
             context,
             clocks: Clock::new(self.session()),
@@ -88,6 +96,7 @@ impl ManualLoop {
             this.start_step().await?;
             let (rows, pulled) = pull(&this.context.session, tables, None, &traceparent).await?;
             this.pulled = Arc::new(pulled);
+            this.context.keep_pulled(tables, &rows);
             Ok(rows)
         });
         if is_first {
@@ -169,7 +178,9 @@ impl ManualLoop {
     /// # Errors
     /// Fails if the servers are unreachable.
     pub fn pause(&mut self) -> Result<()> {
-        (self.grant, self.span) = (None, None);
+        self.grant = None;
+        self.slot = None;
+        self.span = None;
         self.context.metrics.lock().write_due(&self.context.session, true)?;
         self.run(async |this| Ok(this.clocks.leave().await?))
     }
@@ -183,7 +194,7 @@ impl ManualLoop {
         self.grant = None;
         let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;
         self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
-        let stats = PushStats::new(&self.pulled, &outcome, grant.ahead, round.is_some());
+        let stats = PushStats::new(&outcome, grant.ahead, round.is_some());
         self.context.metrics.lock().acknowledged(&[stats]);
         Ok(())
     }
@@ -193,6 +204,7 @@ impl ManualLoop {
         if let Some(grant) = &self.grant {
             return Ok(grant.clone());
         }
+        self.slot = None;
         let session = &self.context.session;
         let mut grant = self.clocks.start_step().await?;
         if grant.counted == Some(false) {
@@ -202,6 +214,13 @@ impl ManualLoop {
             self.clocks.leave().await?;
             session.resumed().await;
             grant = self.clocks.start_step().await?;
+        }
+        if let Some(ramp) = &self.ramp
+            && grant.consistency.backup_workers().is_none()
+        {
+            let slot = ramp.request();
+            slot.granted().await;
+            self.slot = Some(slot);
         }
         Ok(self.grant.insert(grant).clone())
     }

@@ -3,14 +3,17 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_client::{Progress, Session};
 use downpour_core::model::optimizer::ScheduleTime;
+use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::Asynchrony;
 use super::pipeline::PushStats;
-use crate::job::{Every, Job, LrScales, Optimizers, Tracker};
+use crate::job::{Every, Job, LrScales, Optimizers, Tracker, Warnings};
 use crate::metrics::Mean;
 use crate::{Error, NonFinite, Result};
 
@@ -131,6 +134,8 @@ pub(crate) struct MetricsLogger {
     predicted: Mean,
     /// The pipeline depth in effect at each step.
     depth: Mean,
+    asynchrony: Arc<Mutex<Asynchrony>>,
+    warnings: Warnings,
 }
 
 /// Maximum number of non-finite batches to dump. The first few suffice for debugging, and more
@@ -159,7 +164,7 @@ pub struct Staleness {
 }
 
 impl Staleness {
-    /// The number of [`steps`](Self::steps) above which staleness often lowers model quality.
+    /// The number of [`steps`](Self::steps) above which uncorrected staleness often costs quality.
     pub const HIGH_STEPS: f64 = 4.0;
 }
 
@@ -240,6 +245,8 @@ impl MetricsLogger {
             every,
             optimizers: job.optimizers().clone(),
             tracker: job.tracker().clone(),
+            asynchrony: job.asynchrony().clone(),
+            warnings: job.warning_log().clone(),
             planned_samples,
             window: Window::new(clock),
             clock,
@@ -272,6 +279,8 @@ impl MetricsLogger {
             skipped_in_a_row: 0,
             predicted: Mean::default(),
             depth: Mean::default(),
+            asynchrony: Arc::default(),
+            warnings: Warnings::default(),
             staleness: StalenessMeans::default(),
         }
     }
@@ -364,12 +373,26 @@ impl MetricsLogger {
         for push in pushes {
             self.window.staleness.add(push);
             self.staleness.add(push);
+            self.observe_staleness(push);
             let Some(rejection) = push.rejected else { continue };
             // Warn once per interval rather than on every step.
             if self.window.partly_rejected == 0 {
                 tracing::warn!(clock = self.clock, variable = %rejection.variable, "{}", rejection.reason);
             }
             self.window.partly_rejected += 1;
+        }
+    }
+
+    fn observe_staleness(&self, push: &PushStats) {
+        let predicted = self.predicted.value();
+        // Without predictions, the pipeline is always full of this worker's own steps.
+        let own = predicted.unwrap_or_else(|| self.depth.value().unwrap_or(1.0) - 1.0);
+        // Hybrid mode has rounds too, and its tables still need the correction.
+        let of_others = push.staleness - own;
+        let steps = if push.in_round { 0.0 } else { push.staleness - predicted.unwrap_or(0.0) };
+        let warning = self.asynchrony.lock().observe(steps, of_others);
+        if let Some(warning) = warning {
+            self.warnings.warn("staleness", &warning);
         }
     }
 

@@ -22,19 +22,23 @@
 //! Other workers wait for this one only while it has work: when it has no task or is paused, it
 //! leaves the clock table.
 //!
+//! A step outside a round also waits for a slot of the job's ramp, and holds it until its push is
+//! acknowledged. A step without a push passes its slot on, because its gradients may accumulate.
+//!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
 //! the barrier once none is open. With dynamic sharding it contains only complete tasks, which
 //! `job::tasks` ensures.
 
 mod scheduler;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, RowGradients,
-    Session, SharedFloats, StepRound, WorkGuard,
+    Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, Ramp,
+    RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -121,6 +125,9 @@ pub(crate) struct Push {
     pub(crate) clock: u64,
     pub(crate) rows: Vec<(VariableId, UniqueKeys, SharedFloats)>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
+    /// See [`PushBatch::pulled`].
+    pub(crate) pulled: BTreeMap<VariableId, Vec<f32>>,
+    pub(crate) missed_steps: u32,
     pub(crate) lr_scales: LrScales,
     /// Progress through the data before the step, in epochs.
     pub(crate) epoch: f32,
@@ -134,6 +141,8 @@ pub(crate) struct TrainPipeline {
     pub(crate) dense: Vec<VariableId>,
     /// If true, the dense variables are pulled only with the first batch, as in an evaluation.
     pub(crate) dense_once: bool,
+    /// Whether the job's ramp limits the steps.
+    pub(crate) takes_slots: bool,
     pub(crate) depth: usize,
     /// The current limit on steps that are being pulled, are queued or are with the caller.
     pub(crate) window: watch::Receiver<usize>,
@@ -183,6 +192,7 @@ struct OpenStep {
     since: Instant,
     /// This worker's lead over the slowest worker when the step started, in steps.
     ahead: u64,
+    slot: Option<Slot>,
     /// Set if the step contributes to a synchronous round.
     round: Option<Contribution>,
     span: Span,
@@ -229,6 +239,8 @@ impl TrainPipeline {
     async fn drive(mut self, clocks: &mut Clock) -> Result<Vec<PushStats>> {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
         let mut scheduler = Scheduler::new(self.depth, self.in_order, step_barriers, self.clock);
+        let ramp = self.takes_slots.then(|| Ramp::new(&self.session, self.depth as u32));
+        let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
         let mut pushes = FuturesUnordered::new();
         let mut lookups = FuturesUnordered::new();
@@ -251,6 +263,8 @@ impl TrainPipeline {
             self.blocker.send_if_modified(|current| {
                 std::mem::replace(current, plan.blocker) != plan.blocker
             });
+            // In these cases, the next step may have to wait for other workers.
+            spare_slot.take_if(|_| plan.idle || !ignores_clocks);
             if plan.exhausted {
                 self.ready = None;
             }
@@ -273,7 +287,10 @@ impl TrainPipeline {
                     true => Span::default(),
                     false => traces::step(&session, work.prepared.read.clone()),
                 };
-                pulls.push_back(load(session, work, batch_read, (grant.ahead, round), cache, span));
+                let ramp = ramp.as_ref().filter(|_| round.is_none());
+                let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
+                let permission = (grant.ahead, round, slot);
+                pulls.push_back(load(session, work, batch_read, permission, cache, span));
                 continue;
             }
             tokio::select! {
@@ -309,7 +326,8 @@ impl TrainPipeline {
                 command = self.commands.recv(), if plan.poll_commands => match command {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
-                        if let Some(OpenStep { number, batch, since, round, .. }) = scheduler.on_skip(clock) {
+                        if let Some(OpenStep { number, batch, since, round, slot, .. }) = scheduler.on_skip(clock) {
+                            spare_slot = slot;
                             clocks.finish_step(round.map(|one| one.round.number), true);
                             self.progress.complete(number, batch, since.elapsed());
                         }
@@ -406,6 +424,8 @@ impl Push {
             assignments: Vec::new(),
             round: round.cloned(),
             read: Some(pulled),
+            pulled: self.pulled.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
+            missed_steps: self.missed_steps,
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
             traceparent: span.traceparent(),
@@ -416,15 +436,11 @@ impl Push {
 }
 
 impl PushStats {
-    pub(super) fn new(
-        pulled: &PullPosition,
-        outcome: &PushOutcome,
-        ahead: u64,
-        in_round: bool,
-    ) -> Self {
+    pub(super) fn new(outcome: &PushOutcome, ahead: u64, in_round: bool) -> Self {
         let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
         let rejected = outcome.rejections.iter().map(|(_, rejection)| *rejection).find(full);
-        let staleness = staleness(pulled, outcome);
+        let records = &outcome.stale_records;
+        let staleness = records.iter().sum::<u64>() as f64 / records.len().max(1) as f64;
         let stale_clocks = outcome.stale_clocks;
         Self { staleness, stale_clocks, ahead, in_round, rejected }
     }
@@ -442,10 +458,14 @@ async fn load(
     session: Session,
     PendingBatch { number, mut prepared, retry }: PendingBatch,
     batch_read: Instant,
-    (ahead, round): (u64, Option<StepRound>),
+    (ahead, round, slot): (u64, Option<StepRound>, Option<Slot>),
     mut dense: Option<DenseCache>,
     span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
+    let waited = batch_read.elapsed();
+    if let Some(slot) = &slot {
+        slot.granted().await;
+    }
     let started = Instant::now();
     let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
@@ -460,8 +480,9 @@ async fn load(
     let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), &traceparent).await)?;
     let pulled = Arc::new(pulled);
     let since = Instant::now();
-    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round, span };
-    let latency = since - batch_read;
+    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, slot, round, span };
+    // Pulling further ahead would not hide the wait for a slot.
+    let latency = waited + (since - started);
     let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
@@ -484,22 +505,13 @@ async fn acknowledged(
     receipt: Arc<Receipt>,
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
-    let OpenStep { pulled, number, batch, since, ahead, round, span } = step;
+    let OpenStep { number, batch, since, ahead, slot, round, span, .. } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
-    let stats = PushStats::new(&pulled, &outcome, ahead, round.is_some());
+    drop(slot);
+    let stats = PushStats::new(&outcome, ahead, round.is_some());
     let late = outcome.late();
     _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
     let elapsed = since.elapsed();
     Ok(AckedStep { number, batch, elapsed, stats, round, late, span, in_flight })
-}
-
-fn staleness(pulled: &PullPosition, outcome: &PushOutcome) -> f64 {
-    let records_between = outcome.lsns.iter().filter_map(|(shard, lsn)| {
-        let seen = pulled.lsns.get(shard)?;
-        // Do not count the push's own record.
-        (seen.epoch() == lsn.epoch()).then(|| (lsn.count() - seen.count()).saturating_sub(1) as f64)
-    });
-    let (count, sum) = records_between.fold((0, 0.0), |(count, sum), one| (count + 1, sum + one));
-    if count == 0 { 0.0 } else { sum / f64::from(count) }
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OnNonFinite;
+use super::asynchrony::{Asynchrony, PulledRows};
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
@@ -72,6 +73,8 @@ pub(crate) struct Context {
     pub(crate) session: Session,
     /// `None` if steps use exactly the pulled values: at depth 1, in order, and in an evaluation.
     pub(crate) predictor: Option<Mutex<UpdatePredictor>>,
+    pub(super) asynchrony: Arc<Mutex<Asynchrony>>,
+    pub(super) pulled_rows: Mutex<PulledRows>,
 }
 
 /// A guard that reports the end of a step to the pipeline exactly once.
@@ -102,6 +105,8 @@ impl Context {
         Self {
             session: job.session().clone(),
             predictor: None,
+            asynchrony: job.asynchrony().clone(),
+            pulled_rows: Mutex::default(),
             trains: metrics.is_some(),
             on_nonfinite: policy,
             open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
@@ -111,6 +116,16 @@ impl Context {
             optimizers: job.optimizers().clone(),
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
+        }
+    }
+
+    /// Remembers rows that the model reads, if their gradients will be stale.
+    pub(super) fn keep_pulled(&self, tables: &[(&TableHandle, &[u64])], rows: &[Vec<f32>]) {
+        if self.trains && self.asynchrony.lock().missed_steps() > 0 {
+            let state = self.session.state();
+            for ((table, keys), values) in tables.iter().zip(rows) {
+                self.pulled_rows.lock().add(&state.view, table.id(), keys, values);
+            }
         }
     }
 
@@ -150,6 +165,8 @@ impl Context {
             }
             push.rows.push((table.id(), keys, gradient.into()));
         }
+        push.pulled = self.pulled_rows.lock().take_for(&push);
+        push.missed_steps = self.asynchrony.lock().missed_steps();
         for (id, gradient) in dense_gradients {
             let variable = self.dense.iter().find(|variable| variable.id == id);
             let is_finite = if variable.is_some_and(DenseVariable::is_statistic) {
@@ -210,6 +227,9 @@ impl Step {
         context.open.fetch_add(1, Ordering::Relaxed);
         let span = Span::internal(&loaded.traceparent, "compute");
         let refreshed = context.refresh(&mut loaded);
+        let keys = loaded.prepared.keys.iter().map(Vec::as_slice);
+        let tables = Vec::from_iter(loaded.prepared.layout.tables.iter().zip(keys));
+        context.keep_pulled(&tables, &loaded.rows);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
         let PreparedBatch { layout, encoded: batch, epoch, progress, keys, bags, .. } =
             loaded.prepared;
@@ -269,13 +289,16 @@ impl Step {
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             let (reply, response) = oneshot::channel();
+            let tables = [(table, keys)];
             let keys = keys.to_vec();
             let traceparent = self.guard.span.traceparent();
             let command = Command::Lookup { table: table.clone(), keys, traceparent, reply };
             let loop_ended =
                 || Error::usage("the loop of this step has ended; `Steps::next` returns the cause");
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
-            response.blocking_recv().map_err(|_| loop_ended())?
+            let rows = response.blocking_recv().map_err(|_| loop_ended())??;
+            self.guard.context.keep_pulled(&tables, std::slice::from_ref(&rows));
+            Ok(rows)
         })
     }
 
@@ -336,7 +359,9 @@ impl Job {
         step: &Step,
         tables: &[(&TableHandle, &[u64])],
     ) -> Result<Vec<Vec<f32>>> {
-        self.pull_traced(tables, &step.guard.span.traceparent())
+        let rows = self.pull_traced(tables, &step.guard.span.traceparent())?;
+        step.guard.context.keep_pulled(tables, &rows);
+        Ok(rows)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Resolves a push on the primary into a self-contained record (docs/internals/protocol.md 2.3).
 
 use downpour_core::id::VariableId;
+use downpour_core::model::optimizer::StepScalars;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
@@ -67,7 +68,9 @@ impl ShardState {
                 && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
             {
                 update.step = variable.steps.saturating_add(1);
-                update.scalars = variable.variable.scalars(update.step, clock, update.rate);
+                let scalars = variable.variable.scalars(update.step, clock, update.rate);
+                update.scalars =
+                    StepScalars { missed_steps: update.scalars.missed_steps, ..scalars };
             }
         }
         let late = self.drop_late(&mut push);
@@ -152,6 +155,7 @@ impl ShardState {
             let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
             *keys = remove_items(keys, KEY_BYTES, &rejected);
             *gradients = remove_items(gradients, row_bytes, &rejected);
+            update.pulled = remove_items(&update.pulled, row_bytes, &rejected);
             !keys.is_empty()
         });
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {

@@ -109,8 +109,16 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
     let push = |sequence, gradients: Vec<u8>| {
         let keys = 5u64.to_le_bytes().to_vec().into();
         let change = Change::Rows { keys, gradients: gradients.into() };
-        let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-        let update = Update { variable: id, change, rate: Default::default(), step: 0, scalars };
+        let scalars =
+            StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
+        let update = Update {
+            variable: id,
+            change,
+            pulled: Default::default(),
+            rate: Default::default(),
+            step: 0,
+            scalars,
+        };
         let session = SessionId(1);
         Push { session, sequence, clock: 0, rejection: None, updates: vec![update] }
     };

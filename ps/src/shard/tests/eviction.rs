@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
+use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec};
 use downpour_core::model::spec::Variable;
+use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::Keys;
@@ -367,5 +369,56 @@ proptest! {
             prop_assert_eq!(backup.state().digest(), primary.state().digest());
             prop_assert_eq!(backup.state().sample_digest(), primary.state().sample_digest());
         }
+    }
+}
+
+fn pull(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
+    let mut out = bytes::BytesMut::new();
+    let keys = raw_keys(keys);
+    shard.state().pull_rows(&[(EMBEDDING, Keys::trusted(&keys))], &mut out).expect("a table");
+    out.freeze()
+}
+
+#[test]
+fn only_stale_rows_are_damped_with_every_storage() {
+    let kinds = [OptimizerKind::Adagrad, OptimizerKind::RowwiseAdagrad, OptimizerKind::Adam];
+    let storages = ["", "precision=bf16", "admit_after=2 max_rows=10000 eviction=lfu"];
+    for (kind, storage) in kinds.into_iter().flat_map(|kind| storages.map(|text| (kind, text))) {
+        let [mut primary, mut backup] = cluster();
+        let [mut plain] = cluster();
+        for shard in [&mut primary, &mut plain] {
+            revise(shard, EMBEDDING, |variable| {
+                variable.set_optimizer(OptimizerSpec::new(kind.rule(0.5)), 0.into());
+            });
+            set(shard, EMBEDDING, storage);
+            // A row in half precision is rounded when it is created, which counts as a change.
+            send(shard, vec![rows(EMBEDDING, 3, &Vec::from_iter(0..600), 1.0)], u64::MAX);
+        }
+        let keys = Vec::from_iter(0..600);
+        let first = pull(&primary, &keys);
+        for keys in [&keys[..9], &keys, &keys] {
+            let update = rows(EMBEDDING, 3, keys, 1.0);
+            let counts = rows(COUNTS, 1, keys, 1.0);
+            let fresh = Update { pulled: pull(&primary, keys), ..update.clone() };
+            send(&mut primary, vec![counts.clone(), fresh], u64::MAX);
+            send(&mut plain, vec![counts, update], u64::MAX);
+            assert_eq!(primary.state().digest(), plain.state().digest(), "{kind:?} {storage}");
+        }
+        // The last key has no row, and either no memory or no admission.
+        let update = rows(EMBEDDING, 3, &Vec::from_iter(0..601), 1.0);
+        let pulled = [first, pull(&primary, &[600])].concat().into();
+        let mut stale = Some(Update { pulled, ..update.clone() });
+        let mut loader = Loader::new(primary.state().identity());
+        save(&mut primary, &mut loader, |shard| {
+            stale.take().map(|stale| send(shard, vec![stale], 0));
+        });
+        assert!(save(&mut primary, &mut loader, |_| ()));
+        send(&mut plain, vec![update], 0);
+        let damped = pull(&primary, &keys);
+        assert!(
+            floats(&damped).zip(floats(&pull(&plain, &keys))).all(|(short, long)| short > long)
+        );
+        replicate(&mut primary, &mut backup);
+        assert_eq!(primary.state().digest(), backup.state().digest());
     }
 }

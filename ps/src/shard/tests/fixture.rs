@@ -158,8 +158,16 @@ pub(crate) fn raw_floats(values: impl IntoIterator<Item = f32>) -> Bytes {
 }
 
 pub(crate) fn update(variable: VariableId, change: Change) -> Update {
-    let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-    Update { variable, change, rate: Default::default(), step: 0, scalars }
+    let scalars =
+        StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
+    Update {
+        variable,
+        change,
+        pulled: Default::default(),
+        rate: Default::default(),
+        step: 0,
+        scalars,
+    }
 }
 
 /// Returns a table update in which every gradient element has the same value.

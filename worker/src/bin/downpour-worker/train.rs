@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 
 use anyhow::{Context as _, ensure};
 use downpour::{
-    EngineError, Error, Event, Every, Job, Paths, Result, RolledBack, Staleness, StartPosition,
-    Step, Steps, Validation,
+    EngineError, Error, Event, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
+    Validation,
 };
 use tch::{Kind, Tensor};
 
@@ -195,19 +195,6 @@ fn finish_training(
         "trained"
     );
     rolled_back.iter().for_each(|lost| tracing::warn!(worker, "{lost}"));
-    if stale.steps > Staleness::HIGH_STEPS {
-        let fix = match (stale.depth > 1.0, options.in_order) {
-            (true, Some(true)) => "lower --pipeline-depth, remove --in-order",
-            (true, _) => "lower --pipeline-depth, use fewer workers",
-            (false, _) => "use fewer workers",
-        };
-        tracing::warn!(
-            worker,
-            "staleness is high: gradients missed the updates of {:.1} steps on average, which can \
-             lower model quality; {fix} or train in `sync` mode, and compare the results",
-            stale.steps
-        );
-    }
     let summary = steps.validation_summary();
     // The report of `psctl local` has the same summary.
     if !setup.job.stopping() && local.is_none() {

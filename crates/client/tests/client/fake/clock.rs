@@ -7,8 +7,8 @@ use downpour_core::id::SessionId;
 use downpour_core::protocol::clocks::ModeChange;
 use downpour_proto::v1::clock_server::Clock;
 use downpour_proto::v1::{
-    AdvanceRequest, AdvanceResponse, EndRoundRequest, EndRoundResponse, RoundPartResponse,
-    StepGrant, advance_response, round_part_response,
+    AdvanceRequest, AdvanceResponse, EndRoundRequest, EndRoundResponse, ReportSlotsRequest,
+    ReportSlotsResponse, RoundPartResponse, StepGrant, advance_response, round_part_response,
 };
 use tonic::{Request, Response, Status};
 
@@ -16,6 +16,13 @@ use super::shard::Server;
 
 #[tonic::async_trait]
 impl Clock for Server {
+    async fn report_slots(
+        &self,
+        _: Request<ReportSlotsRequest>,
+    ) -> Result<Response<ReportSlotsResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn advance(
         &self,
         request: Request<AdvanceRequest>,

@@ -163,6 +163,7 @@ fn handle_part(
             repeated: true,
             rejection: rejection.map(Into::into),
             stale_clocks: None,
+            stale_records: None,
         }),
         DedupVerdict::Gap { expected } => Result::Gap(Gap { expected, rollback_epoch: 0 }),
         DedupVerdict::Closed => Result::SessionClosed(SessionClosed {}),

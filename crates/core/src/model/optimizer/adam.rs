@@ -22,6 +22,11 @@ use crate::model::parameter::InvalidParameter;
 /// does not count on shards that it does not touch, so t may be lower than the number of steps.
 /// This matters only for early pushes, before βᵗ vanishes.
 ///
+/// # Stale gradients
+///
+/// Staleness acts like momentum (Mitliagkas et al.: "Asynchrony begets momentum", 2016). A dense
+/// gradient that has missed k steps is therefore applied with β1 / (1 + k).
+///
 /// # Sparse updates
 ///
 /// Updates are lazy, as in `SparseAdam`: a row's m and v decay only when the row is pushed.
@@ -53,9 +58,12 @@ impl Adam {
     pub(super) fn kernel(&self, scalars: &StepScalars) -> Kernel {
         let correction1 = 1.0 - scalars.beta1_power;
         let correction2 = 1.0 - scalars.beta2_power;
+        // The bias correction of the first steps assumes the configured β1.
+        let missed_steps = if correction1 > 0.9 { scalars.missed_steps } else { 0 };
+        let beta1 = self.beta1 / (1.0 + f64::from(missed_steps));
         Kernel {
-            beta1: self.beta1 as f32,
-            one_minus_beta1: (1.0 - self.beta1) as f32,
+            beta1: beta1 as f32,
+            one_minus_beta1: (1.0 - beta1) as f32,
             beta2: self.beta2 as f32,
             one_minus_beta2: (1.0 - self.beta2) as f32,
             step_size: (f64::from(scalars.learning_rate) / correction1) as f32,

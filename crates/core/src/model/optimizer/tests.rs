@@ -247,7 +247,8 @@ fn changing_learning_rate_does_not_move_ftrl_weights() {
     let mut weights = vec![0.0f32; 4];
     let mut state = vec![0.0f32; 8];
     let mut push = |learning_rate: f32, gradient: [f32; 4]| {
-        let scalars = StepScalars { learning_rate, beta1_power: 0.0, beta2_power: 0.0 };
+        let scalars =
+            StepScalars { learning_rate, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
         spec.update(&scalars).apply(&mut weights, &mut state, &bytes(&gradient));
         weights.clone()
     };
@@ -282,8 +283,12 @@ fn non_finite_scalars_change_no_weight() {
     for spec in all(0.1) {
         let mut row = Row::new(spec, &[0.5; 9]);
         for bad in [f64::NAN, f64::INFINITY] {
-            let scalars =
-                StepScalars { learning_rate: bad as f32, beta1_power: bad, beta2_power: bad };
+            let scalars = StepScalars {
+                learning_rate: bad as f32,
+                beta1_power: bad,
+                beta2_power: bad,
+                missed_steps: 0,
+            };
             let skipped = spec.apply(&scalars, &mut row.weights, &mut row.state, &bytes(&[1.0; 9]));
             assert_eq!((skipped, &row.weights), (9, &vec![0.5; 9]), "{spec:?}");
         }

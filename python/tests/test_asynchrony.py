@@ -1,0 +1,135 @@
+"""The ramp, the correction of stale gradients, and what a worker reports of them."""
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pandas as pd
+import pytest
+import torch
+from clusters import JOB, Cluster, Counter, counts
+
+import downpour
+
+SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+
+
+class Gauge:
+    """Records how many threads compute at once."""
+
+    def __init__(self):
+        self.lock = threading.Lock()
+        self.current = 0
+        self.history = []
+
+    def compute(self):
+        with self.lock:
+            self.current += 1
+            self.history.append(self.current)
+        time.sleep(0.05)
+        with self.lock:
+            self.current -= 1
+
+
+@pytest.fixture
+def in_workers(cluster, job):
+    """Returns a function that runs `work(job)` in that many threads, each with its own session."""
+
+    def run(count, work):
+        def join(index):
+            with cluster.job(job.name, worker=index + 1) as own:
+                return work(own)
+
+        with ThreadPoolExecutor(count) as pool:
+            return list(pool.map(join, range(count)))
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("mode", "loop"),
+    [
+        *[(mode, loop) for mode in ["async", "ssp(1)", "sync"] for loop in ["loader", "own"]],
+        ("async", "accumulating"),
+        ("async", "pipelined"),
+        ("hybrid", "loader"),
+    ],
+)
+def test_ramp_limits_the_steps_in_flight(job, in_workers, tmp_path, mode, loop):
+    workers = 8
+    steps = 48
+    pd.DataFrame({"key": range(steps)}).to_parquet(tmp_path / "data.parquet")
+    job.consistency = mode
+    gauge = Gauge()
+    ready = threading.Barrier(workers, timeout=60)
+
+    def work(own):
+        model = Counter(own)
+        batches = torch.arange(steps)[own.worker - 1 :: workers, None]
+        if loop != "own":
+            depth = 3 if loop == "pipelined" else 1
+            loader = own.loader(tmp_path, SCHEMA, 1, pipeline_depth=depth, progress=False)
+            batches = (batch.ids() for batch in loader)
+        ready.wait()
+        is_pending = False
+        for keys in batches:
+            (model.unused.sum() - model.table(keys).sum()).backward()
+            gauge.compute()
+            is_pending = loop == "accumulating" and not is_pending
+            if not is_pending:
+                model.optimizer.step()
+        if is_pending:
+            model.optimizer.step()
+
+    in_workers(workers, work)
+    assert len(gauge.history) == steps
+    if mode != "sync":
+        assert counts(job, range(steps)) == [1] * steps
+    if mode not in ("sync", "hybrid"):
+        # Three slots, and the first two workers until they learn of the others.
+        assert max(gauge.history) <= 5
+
+
+def test_ramp_survives_a_failover(tmp_path):
+    flags = ["--session-timeout-ms=20000"]
+    with Cluster(tmp_path, servers=3, coordinator_flags=flags) as cluster:
+        jobs = [cluster.job(worker=index, replicas=3, shards=1) for index in range(6)]
+        victims = cluster.servers[:2]
+
+        def work(own):
+            model = Counter(own)
+            for step in range(10):
+                model.push()
+                if own.worker == 0 and step in (3, 6):
+                    server = victims.pop()
+                    server.kill()
+                    server.start()
+            own.refresh()
+
+        with ThreadPoolExecutor(len(jobs)) as pool:
+            list(pool.map(work, jobs))
+        assert set(counts(cluster.connection.open(JOB))) == {60}
+
+
+@pytest.mark.parametrize("mode", ["async", "ssp(100)"])
+def test_stale_rows_take_shorter_steps_and_the_worker_warns(cluster, job, mode):
+    def attach(own):
+        table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant(0.0))
+        # With a constant gradient, each plain step of this rule is 1.
+        return table, own.optimizer(table, sparse=downpour.optim.Adam(lr=1.0, betas=(0.0, 0.0)))
+
+    job.consistency = mode
+    key = torch.tensor([7])
+    with cluster.job(job.name, worker=1) as other:
+        slow_table, slow = attach(job)
+        fast_table, fast = attach(other)
+        for _ in range(8):
+            (-slow_table(key)).sum().backward()
+            for _ in range(13):
+                (-fast_table(key)).sum().backward()
+                fast.step()
+            [before] = counts(other, key)
+            slow.step()
+        assert counts(job, key) == pytest.approx([before + 1 / 14], abs=1e-4)
+        assert (job.staleness, other.staleness) == (13, 0)
+        assert ["staleness is high" in text for text in job.warnings + other.warnings] == [True]
