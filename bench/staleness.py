@@ -16,9 +16,9 @@ CARDINALITIES = [1000, 4000, 7, 7, 2, 3, 2, 9, 80, 230]
 TRAIN_ROWS, TEST_ROWS, RANK = 200_000, 50_000, 4
 
 
-def generate(directory):
-    """Writes Zipf-distributed keys whose labels depend on all pairs of features."""
-    random, rows = np.random.default_rng(0), TRAIN_ROWS + TEST_ROWS
+def clicks(rows):
+    """Returns labels that depend on all pairs of features, and the features' Zipf keys."""
+    random = np.random.default_rng(0)
     keys, vectors = [], []
     for count in CARDINALITIES:
         shares = 1 / np.arange(1, count + 1)
@@ -26,7 +26,11 @@ def generate(directory):
         vector = random.normal(size=(count, RANK))[keys[-1]]
         vectors.append(vector - vector.mean(0))
     logits = (sum(vectors) ** 2 - sum(vector**2 for vector in vectors)).sum(1)
-    labels = 6 * logits / logits.std() + random.logistic(size=rows) > 0
+    return 6 * logits / logits.std() + random.logistic(size=rows) > 0, keys
+
+
+def generate(directory):
+    labels, keys = clicks(TRAIN_ROWS + TEST_ROWS)
     table, names = np.column_stack([labels, *keys]), [f"c{at}" for at in range(len(keys))]
     for name, part in ("train", table[:TRAIN_ROWS]), ("test", table[TRAIN_ROWS:]):
         header = ",".join(["click", *names])

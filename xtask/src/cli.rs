@@ -92,6 +92,9 @@ pub(crate) struct Bench {
     /// Compare the Python package with plain PyTorch instead
     #[arg(long, group = "kind")]
     pub(crate) python: bool,
+    /// Compare the AUC of 1, 8 and 32 workers, and uneven ones with synchronous training, instead
+    #[arg(long, group = "kind")]
+    pub(crate) workers: bool,
     /// Compare the file readers with pyarrow, and an object store with local files, instead
     #[arg(long, group = "kind")]
     pub(crate) data: bool,

@@ -48,7 +48,8 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
 /// Runs the benchmark that `bench` selects.
 pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<()> {
     let mut command = match bench {
-        Bench { python: true, .. } => sdk::bench(root, bench)?,
+        Bench { python: true, .. } => sdk::bench(root, bench, "bench/python_sdk.py")?,
+        Bench { workers: true, .. } => sdk::bench(root, bench, "bench/workers.py")?,
         Bench { data: true, .. } => bench_data(root, bench)?,
         Bench { serve: true, .. } => bench_serve(root, bench)?,
         Bench { memory: true, .. } => bench_memory(root, bench)?,

@@ -300,9 +300,9 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<Command> {
+pub(crate) fn bench(root: &Path, bench: &Bench, script: &str) -> Result<Command> {
     let mut python = Environment::with_wheel(root)?.command("python");
-    python.arg("bench/python_sdk.py").args(bench.quick.then_some("--quick"));
+    python.arg(script).args(bench.quick.then_some("--quick"));
     Ok(python)
 }
 
