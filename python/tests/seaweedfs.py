@@ -118,9 +118,10 @@ class SeaweedFS:
         while True:
             try:
                 self._client.create_dir("data")
-                # The first object waits for the master's election and a volume.
-                with self._client.open_output_stream("data/ready") as stream:
-                    stream.write(bytes(4096))
+                # A new server stalls one of its first writes while it waits for more volumes.
+                for _ in range(3):
+                    with self._client.open_output_stream("data/ready") as stream:
+                        stream.write(bytes(4096))
                 self._client.delete_file("data/ready")
                 return self
             except OSError as error:

@@ -186,7 +186,7 @@ def test_follower_and_resume_get_the_chosen_model(tmp_path, location):
         assert good in [entry["checkpoint"] for entry in listed(location)]
         follower.order("unpin")
         assert follower.counts() == all_keys(5)
-        assert follower.count("has started fresh")
+        wait_until(lambda: follower.count("has started fresh"))
         with pytest.raises(urllib.error.HTTPError, match="409"):
             follower.order(f"pin/{job.save()}")  # The new life has stored no network.
         follower.order(f"pin/{export(job, tmp_path / 'second')}")
