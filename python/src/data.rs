@@ -173,7 +173,7 @@ impl Columns {
     }
 }
 
-/// One pass over a share of a dataset's tasks.
+/// One pass over a share of a dataset's splits.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Reader {
     batches: Local<(Mutex<Batches>, Arc<DataCheck>)>,
@@ -206,11 +206,11 @@ impl Reader {
             let check = paths.check(&schema, CheckOptions::EVALUATION)?;
             warn(&check)?;
             let dataset = check.dataset().clone();
-            let tasks = dataset.tasks()?;
-            let count = u32::try_from(tasks.len()).map_err(usage)?;
+            let splits = dataset.splits()?;
+            let count = u32::try_from(splits.len()).map_err(usage)?;
             let order = TaskOrder::new(count, (shuffle_rows > 0).then_some(seed), epoch);
             let own = (0..count).skip(share.0).step_by(share.1);
-            let own = Vec::from_iter(own.map(|at| tasks[order.task(at) as usize].clone()));
+            let own = Vec::from_iter(own.map(|at| splits[order.task(at) as usize].clone()));
             let seed = downpour_core::hash::mix64(seed).wrapping_add(epoch);
             let options = BatchOptions { batch_size, shuffle_rows, seed };
             let own = downpour_data::prefetching(dataset.clone(), own);

@@ -3,7 +3,7 @@
 //! [`DataCheck::run`] checks the columns of every file and reads a bounded sample. One row can show
 //! that a label has two classes or that a feature has a value, but only all rows can show the
 //! opposite. Whatever the sample leaves open is therefore reported later, once the caller has
-//! passed the remaining tasks to [`DataCheck::observe`] or [`DataCheck::read_rest`] has read them.
+//! passed the remaining splits to [`DataCheck::observe`] or [`DataCheck::read_rest`] has read them.
 
 mod columns;
 mod findings;
@@ -19,17 +19,17 @@ use downpour_core::setting::Setting;
 use crate::encode::column::{Column, Scratch, show};
 use crate::encode::rules::Rules;
 use crate::{
-    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Source, Spec, Task,
+    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Source, Spec, Split,
 };
 use findings::Findings;
 pub use tally::LargeValues;
 use tally::Tally;
 
-/// Number of tasks whose first rows are always read.
-const SAMPLE_TASKS: usize = 16;
-/// Limits on the further rows and tasks that are read before training while a question is open.
+/// Number of splits whose first rows are always read.
+const SAMPLE_SPLITS: usize = 16;
+/// Limits on the further rows and splits that are read before training while a question is open.
 const SEARCH_ROWS: u64 = 1 << 18;
-const SEARCH_TASKS: usize = 256;
+const SEARCH_SPLITS: usize = 256;
 /// After training, a question that can only lead to a warning may cost this many rows for each row
 /// that the process has read anyway.
 const REST_ROWS_FACTOR: u64 = 10;
@@ -74,8 +74,8 @@ pub struct DataCheck {
     dataset: Arc<dyn Dataset>,
     schema: Schema,
     options: CheckOptions,
-    /// The first task of each file.
-    files: Vec<Task>,
+    /// The first split of each file.
+    files: Vec<Split>,
     /// Names the data in messages.
     name: String,
     weights_warning: Option<String>,
@@ -96,15 +96,15 @@ impl DataCheck {
         mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
     ) -> std::result::Result<Self, E> {
         let mut dataset = open(schema)?;
-        let tasks = dataset.tasks()?;
-        let mut files = tasks.clone();
+        let splits = dataset.splits()?;
+        let mut files = splits.clone();
         files.dedup_by(|next, first| next.file == first.file);
         let name = columns::name(&files);
         let mut weights_warning = None;
         let mut incomplete = columns::incomplete_files(&*dataset, schema, &files)?;
         if let (Some(column), false) = (&schema.spec().weight, options.trains) {
             let lacking = incomplete.iter().filter(|(_, absent)| absent.contains(&column.as_str()));
-            let lacking = Vec::from_iter(lacking.map(|(task, _)| Task::clone(task)));
+            let lacking = Vec::from_iter(lacking.map(|(split, _)| Split::clone(split)));
             if !lacking.is_empty() {
                 weights_warning = (options.labels != LabelUse::Ignored).then(|| {
                     let name = columns::name(&lacking);
@@ -117,26 +117,30 @@ impl DataCheck {
             }
         }
         // The reader decides whether an absent column is an error, and knows how to explain it.
-        for (task, _) in incomplete {
-            if let Some(chunk) = dataset.open(task)?.next().transpose()? {
-                Encoder::new(schema.clone()).encode(&Arc::new(task.clone()), &chunk)?;
+        for (split, _) in incomplete {
+            if let Some(chunk) = dataset.open(split)?.next().transpose()? {
+                Encoder::new(schema.clone()).encode(&Arc::new(split.clone()), &chunk)?;
             }
         }
-        let tally = Mutex::new(Tally::new(schema, &tasks));
+        let tally = Mutex::new(Tally::new(schema, &splits));
         let schema = schema.clone();
         let check = Self { dataset, schema, options, files, name, weights_warning, tally };
 
-        let tasks = spread(tasks);
+        let splits = spread(splits);
         let encoder = check.encoder()?;
         let mut sampled = std::collections::HashSet::new();
-        for task in tasks.iter().take(SAMPLE_TASKS) {
-            if (sampled.insert(&task.file) || check.is_open())
-                && let Some(chunk) = check.dataset.open(task)?.next().transpose()?
+        for split in splits.iter().take(SAMPLE_SPLITS) {
+            if (sampled.insert(&split.file) || check.is_open())
+                && let Some(chunk) = check.dataset.open(split)?.next().transpose()?
             {
-                each(&check.sample(&encoder, task, &chunk)?)?;
+                each(&check.sample(&encoder, split, &chunk)?)?;
             }
         }
-        check.search(&tasks[..tasks.len().min(SEARCH_TASKS)], |read| read >= SEARCH_ROWS, each)?;
+        check.search(
+            &splits[..splits.len().min(SEARCH_SPLITS)],
+            |read| read >= SEARCH_ROWS,
+            each,
+        )?;
         check.warnings()?;
         Ok(check)
     }
@@ -158,17 +162,17 @@ impl DataCheck {
         self.options
     }
 
-    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all tasks have now
+    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all splits have now
     /// been seen for the first time, so that there may be new [warnings](DataCheck::warnings).
     pub fn observe(&self, batch: &Encoded) -> bool {
         let mut tally = self.tally();
         let was_complete = tally.is_complete();
         tally.add(&self.schema, batch);
-        batch.finished.iter().for_each(|done| tally.finish(&done.task, done.rows));
+        batch.finished.iter().for_each(|done| tally.finish(&done.split, done.rows));
         !was_complete && tally.is_complete()
     }
 
-    /// Reads the tasks that have not been seen, such as those of other workers, for as long as a
+    /// Reads the splits that have not been seen, such as those of other workers, for as long as a
     /// question is open. It usually reads nothing. Unless the answer could be an error, it reads at
     /// most ten times the rows that it has seen. `each` is called with every batch.
     ///
@@ -183,7 +187,7 @@ impl DataCheck {
         }
         let rows = self.tally().rows_seen.saturating_mul(REST_ROWS_FACTOR);
         let is_enough = |read| read >= rows && !self.findings(&self.tally()).is_fatal();
-        self.search(&spread(self.dataset.tasks()?), is_enough, each)
+        self.search(&spread(self.dataset.splits()?), is_enough, each)
     }
 
     /// Returns the problems that the rows seen so far prove, as messages for the user.
@@ -262,32 +266,32 @@ impl DataCheck {
         !tally.is_complete() && (!findings.is_empty() || findings.has_unmatched_positive())
     }
 
-    /// Reads the unseen ones among `tasks` until no question is open, or until `is_enough` accepts
+    /// Reads the unseen ones among `splits` until no question is open, or until `is_enough` accepts
     /// the number of rows read.
     fn search<E: From<Error>>(
         &self,
-        tasks: &[Task],
+        splits: &[Split],
         is_enough: impl Fn(u64) -> bool,
         mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let encoder = self.encoder()?;
         let mut total = 0;
         let is_over = |total| !self.is_open() || is_enough(total);
-        for task in tasks.iter().filter(|task| !self.tally().has_seen(task)) {
+        for split in splits.iter().filter(|split| !self.tally().has_seen(split)) {
             if is_over(total) {
                 break;
             }
             let mut rows = 0;
-            for chunk in self.dataset.open(task)? {
+            for chunk in self.dataset.open(split)? {
                 if is_over(total + rows) {
                     return Ok(());
                 }
-                let batch = self.sample(&encoder, task, &chunk?)?;
+                let batch = self.sample(&encoder, split, &chunk?)?;
                 each(&batch)?;
                 rows += batch.rows() as u64;
             }
             total += rows;
-            self.tally().finish_sampled(task, rows);
+            self.tally().finish_sampled(split, rows);
         }
         Ok(())
     }
@@ -299,8 +303,8 @@ impl DataCheck {
     }
 
     /// Encodes and counts a chunk, and records the text of labels that have `positive` values.
-    fn sample(&self, encoder: &Encoder, task: &Task, chunk: &Chunk) -> Result<Encoded> {
-        let batch = encoder.encode(&Arc::new(task.clone()), chunk)?;
+    fn sample(&self, encoder: &Encoder, split: &Split, chunk: &Chunk) -> Result<Encoded> {
+        let batch = encoder.encode(&Arc::new(split.clone()), chunk)?;
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
         let fields = chunk.batch.schema_ref().fields().iter();
@@ -347,11 +351,11 @@ fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
     texts.all(|text| matches!(text, [b'[', .., b']'])).then(|| show(example))
 }
 
-/// Orders tasks so that every prefix is spread over the data: the first, the last, the middle, the
+/// Orders splits so that every prefix is spread over the data: the first, the last, the middle, the
 /// quartiles, and so on. Sorted data then shows both of its ends at once.
-fn spread(tasks: Vec<Task>) -> Vec<Task> {
-    let last = tasks.len().saturating_sub(1);
-    let mut numbered = Vec::from_iter(tasks.into_iter().enumerate());
+fn spread(splits: Vec<Split>) -> Vec<Split> {
+    let last = splits.len().saturating_sub(1);
+    let mut numbered = Vec::from_iter(splits.into_iter().enumerate());
     numbered.sort_by_key(|(at, _)| (*at != 0 && *at != last, at.reverse_bits()));
-    numbered.into_iter().map(|(_, task)| task).collect()
+    numbered.into_iter().map(|(_, split)| split).collect()
 }

@@ -16,7 +16,7 @@ use crate::encode::rules::{Rules, Words};
 use crate::schema::Part;
 use crate::{
     Bucket, Chunk, Encoded, Error, Feature, Keys, LabelRule, Number, Result, Salt, Schema, Source,
-    Task, Transform,
+    Split, Transform,
 };
 
 const MISSING_LABEL: &str =
@@ -40,19 +40,24 @@ impl Encoder {
         &self.schema
     }
 
-    /// Encodes a chunk that was read from `task`.
-    pub fn encode(&self, task: &Arc<Task>, chunk: &Chunk) -> Result<Encoded> {
+    /// Encodes a chunk that was read from `split`.
+    pub fn encode(&self, split: &Arc<Split>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
-        self.append(&mut encoded, task, chunk)?;
+        self.append(&mut encoded, split, chunk)?;
         Ok(encoded)
     }
 
     /// Encodes `chunk` and appends it to `out`. After an error, `out` is inconsistent and must be
     /// discarded.
-    pub(crate) fn append(&self, out: &mut Encoded, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
+    pub(crate) fn append(
+        &self,
+        out: &mut Encoded,
+        split: &Arc<Split>,
+        chunk: &Chunk,
+    ) -> Result<()> {
         let batch = &chunk.batch;
         let rows =
-            Rows { schema: &self.schema, rules: &self.rules, task, batch, numbers: &chunk.rows };
+            Rows { schema: &self.schema, rules: &self.rules, split, batch, numbers: &chunk.rows };
         for (feature, keys) in self.schema.features().iter().zip(&mut out.features) {
             rows.keys(feature, keys)?;
         }
@@ -64,7 +69,7 @@ impl Encoder {
         if let Some(name) = &self.schema.spec().user {
             rows.users(name, &mut out.users)?;
         }
-        let origin = |&row| crate::Origin { task: task.clone(), row };
+        let origin = |&row| crate::Origin { split: split.clone(), row };
         out.origins.extend(chunk.rows.iter().map(origin));
         out.end_rows(batch.num_rows());
         Ok(())
@@ -75,7 +80,7 @@ impl Encoder {
 struct Rows<'a> {
     schema: &'a Schema,
     rules: &'a Rules,
-    task: &'a Task,
+    split: &'a Split,
     batch: &'a RecordBatch,
     numbers: &'a [u64],
 }
@@ -93,14 +98,14 @@ impl<'a> Rows<'a> {
         let fields = self.batch.schema_ref().fields();
         let Some((index, field)) = fields.find(name) else {
             return Err(Error::MissingColumn {
-                file: self.task.file.clone(),
+                file: self.split.file.clone(),
                 column: name.into(),
                 present: fields.iter().map(|field| field.name().clone()).collect(),
                 hint: None,
             });
         };
         Column::new(field, self.batch.column(index), rules).map_err(|reason| Error::Column {
-            file: self.task.file.clone(),
+            file: self.split.file.clone(),
             column: name.into(),
             reason,
         })
@@ -109,8 +114,8 @@ impl<'a> Rows<'a> {
     /// Returns a function that builds the error for an invalid value in row `i` of this batch.
     fn fault<'n>(&'n self, i: usize, column: &'n str) -> impl FnOnce(Fault) -> Error + 'n {
         move |reason| Error::Value {
-            file: self.task.file.clone(),
-            row: self.task.row_in_file(self.numbers[i]),
+            file: self.split.file.clone(),
+            row: self.split.row_in_file(self.numbers[i]),
             column: column.into(),
             reason,
         }

@@ -1,10 +1,10 @@
 //! Reads training data as a stream of Arrow record batches and encodes it into model inputs.
 //!
-//! [`open`] finds files and returns a [`Dataset`], which splits them into [`Task`]s and reads each
-//! task as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
+//! [`open`] finds files and returns a [`Dataset`], which divides them into [`Split`]s and reads each
+//! split as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
 //! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and
-//! yields fixed-size batches from a stream of tasks.
+//! yields fixed-size batches from a stream of splits.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -12,9 +12,9 @@
 //!
 //! let schema = Schema::load("criteo.toml")?;
 //! let data = Arc::new(open(&["train/*.tsv"], &schema)?);
-//! let tasks = data.tasks()?;
+//! let splits = data.splits()?;
 //! let options = BatchOptions { batch_size: 1024, shuffle_rows: 16_384, seed: 7 };
-//! for batch in Batches::new(data, Encoder::new(schema), tasks, options) {
+//! for batch in Batches::new(data, Encoder::new(schema), splits, options) {
 //!     let batch = batch?;
 //!     println!("{} rows, {} keys in feature 0", batch.rows(), batch.features[0].keys.len());
 //! }
@@ -22,7 +22,7 @@
 //! ```
 //!
 //! [`generate`] produces synthetic data with a known best achievable score. This crate does not
-//! depend on the cluster or LibTorch, and does not assign tasks to workers. See
+//! depend on the cluster or LibTorch, and does not assign splits to workers. See
 //! `docs/guides/data.md` for paths and formats, and `docs/reference/schema.md` for schema files.
 
 mod batches;
@@ -53,7 +53,7 @@ pub use source::files::{Files, Summary, latest_versions, open, open_all_columns,
 pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
-pub use source::task::{BatchReader, Chunk, Dataset, Part, Task, prefetching};
+pub use source::split::{BatchReader, Chunk, Dataset, Part, Split, prefetching};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.

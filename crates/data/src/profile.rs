@@ -32,7 +32,7 @@ pub use values::{Kind, Values, format_time};
 
 use crate::encode::column::{Column, Fault};
 use crate::encode::rules::Rules;
-use crate::{Chunk, Result, Task};
+use crate::{Chunk, Result, Split};
 
 /// The type of columns whose file does not say what they hold.
 const UNTYPED: &str = "text";
@@ -151,14 +151,14 @@ impl Profile {
 }
 
 impl Statistics for Profile {
-    fn add(&mut self, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
+    fn add(&mut self, split: &Arc<Split>, chunk: &Chunk) -> Result<()> {
         let fields = chunk.batch.schema_ref().fields();
-        let positions = self.align(&task.file, fields.iter().map(|field| field.name()));
+        let positions = self.align(&split.file, fields.iter().map(|field| field.name()));
         let rules = Rules::new(&self.missing);
         let mut numeric = Vec::new();
         for ((at, field), array) in positions.into_iter().zip(fields).zip(chunk.batch.columns()) {
             let column = &mut self.columns[at];
-            if let Err(reason) = column.add(&task.file, field, array, &rules) {
+            if let Err(reason) = column.add(&split.file, field, array, &rules) {
                 column.unsupported.get_or_insert(reason);
             } else if column.shape == Some(Shape::Single)
                 && let Ok(values) = Column::new(field, array, &rules)

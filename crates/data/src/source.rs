@@ -1,7 +1,7 @@
-//! Finds data files, splits them into tasks and decodes them into Arrow batches.
+//! Finds data files, divides them into splits and decodes them into Arrow batches.
 //!
 //! `discover` expands paths into files, with `selector`, `delta` and `filter`. `survey` examines
-//! each file, and `files` plans and opens the tasks. All I/O goes through `storage`.
+//! each file, and `files` plans and opens the splits. All I/O goes through `storage`.
 
 mod bucket;
 mod csv;
@@ -18,6 +18,6 @@ pub(crate) mod nested;
 mod parquet;
 pub(crate) mod safetensors;
 pub(crate) mod selector;
+pub(crate) mod split;
 pub(crate) mod storage;
 mod survey;
-pub(crate) mod task;

@@ -12,7 +12,7 @@ use crate::encode::narrow;
 use crate::encode::rules::{PLAIN, Rules};
 use crate::source::files;
 use crate::source::lines::Lines;
-use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, FileSpec, Result, Salt, Task, TensorFile};
+use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, FileSpec, Result, Salt, Split, TensorFile};
 
 /// Files with one ID and one vector per row. In a safetensors file, a tensor is a column.
 #[derive(Clone, Debug, Default)]
@@ -116,7 +116,7 @@ impl VectorFiles {
         }
         let files = files::open_all_columns(&tables, &FileSpec::default())?;
         for file in files.files() {
-            for chunk in files.open(&Task::whole(file))? {
+            for chunk in files.open(&Split::whole(file))? {
                 let chunk = chunk?;
                 let fields = chunk.batch.schema_ref().fields().iter();
                 let names = Vec::from_iter(fields.clone().map(|field| field.name().as_str()));

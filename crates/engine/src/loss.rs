@@ -67,7 +67,7 @@ fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usize) -> Error
         "label {value} is outside [0, 1]; {unlabeled}for this [[label]] in the schema, set \
          `objective = \"regression\"` to predict the number, or `threshold` to make it binary"
     );
-    let file = origin.task.file.clone();
-    let row = origin.task.row_in_file(origin.row);
+    let file = origin.split.file.clone();
+    let row = origin.split.row_in_file(origin.row);
     downpour_data::Error::Value { file, row, column: label.column.clone(), reason }.into()
 }

@@ -371,7 +371,7 @@ impl TrainBuilder {
         data: &DataCheck,
         start_position: &StartPosition,
     ) -> Result<Option<u64>> {
-        let rows: Option<u64> = data.dataset().tasks()?.iter().map(|task| task.rows).sum();
+        let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
         let before = if self.dynamic_sharding { 0 } else { start_position.samples };
         Ok(rows.map(|rows| {
             rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
-use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Task, select_columns};
+use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_columns};
 use downpour_model::export::{Export, Features, columns};
 
 use crate::drift::Profile;
@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     encoder: Encoder,
     columns: Vec<Column>,
     pub(crate) feed: Feed,
-    task: Arc<Task>,
+    split: Arc<Split>,
 }
 
 /// The predictions for a batch of rows.
@@ -111,9 +111,9 @@ impl Predictor {
         let version = features.checkpoint.clone();
         let created_ms = features.created_ms;
         let encoder = Encoder::new(schema.for_prediction());
-        let task = Task::whole(SOURCE).into();
+        let split = Split::whole(SOURCE).into();
         let shared =
-            Shared { columns: columns(&schema), features, graph, encoder, feed, task }.into();
+            Shared { columns: columns(&schema), features, graph, encoder, feed, split }.into();
         Ok(Self {
             shared,
             version,
@@ -211,7 +211,7 @@ impl Predictor {
 
     fn encode_from(&self, batch: RecordBatch, first_row: u64) -> Result<Encoded> {
         let encoded =
-            self.shared.encoder.encode(&self.shared.task, &Chunk::new(batch, first_row))?;
+            self.shared.encoder.encode(&self.shared.split, &Chunk::new(batch, first_row))?;
         self.check(&encoded)?;
         Ok(encoded)
     }
@@ -220,8 +220,8 @@ impl Predictor {
         let Some((feature, row)) = self.shared.feed.overflow(batch) else { return Ok(()) };
         let origin = &batch.origins[row];
         Err(Error::Data(downpour_data::Error::Value {
-            file: origin.task.file.clone(),
-            row: origin.task.row_in_file(origin.row),
+            file: origin.split.file.clone(),
+            row: origin.split.row_in_file(origin.row),
             column: self.schema().features()[feature].name.clone(),
             reason:
                 "the model takes one value here, but the row has a list; send one row per value"

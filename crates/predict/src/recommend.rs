@@ -267,11 +267,11 @@ impl IdHasher {
 
     /// Returns `None` for a missing ID.
     fn hash(&self, rows: &Rows) -> Result<Vec<Option<u64>>> {
-        let encoded = self.0.encode(&rows.task, &rows.chunk)?;
+        let encoded = self.0.encode(&rows.split, &rows.chunk)?;
         let hash = |row| match encoded.features[0].row(row) {
             keys @ ([] | [_]) => Ok(keys.first().copied()),
             _ => Err(Error::Data(downpour_data::Error::Column {
-                file: rows.task.file.clone(),
+                file: rows.split.file.clone(),
                 column: self.0.schema().features()[0].name.clone(),
                 reason: format!(
                     "it has lists; name a column of single IDs with {}",

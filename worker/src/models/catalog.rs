@@ -24,10 +24,10 @@ impl Catalog {
             ));
         }
         let dataset = source.open(schema)?;
-        let tasks = dataset.tasks()?;
+        let splits = dataset.splits()?;
         let options = BatchOptions { batch_size: 8192, shuffle_rows: 0, seed: 0 };
         let mut catalog = Self::default();
-        for batch in Batches::new(dataset, Encoder::new(schema.clone()), tasks, options) {
+        for batch in Batches::new(dataset, Encoder::new(schema.clone()), splits, options) {
             let batch = batch?;
             for row in 0..batch.rows() {
                 let users = batch.features[0].row(row);

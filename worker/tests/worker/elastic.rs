@@ -15,7 +15,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
-use downpour_data::{BatchReader, Dataset, Part, Task};
+use downpour_data::{BatchReader, Dataset, Part, Split};
 use downpour_local::testing::{wait_for, wait_until};
 use tch::Kind;
 
@@ -445,17 +445,17 @@ fn fully_trained_task_is_done_even_if_loop_is_dropped() {
     job.finish().unwrap();
 }
 
-/// A dataset whose tasks panic when the reader opens them.
-struct PanickingDataset(Vec<Task>);
+/// A dataset whose splits panic when the reader opens them.
+struct PanickingDataset(Vec<Split>);
 
 impl Dataset for PanickingDataset {
-    fn tasks(&self) -> downpour_data::Result<Vec<Task>> {
+    fn splits(&self) -> downpour_data::Result<Vec<Split>> {
         Ok(self.0.clone())
     }
 
-    fn open(&self, task: &Task) -> downpour_data::Result<BatchReader> {
+    fn open(&self, split: &Split) -> downpour_data::Result<BatchReader> {
         // The caller's thread reads a sample before the reader starts.
-        assert_ne!(std::thread::current().name(), Some("downpour-reader"), "{task:?} is broken");
+        assert_ne!(std::thread::current().name(), Some("downpour-reader"), "{split:?} is broken");
         Ok(Box::new(std::iter::empty()))
     }
 }
@@ -465,12 +465,12 @@ fn dataset_panic_is_not_mistaken_for_end_of_data() {
     let cluster = TestCluster::start();
     let (job, table) = join(&cluster.cluster, JOB);
     let start = |names: [&str; 2]| {
-        let task = |file: &str| Task { file: file.into(), part: Part::Whole, rows: None };
-        let dataset: Arc<dyn Dataset> = Arc::new(PanickingDataset(names.map(task).into()));
+        let split = |file: &str| Split { file: file.into(), part: Part::Whole, rows: None };
+        let dataset: Arc<dyn Dataset> = Arc::new(PanickingDataset(names.map(split).into()));
         let features = Features::new().one("row", &table).raw().label("y");
         job.train(dataset, features).dynamic_sharding().start()
     };
-    let error = start(["a", "a"]).err().expect("duplicate tasks must be rejected").to_string();
+    let error = start(["a", "a"]).err().expect("duplicate splits must be rejected").to_string();
     assert!(error.contains("twice"), "{error}");
     let mut steps = start(["a", "b"]).unwrap();
     let error = steps.next().unwrap_err().to_string();

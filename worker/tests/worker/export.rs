@@ -139,11 +139,11 @@ fn numbers(text: &str) -> Vec<f32> {
 fn assert_predicts(export: &str, data: &str, outputs: &[f32], logits: &[bool]) {
     let model = Predictor::load(export).unwrap();
     let files = Arc::new(downpour_data::open(&[data], model.schema()).unwrap());
-    let tasks = files.tasks().unwrap();
+    let splits = files.splits().unwrap();
     let encoder = Encoder::new(model.schema().clone());
     let options = BatchOptions { batch_size: 128, shuffle_rows: 0, seed: 0 };
     let mut predictions = Vec::new();
-    for batch in Batches::new(files, encoder, tasks, options) {
+    for batch in Batches::new(files, encoder, splits, options) {
         let scored = model.run(&[&batch.unwrap()]).unwrap();
         let shown =
             || model.outputs().iter().zip(&scored.values).filter(|(output, _)| !output.optional);

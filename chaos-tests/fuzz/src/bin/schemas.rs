@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arrow_array::builder::{ListBuilder, StringBuilder};
 use arrow_array::{ArrayRef, BinaryArray, Float64Array, Int64Array};
-use downpour_data::{Chunk, Encoder, RecordBatch, Schema, Task};
+use downpour_data::{Chunk, Encoder, RecordBatch, Schema, Split};
 use downpour_fuzz::{mutate, rows, write_seeds};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 
@@ -51,10 +51,10 @@ fn run(data: &[u8]) {
     let mut next = || Vec::from_iter(values.by_ref().take(ROWS));
     let columns = schema.columns().into_iter().map(|name| (name, column(name, next())));
     let Ok(batch) = RecordBatch::try_from_iter(columns) else { return };
-    let task = Arc::new(Task::whole("memory"));
+    let split = Arc::new(Split::whole("memory"));
     let chunk = Chunk::new(batch, 1);
-    _ = Encoder::new(schema.for_prediction()).encode(&task, &chunk);
-    if let Ok(encoded) = Encoder::new(schema.clone()).encode(&task, &chunk) {
+    _ = Encoder::new(schema.for_prediction()).encode(&split, &chunk);
+    if let Ok(encoded) = Encoder::new(schema.clone()).encode(&split, &chunk) {
         rows::check(&schema, &encoded);
     }
 }

@@ -67,11 +67,11 @@ fn run(data: &[u8]) {
 
 fn compare(path: &str, content: &[u8], schema: &Schema) {
     let Ok(files) = open(&[path], schema) else { return };
-    let task_bytes = (content.len() as u64 / 4).max(8);
+    let split_bytes = (content.len() as u64 / 4).max(8);
     let whole = read(files.clone(), schema);
-    let split = read(files.task_size(1, task_bytes), schema);
-    // Only the first task looks for the header, so it must not be filled by blank lines. Real
-    // tasks have tens of kilobytes.
+    let split = read(files.split_size(1, split_bytes), schema);
+    // Only the first split looks for the header, so it must not be filled by blank lines. Real
+    // splits have tens of kilobytes.
     let text = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
     if let (Ok(whole), false) = (whole, matches!(text, [b'\n' | b'\r', ..])) {
         let split = split.expect("a file that is valid as a whole can be split");
@@ -80,11 +80,11 @@ fn compare(path: &str, content: &[u8], schema: &Schema) {
     }
 }
 
-/// Reads all tasks into one batch.
+/// Reads all splits into one batch.
 fn read(files: Files, schema: &Schema) -> Result<Encoded> {
-    let tasks = files.tasks()?;
+    let splits = files.splits()?;
     let encoder = Encoder::new(schema.clone());
     let options = BatchOptions { batch_size: 1 << 20, shuffle_rows: 0, seed: 1 };
-    let batch = Batches::new(Arc::new(files), encoder, tasks, options).next();
+    let batch = Batches::new(Arc::new(files), encoder, splits, options).next();
     batch.unwrap_or_else(|| Ok(Encoded::empty(schema))).inspect(|rows| rows::check(schema, rows))
 }

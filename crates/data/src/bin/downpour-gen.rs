@@ -59,7 +59,7 @@ enum Command {
         /// Schema file
         #[arg(long)]
         schema: PathBuf,
-        /// Shuffle the tasks and the rows, as training does by default
+        /// Shuffle the splits and the rows, as training does by default
         #[arg(long)]
         shuffle: bool,
     },
@@ -174,14 +174,14 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
 fn read(paths: &[String], schema: Schema, shuffle: bool) -> anyhow::Result<serde_json::Value> {
     let started = Instant::now();
     let files = Arc::new(downpour_data::open(paths, &schema)?);
-    let tasks = files.tasks()?;
-    let count = u32::try_from(tasks.len())?;
+    let splits = files.splits()?;
+    let count = u32::try_from(splits.len())?;
     let order = TaskOrder::new(count, shuffle.then_some(0), 0);
-    let tasks = (0..count).map(move |at| tasks[order.task(at) as usize].clone());
+    let splits = (0..count).map(move |at| splits[order.task(at) as usize].clone());
     let shuffle_rows = if shuffle { 1 << 16 } else { 0 };
     let options = BatchOptions { batch_size: 1024, shuffle_rows, seed: 0 };
     let mut rows = 0;
-    for batch in Batches::new(files, Encoder::new(schema), tasks, options) {
+    for batch in Batches::new(files, Encoder::new(schema), splits, options) {
         rows += std::hint::black_box(batch?).rows();
     }
     Ok(serde_json::json!({ "rows": rows, "seconds": started.elapsed().as_secs_f64() }))

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use arrow_array::{ArrayRef, Float32Array, RecordBatch};
 use arrow_schema::{DataType, Field};
 
-use crate::{BatchReader, Chunk, Dataset, Error, Result, Schema, Task};
+use crate::{BatchReader, Chunk, Dataset, Error, Result, Schema, Split};
 
-/// Names a set of files in a message. `files` has one task of each.
-pub(super) fn name(files: &[Task]) -> String {
+/// Names a set of files in a message. `files` has one split of each.
+pub(super) fn name(files: &[Split]) -> String {
     match files {
         [] => "data".into(),
         [only] => only.file.clone(),
@@ -22,17 +22,17 @@ pub(super) fn name(files: &[Task]) -> String {
 pub(super) fn incomplete_files<'a>(
     dataset: &dyn Dataset,
     schema: &'a Schema,
-    files: &'a [Task],
-) -> Result<Vec<(&'a Task, Vec<&'a str>)>> {
+    files: &'a [Split],
+) -> Result<Vec<(&'a Split, Vec<&'a str>)>> {
     let wanted = schema.columns();
     let mut incomplete = Vec::new();
-    for task in files {
-        let present = dataset.present(&task.file)?;
+    for split in files {
+        let present = dataset.present(&split.file)?;
         let present: HashSet<&str> = present.iter().map(String::as_str).collect();
         let absent = Vec::from_iter(wanted.iter().copied().filter(|name| !present.contains(name)));
         // A custom dataset may not know its columns.
         if !present.is_empty() && !absent.is_empty() {
-            incomplete.push((task, absent));
+            incomplete.push((split, absent));
         }
     }
     Ok(incomplete)
@@ -44,9 +44,9 @@ pub(super) fn with_unit_weights(
     weighted: Arc<dyn Dataset>,
     unweighted: Arc<dyn Dataset>,
     column: &str,
-    lacking: &[Task],
+    lacking: &[Split],
 ) -> Arc<dyn Dataset> {
-    let lacking = lacking.iter().map(|task| task.file.clone()).collect();
+    let lacking = lacking.iter().map(|split| split.file.clone()).collect();
     let field = Arc::new(Field::new(column, DataType::Float32, false));
     Arc::new(UnitWeights { weighted, unweighted, field, lacking })
 }
@@ -59,17 +59,17 @@ struct UnitWeights {
 }
 
 impl Dataset for UnitWeights {
-    fn tasks(&self) -> Result<Vec<Task>> {
-        self.weighted.tasks()
+    fn splits(&self) -> Result<Vec<Split>> {
+        self.weighted.splits()
     }
 
-    fn open(&self, task: &Task) -> Result<BatchReader> {
-        if !self.lacking.contains(&task.file) {
-            return self.weighted.open(task);
+    fn open(&self, split: &Split) -> Result<BatchReader> {
+        if !self.lacking.contains(&split.file) {
+            return self.weighted.open(split);
         }
         let field = self.field.clone();
-        let file = task.file.clone();
-        Ok(Box::new(self.unweighted.open(task)?.map(move |chunk| {
+        let file = split.file.clone();
+        Ok(Box::new(self.unweighted.open(split)?.map(move |chunk| {
             let chunk = chunk?;
             let ones: ArrayRef = Arc::new(Float32Array::from_value(1.0, chunk.batch.num_rows()));
             let fields = chunk.batch.schema_ref().fields().iter().cloned().chain([field.clone()]);
@@ -83,10 +83,10 @@ impl Dataset for UnitWeights {
         self.weighted.fingerprint()
     }
 
-    fn prefetch(&self, task: &Task) {
-        let lacks = self.lacking.contains(&task.file);
+    fn prefetch(&self, split: &Split) {
+        let lacks = self.lacking.contains(&split.file);
         let dataset = if lacks { &self.unweighted } else { &self.weighted };
-        dataset.prefetch(task);
+        dataset.prefetch(split);
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::{Encoded, Pooling, Schema, Source, Task, Transform};
+use crate::{Encoded, Pooling, Schema, Source, Split, Transform};
 
 /// Values of at least this magnitude can explain a high loss.
 const LARGE: f32 = 100.0;
@@ -66,15 +66,15 @@ pub(super) struct Tally {
     pub(super) sample_weights: Range,
     /// Number of rows added, including repetitions.
     pub(super) rows_seen: u64,
-    /// Number of rows in the tasks that have been seen completely.
+    /// Number of rows in the splits that have been seen completely.
     pub(super) rows: u64,
-    /// True if [`LabelTally::texts`] covers all tasks that have been seen.
+    /// True if [`LabelTally::texts`] covers all splits that have been seen.
     pub(super) has_all_texts: bool,
     /// The key columns whose text looks like a list, each with an example.
     pub(super) printed_lists: BTreeMap<String, String>,
     /// For each sampled column that has a type, whether it holds lists, maps or vectors.
     pub(super) is_nested: BTreeMap<String, bool>,
-    unseen: HashSet<Task>,
+    unseen: HashSet<Split>,
 }
 
 /// The inputs whose values are too large for a model that does not normalize them.
@@ -89,7 +89,7 @@ pub struct LargeValues {
 }
 
 impl Tally {
-    pub(super) fn new(schema: &Schema, tasks: &[Task]) -> Self {
+    pub(super) fn new(schema: &Schema, splits: &[Split]) -> Self {
         Self {
             labels: vec![LabelTally::default(); schema.labels().len()],
             has_keys: vec![false; schema.features().len()],
@@ -101,7 +101,7 @@ impl Tally {
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
             is_nested: BTreeMap::new(),
-            unseen: tasks.iter().cloned().collect(),
+            unseen: splits.iter().cloned().collect(),
         }
     }
 
@@ -124,21 +124,21 @@ impl Tally {
         batch.weights.iter().for_each(|&weight| self.sample_weights.add(weight));
     }
 
-    /// Records that all `rows` rows of `task` have been added, with the texts of their labels.
-    pub(super) fn finish_sampled(&mut self, task: &Task, rows: u64) {
-        if self.unseen.remove(task) {
+    /// Records that all `rows` rows of `split` have been added, with the texts of their labels.
+    pub(super) fn finish_sampled(&mut self, split: &Split, rows: u64) {
+        if self.unseen.remove(split) {
             self.rows += rows;
         }
     }
 
-    /// Records that all `rows` rows of `task` have been added.
-    pub(super) fn finish(&mut self, task: &Task, rows: u64) {
-        self.has_all_texts &= self.has_seen(task);
-        self.finish_sampled(task, rows);
+    /// Records that all `rows` rows of `split` have been added.
+    pub(super) fn finish(&mut self, split: &Split, rows: u64) {
+        self.has_all_texts &= self.has_seen(split);
+        self.finish_sampled(split, rows);
     }
 
-    pub(super) fn has_seen(&self, task: &Task) -> bool {
-        !self.unseen.contains(task)
+    pub(super) fn has_seen(&self, split: &Split) -> bool {
+        !self.unseen.contains(split)
     }
 
     pub(super) fn is_complete(&self) -> bool {

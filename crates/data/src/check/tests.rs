@@ -5,17 +5,17 @@ use crate::{BatchOptions, BatchReader, Batches};
 
 const FIT: CheckOptions = CheckOptions { labels: LabelUse::SchemaLoss, ..CheckOptions::TRAINING };
 
-/// Counts the tasks that are opened.
+/// Counts the splits that are opened.
 struct Counted(crate::Files, Arc<AtomicUsize>);
 
 impl Dataset for Counted {
-    fn tasks(&self) -> Result<Vec<Task>> {
-        self.0.tasks()
+    fn splits(&self) -> Result<Vec<Split>> {
+        self.0.splits()
     }
 
-    fn open(&self, task: &Task) -> Result<BatchReader> {
+    fn open(&self, split: &Split) -> Result<BatchReader> {
         self.1.fetch_add(1, Ordering::Relaxed);
-        self.0.open(task)
+        self.0.open(split)
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {
@@ -40,7 +40,7 @@ impl Data {
     /// Has more files than the sample reaches. File 101, which it does not reach, has `rare`.
     fn with_rare_row(common: &str, rare: &str) -> Self {
         let row = |at| if at == 101 { rare } else { common };
-        Self::new("csv", (0..2 * SEARCH_TASKS).map(|at| format!("y,a\n{}\n", row(at))))
+        Self::new("csv", (0..2 * SEARCH_SPLITS).map(|at| format!("y,a\n{}\n", row(at))))
     }
 
     fn check(&self, schema: &str, options: CheckOptions) -> Result<DataCheck> {
@@ -61,10 +61,10 @@ impl Data {
     }
 }
 
-fn batches(check: &DataCheck, tasks: Vec<Task>) -> impl Iterator<Item = Encoded> {
+fn batches(check: &DataCheck, splits: Vec<Split>) -> impl Iterator<Item = Encoded> {
     let options = BatchOptions { batch_size: 3, shuffle_rows: 4, seed: 0 };
     let encoder = Encoder::new(check.schema().clone());
-    Batches::new(check.dataset().clone(), encoder, tasks, options).map(Result::unwrap)
+    Batches::new(check.dataset().clone(), encoder, splits, options).map(Result::unwrap)
 }
 
 #[track_caller]
@@ -85,7 +85,7 @@ const PLAIN: &str = "key = [{column = 'a'}]\nlabel = [{column = 'y'}]";
 fn valid_data_costs_a_bounded_sample() {
     let data = Data::new("csv", vec!["y,a\n0,x\n1,z\n"; 100]);
     assert_eq!(data.warnings(PLAIN, FIT), "");
-    assert_eq!(data.opened.load(Ordering::Relaxed), SAMPLE_TASKS);
+    assert_eq!(data.opened.load(Ordering::Relaxed), SAMPLE_SPLITS);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn rare_row_outside_the_sample_raises_no_alarm() {
     let data = Data::with_rare_row("0,", "1,x");
     let check = data.check(PLAIN, FIT).unwrap();
     assert_contains(&check.open_questions().unwrap(), &["\"y\" is always 0", "\"a\" is empty"]);
-    let share = check.dataset().tasks().unwrap()[200..].to_vec();
+    let share = check.dataset().splits().unwrap()[200..].to_vec();
     assert!(!batches(&check, share).any(|batch| check.observe(&batch)));
     assert_eq!(check.warnings().unwrap(), [""; 0]);
     check.read_rest(|_| Result::Ok(())).unwrap();
@@ -175,9 +175,9 @@ fn rare_row_outside_the_sample_raises_no_alarm() {
 #[test]
 fn what_the_sample_leaves_open_is_decided_later() {
     let data = Data::with_rare_row("0,x", "0,z");
-    let expected = format!("none of the {} rows", 2 * SEARCH_TASKS);
+    let expected = format!("none of the {} rows", 2 * SEARCH_SPLITS);
     let alone = data.check(PLAIN, FIT).unwrap();
-    let epoch = || batches(&alone, alone.dataset().tasks().unwrap());
+    let epoch = || batches(&alone, alone.dataset().splits().unwrap());
     assert_eq!(epoch().chain(epoch()).filter(|batch| alone.observe(batch)).count(), 1);
     assert_contains(&alone.warnings().unwrap_err().to_string(), &[&expected]);
 
@@ -194,7 +194,7 @@ fn only_evaluation_data_may_lack_the_weights() {
     let check = data.check(&schema, CheckOptions::EVALUATION).unwrap();
     assert_contains(&check.warnings().unwrap().concat(), &["0001.csv: no weight column \"w\""]);
     let mut rows = 0;
-    for batch in batches(&check, check.dataset().tasks().unwrap()) {
+    for batch in batches(&check, check.dataset().splits().unwrap()) {
         let expected = Vec::from_iter(batch.labels.iter().map(|y| 5.0 - 4.0 * y));
         assert_eq!(batch.weights, expected);
         rows += batch.rows();

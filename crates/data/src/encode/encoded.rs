@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use crate::{Schema, Task};
+use crate::{Schema, Split};
 
 /// A batch of model inputs. Features, numbers and labels follow the order of the [`Schema`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,16 +19,16 @@ pub struct Encoded {
     pub users: Vec<u64>,
     /// The source location of each row.
     pub origins: Vec<Origin>,
-    /// Tasks whose rows are all in this or earlier batches. [`crate::Batches`] reports each task
-    /// once. A task is done once the push for this batch is acknowledged.
+    /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
+    /// once.
     pub finished: Vec<Finished>,
 }
 
-/// A task whose rows have all been yielded.
+/// A split whose rows have all been yielded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finished {
-    pub task: Arc<Task>,
-    /// Number of rows in the task.
+    pub split: Arc<Split>,
+    /// Number of rows in the split.
     pub rows: u64,
 }
 
@@ -46,7 +46,7 @@ pub struct Keys {
 /// The source location of one row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Origin {
-    pub task: Arc<Task>,
+    pub split: Arc<Split>,
     /// The row number, counted like [`crate::Chunk::rows`].
     pub row: u64,
 }
@@ -109,24 +109,24 @@ impl Encoded {
     #[must_use]
     pub fn describe_rows(&self) -> String {
         const SPANS_MAX: usize = 20;
-        let mut spans: Vec<(&Arc<Task>, u64, u64)> = Vec::new();
+        let mut spans: Vec<(&Arc<Split>, u64, u64)> = Vec::new();
         for origin in &self.origins {
             match spans.last_mut() {
-                Some((task, _, last)) if *task == &origin.task && *last + 1 == origin.row => {
+                Some((split, _, last)) if *split == &origin.split && *last + 1 == origin.row => {
                     *last = origin.row;
                 }
-                _ => spans.push((&origin.task, origin.row, origin.row)),
+                _ => spans.push((&origin.split, origin.row, origin.row)),
             }
         }
         let mut words: Vec<String> = spans
             .iter()
             .take(SPANS_MAX)
-            .map(|(task, first, last)| {
-                let start = task.row_in_file(*first);
+            .map(|(split, first, last)| {
+                let start = split.row_in_file(*first);
                 if first == last {
-                    format!("{} row {start}", task.file)
+                    format!("{} row {start}", split.file)
                 } else {
-                    format!("{} rows {start} to {}", task.file, start + (last - first))
+                    format!("{} rows {start} to {}", split.file, start + (last - first))
                 }
             })
             .collect();

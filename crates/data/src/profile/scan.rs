@@ -1,4 +1,4 @@
-//! Reads a dataset on several threads and merges the statistics of its tasks.
+//! Reads a dataset on several threads and merges the statistics of its splits.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,15 +6,15 @@ use std::sync::{Arc, mpsc};
 
 use downpour_core::hash::mix64;
 
-use crate::{Chunk, Dataset, Result, Task};
+use crate::{Chunk, Dataset, Result, Split};
 
-/// Minimum rows that a sample takes from a task, because opening a task has a cost.
-const SAMPLE_TASK_ROWS_MIN: u64 = 256;
+/// Minimum rows that a sample takes from a split, because opening a split has a cost.
+const SAMPLE_SPLIT_ROWS_MIN: u64 = 256;
 
 /// Statistics that can be collected for parts of the data and then combined.
 pub trait Statistics: Clone + Send + Sync {
-    /// Adds rows that were read from `task`.
-    fn add(&mut self, task: &Arc<Task>, chunk: &Chunk) -> Result<()>;
+    /// Adds rows that were read from `split`.
+    fn add(&mut self, split: &Arc<Split>, chunk: &Chunk) -> Result<()>;
 
     /// Adds the statistics of other rows.
     fn merge(&mut self, other: &Self);
@@ -24,7 +24,7 @@ pub trait Statistics: Clone + Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub struct Scan {
     pub threads: NonZeroUsize,
-    /// Reads only about this many rows, from the starts of pseudo-randomly chosen tasks.
+    /// Reads only about this many rows, from the starts of pseudo-randomly chosen splits.
     pub sample_rows: Option<u64>,
 }
 
@@ -41,32 +41,32 @@ pub struct Scanned<S> {
 impl Scan {
     /// Adds the rows of `data` to `empty`, and calls `progress` with the row count of each chunk.
     ///
-    /// Tasks are merged in a fixed order, so the result does not depend on the number of threads.
-    /// Each thread holds the statistics of at most two tasks.
+    /// Splits are merged in a fixed order, so the result does not depend on the number of threads.
+    /// Each thread holds the statistics of at most two splits.
     ///
     /// # Errors
-    /// Returns the error of the first task that fails.
+    /// Returns the error of the first split that fails.
     pub fn run<S: Statistics>(
         self,
         data: &dyn Dataset,
         empty: &S,
         progress: impl Fn(u64) + Sync,
     ) -> Result<Scanned<S>> {
-        let mut tasks: Vec<(u64, Task)> = (0..).zip(data.tasks()?).collect();
+        let mut splits: Vec<(u64, Split)> = (0..).zip(data.splits()?).collect();
         let wanted = self.sample_rows.unwrap_or(u64::MAX);
-        let task_rows_max = self.sample_rows.map_or(u64::MAX, |rows| {
-            tasks.sort_by_key(|(index, _)| mix64(!index));
-            rows.div_ceil(tasks.len().max(1) as u64).max(rows.min(SAMPLE_TASK_ROWS_MIN))
+        let split_rows_max = self.sample_rows.map_or(u64::MAX, |rows| {
+            splits.sort_by_key(|(index, _)| mix64(!index));
+            rows.div_ceil(splits.len().max(1) as u64).max(rows.min(SAMPLE_SPLIT_ROWS_MIN))
         });
         let start = || Scanned { statistics: empty.clone(), rows: 0, complete: true };
         let stopped = AtomicBool::new(false);
-        let read = |task: &Task| -> Result<Scanned<S>> {
-            let task = Arc::new(task.clone());
+        let read = |split: &Split| -> Result<Scanned<S>> {
+            let split = Arc::new(split.clone());
             let mut part = start();
-            for chunk in data.open(&task)? {
+            for chunk in data.open(&split)? {
                 let chunk = chunk?;
-                let rows = (chunk.rows.len() as u64).min(task_rows_max - part.rows);
-                part.statistics.add(&task, &chunk.slice(0, rows as usize))?;
+                let rows = (chunk.rows.len() as u64).min(split_rows_max - part.rows);
+                part.statistics.add(&split, &chunk.slice(0, rows as usize))?;
                 part.rows += rows;
                 progress(rows);
                 if rows < chunk.rows.len() as u64 || stopped.load(Ordering::Relaxed) {
@@ -75,13 +75,13 @@ impl Scan {
             }
             Ok(part)
         };
-        let threads = self.threads.get().min(tasks.len());
+        let threads = self.threads.get().min(splits.len());
         std::thread::scope(|scope| {
             let spawn = |first| {
                 let (sender, receiver) = mpsc::sync_channel(1);
-                let mut own = tasks.iter().skip(first).step_by(threads);
+                let mut own = splits.iter().skip(first).step_by(threads);
                 let read = &read;
-                scope.spawn(move || own.all(|(_, task)| sender.send(read(task)).is_ok()));
+                scope.spawn(move || own.all(|(_, split)| sender.send(read(split)).is_ok()));
                 receiver
             };
             let receivers: Vec<_> = (0..threads).map(spawn).collect();
@@ -94,7 +94,7 @@ impl Scan {
                     all.statistics.merge(&part.statistics);
                     all.rows += part.rows;
                     all.complete &= part.complete;
-                    if all.rows >= wanted && index + 1 < tasks.len() {
+                    if all.rows >= wanted && index + 1 < splits.len() {
                         return Ok(Scanned { complete: false, ..all });
                     }
                 }

@@ -80,8 +80,8 @@ pub struct FileSpec {
     /// writes it. Default: the one with which the row is valid.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub escape: Option<char>,
-    /// Whether to search each text file completely for line breaks inside quotes before it is split
-    /// into tasks. Default: false, which searches only the start of a large file.
+    /// Whether to search each text file completely for line breaks inside quotes before it is cut
+    /// into splits. Default: false, which searches only the start of a large file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub multiline: bool,
     /// Whether fields of a text file may be enclosed in `"`. Default: true, except in the rows of a

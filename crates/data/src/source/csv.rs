@@ -10,8 +10,8 @@ use arrow_schema::{DataType, Field};
 use crate::source::dialect::{Dialect, MULTILINE, Records};
 use crate::source::files::column_index;
 use crate::source::lines::Lines;
-use crate::source::task::{self, batch};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Task};
+use crate::source::split::{self, batch};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Split};
 
 /// The columns and the syntax of one file.
 #[derive(Debug)]
@@ -104,21 +104,21 @@ pub(crate) fn hint(header: &[String], spec: &FileSpec) -> Option<&'static str> {
 
 /// Reads the columns `wanted` of a file that has the columns `names`.
 pub(crate) fn open(
-    task: &Task,
+    split: &Split,
     mut records: Records,
     names: &[String],
     wanted: &[&str],
 ) -> Result<BatchReader> {
     let mut targets = vec![None; names.len()];
     for (target, name) in wanted.iter().enumerate() {
-        targets[column_index(name, names, &task.file)?] = Some(target);
+        targets[column_index(name, names, &split.file)?] = Some(target);
     }
     let fields =
         Vec::from_iter(wanted.iter().map(|&name| Field::new(name, DataType::Binary, false)));
     let schema = Arc::new(arrow_schema::Schema::new(fields));
-    let task = task.clone();
+    let split = split.clone();
     let mut sizes = vec![0; wanted.len()];
-    Ok(task::reader(move || {
+    Ok(split::reader(move || {
         let mut columns =
             Vec::from_iter(sizes.iter().map(|&bytes| Builder::new(bytes + bytes / 8)));
         let mut rows = Vec::with_capacity(CHUNK_ROWS_MAX);
@@ -129,12 +129,12 @@ pub(crate) fn open(
                     columns[target].push(field);
                 }
             });
-            let Some(row) = row.map_err(|error| locate(error, &task))? else { break };
+            let Some(row) = row.map_err(|error| locate(error, &split))? else { break };
             rows.push(row);
         }
         sizes = columns.iter().map(|column| column.bytes.len()).collect();
         let arrays = columns.into_iter().map(Builder::finish);
-        let batch = batch(&task.file, schema.clone(), arrays.collect(), rows.len())?;
+        let batch = batch(&split.file, schema.clone(), arrays.collect(), rows.len())?;
         Ok((!rows.is_empty()).then(|| Chunk { batch, rows: rows.into() }))
     }))
 }
@@ -164,10 +164,10 @@ impl Builder {
     }
 }
 
-/// Converts the row of an error from the task's numbering to the file's.
-fn locate(error: Error, task: &Task) -> Error {
+/// Converts the row of an error from the split's numbering to the file's.
+fn locate(error: Error, split: &Split) -> Error {
     let Error::Row { file, row, mut reason } = error else { return error };
-    let row_in_file = task.row_in_file(row);
+    let row_in_file = split.row_in_file(row);
     if row == 1 && row_in_file > 1 && !reason.contains(MULTILINE) {
         reason += &format!(". If fields contain line breaks, {MULTILINE}");
     }

@@ -256,7 +256,7 @@ impl Records {
                     .into(),
             ));
         }
-        // The next task would take a line inside this record for the start of a record.
+        // The next split would take a line inside this record for the start of a record.
         let last_line =
             self.lines.position + (length - lines().next_back().map_or(0, <[u8]>::len)) as u64;
         if last_line >= self.lines.end {

@@ -18,19 +18,19 @@ use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer, Parked};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Expected, Survey};
-use crate::source::{csv, libfm, task};
+use crate::source::{csv, libfm, split};
 use crate::{
-    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Task,
+    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Split,
 };
 
-/// Minimum number of tasks, unless they would become too small. A task is the unit that workers
-/// share, and the unit that is retrained when a worker fails.
-const TARGET_TASKS: u64 = 128;
-/// Minimum and maximum rows of a Parquet task. Opening a task in the middle of a row group has to
+/// Minimum number of splits, unless they would become too small. A shuffle mixes sorted data by
+/// combining distant splits.
+const TARGET_SPLITS: u64 = 128;
+/// Minimum and maximum rows of a Parquet split. Opening a split in the middle of a row group has to
 /// skip all earlier rows of the group.
-const TASK_ROWS: (u64, u64) = (1024, 1 << 16);
-/// Minimum and maximum bytes of a text task. Text files can be opened at any offset.
-const TASK_BYTES: (u64, u64) = (64 << 10, 16 << 20);
+const SPLIT_ROWS: (u64, u64) = (1024, 1 << 16);
+/// Minimum and maximum bytes of a text split. Text files can be opened at any offset.
+const SPLIT_BYTES: (u64, u64) = (64 << 10, 16 << 20);
 /// Minimum per file, and total, of the text that is parsed to count rows and to find line breaks
 /// inside quotes, in bytes.
 const SAMPLE_BYTES: (u64, u64) = (128 << 10, 16 << 20);
@@ -45,9 +45,9 @@ pub struct Files {
     wanted: Option<Arc<[String]>>,
     /// The wanted columns that may be whole structs.
     structs: Arc<[String]>,
-    /// Maximum task size as (Parquet rows, text bytes).
-    task_max: (u64, u64),
-    tasks: Arc<OnceLock<Vec<Task>>>,
+    /// Maximum split size as (Parquet rows, text bytes).
+    split_max: (u64, u64),
+    splits: Arc<OnceLock<Vec<Split>>>,
 }
 
 struct Listing {
@@ -286,10 +286,10 @@ impl Files {
                 _ => bytes += file.found.object.size,
             }
         }
-        let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_TASKS).clamp(min, max);
-        let task_max = (share(rows, TASK_ROWS), share(bytes, TASK_BYTES));
-        let (structs, tasks) = Default::default();
-        Self { listing: Arc::new(listing), wanted, structs, task_max, tasks }
+        let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_SPLITS).clamp(min, max);
+        let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
+        let (structs, splits) = Default::default();
+        Self { listing: Arc::new(listing), wanted, structs, split_max, splits }
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table
@@ -325,26 +325,26 @@ impl Files {
         files.filter(|file| matches!(file.content, Content::Parquet { .. })).map(DataFile::path)
     }
 
-    /// Limits each task to `rows_max` rows (Parquet) or `bytes_max` bytes (uncompressed text).
+    /// Limits each split to `rows_max` rows (Parquet) or `bytes_max` bytes (uncompressed text).
     ///
-    /// By default the data is split into at least 128 tasks, with the size limit clamped to between
-    /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB. A compressed text file is always one task.
+    /// By default the data is divided into at least 128 splits, with the size limit clamped to between
+    /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB. A compressed text file is always one split.
     #[must_use]
-    pub fn task_size(self, rows_max: u64, bytes_max: u64) -> Self {
-        Self { task_max: (rows_max.max(1), bytes_max.max(1)), tasks: Arc::default(), ..self }
+    pub fn split_size(self, rows_max: u64, bytes_max: u64) -> Self {
+        Self { split_max: (rows_max.max(1), bytes_max.max(1)), splits: Arc::default(), ..self }
     }
 
-    /// Splits a file into tasks. A line of text belongs to the byte range in which it starts.
-    fn tasks_of(&self, file: &DataFile) -> Result<Vec<Task>> {
+    /// Divides a file into splits. A line of text belongs to the byte range in which it starts.
+    fn splits_of(&self, file: &DataFile) -> Result<Vec<Split>> {
         let mut ends = Vec::from_iter(
-            task::split(file.found.object.size, self.task_max.1).map(|range| range.end),
+            split::divide(file.found.object.size, self.split_max.1).map(|range| range.end),
         );
         match &file.content {
             Content::Parquet { groups } => {
-                return Ok(parquet::tasks(&file.found, groups, self.task_max.0));
+                return Ok(parquet::splits(&file.found, groups, self.split_max.0));
             }
             _ if file.columns.is_empty() && file.exact => return Ok(Vec::new()),
-            _ if file.compression.is_some() => return Ok(vec![Task::whole(file.path())]),
+            _ if file.compression.is_some() => return Ok(vec![Split::whole(file.path())]),
             Content::Delimited { layout, multiline: true } if ends.len() > 1 => {
                 let handle = self.listing.storage.open(&file.found.object)?;
                 let all = 0..u64::MAX;
@@ -353,9 +353,11 @@ impl Files {
             }
             _ => {}
         }
-        let task =
-            |(&start, &end)| Task { part: Part::Bytes { start, end }, ..Task::whole(file.path()) };
-        Ok([0].iter().chain(&ends).zip(&ends).map(task).collect())
+        let split = |(&start, &end)| Split {
+            part: Part::Bytes { start, end },
+            ..Split::whole(file.path())
+        };
+        Ok([0].iter().chain(&ends).zip(&ends).map(split).collect())
     }
 
     /// Returns the columns to read from a file, and those to fill with its partition values.
@@ -400,7 +402,7 @@ impl Files {
 
     fn scan(
         &self,
-        task: &Task,
+        split: &Split,
         index: usize,
         handle: &Handle,
         stored: &[&str],
@@ -409,29 +411,29 @@ impl Files {
         let cached = footers.lock().get(&index).cloned();
         let footer = match cached {
             Some(footer) => footer,
-            None => Arc::new(Footer::read(&task.file, handle)?),
+            None => Arc::new(Footer::read(&split.file, handle)?),
         };
         footers.lock().put(index, footer.clone());
-        parquet::Scan::new(task, &files[index].found, footer, stored)
+        parquet::Scan::new(split, &files[index].found, footer, stored)
     }
 
-    fn start_prefetch(&self, task: &Task) -> Result<()> {
-        let index = self.listing.index(&task.file)?;
+    fn start_prefetch(&self, split: &Split) -> Result<()> {
+        let index = self.listing.index(&split.file)?;
         let file = &self.listing.files[index];
         let handle = self.listing.storage.open(&file.found.object)?;
         let Handle::Remote(remote) = &handle else { return Ok(()) };
         if !matches!(file.content, Content::Parquet { .. }) {
-            let Range { start, end } = byte_range(task, file)?;
+            let Range { start, end } = byte_range(split, file)?;
             handle.prefetch(start.saturating_sub(1)..end.min(start + READ_AHEAD) + OVERHANG);
             return Ok(());
         }
         // The ranges depend on the footer, which may have to be downloaded first.
         let files = self.clone();
-        let task = task.clone();
+        let split = split.clone();
         let runtime = remote.runtime.clone();
         runtime.spawn_blocking(move || {
             let (stored, _) = files.columns(&files.listing.files[index])?;
-            files.scan(&task, index, &handle, &stored).map(|scan| scan.prefetch(&handle))
+            files.scan(&split, index, &handle, &stored).map(|scan| scan.prefetch(&handle))
         });
         Ok(())
     }
@@ -455,20 +457,20 @@ fn names(file: &DataFile) -> Vec<&str> {
 }
 
 impl Dataset for Files {
-    fn tasks(&self) -> Result<Vec<Task>> {
-        if let Some(tasks) = self.tasks.get() {
-            return Ok(tasks.clone());
+    fn splits(&self) -> Result<Vec<Split>> {
+        if let Some(splits) = self.splits.get() {
+            return Ok(splits.clone());
         }
-        let tasks = in_parallel(&self.listing.files, |file| self.tasks_of(file))?.concat();
-        if tasks.is_empty() || (self.summary().exact && self.summary().rows == 0) {
+        let splits = in_parallel(&self.listing.files, |file| self.splits_of(file))?.concat();
+        if splits.is_empty() || (self.summary().exact && self.summary().rows == 0) {
             let reason = format!("no rows in any of {} files", self.listing.files.len());
             return Err(Error::NoData { path: self.listing.files[0].path().into(), reason });
         }
-        Ok(self.tasks.get_or_init(|| tasks).clone())
+        Ok(self.splits.get_or_init(|| splits).clone())
     }
 
-    fn open(&self, task: &Task) -> Result<BatchReader> {
-        let index = self.listing.index(&task.file)?;
+    fn open(&self, split: &Split) -> Result<BatchReader> {
+        let index = self.listing.index(&split.file)?;
         let file = &self.listing.files[index];
         if file.columns.is_empty() && file.exact {
             return Ok(Box::new(std::iter::empty()));
@@ -476,30 +478,30 @@ impl Dataset for Files {
         let (stored, constant) = self.columns(file)?;
         let handle = self.listing.storage.open(&file.found.object)?;
         let reader = match &file.content {
-            Content::Parquet { .. } => self.scan(task, index, &handle, &stored)?.open(
+            Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
                 &file.found,
                 handle,
                 self.listing.parked.clone(),
             )?,
             Content::Delimited { layout, .. } => {
-                let range = byte_range(task, file)?;
+                let range = byte_range(split, file)?;
                 let records = layout.records(file.lines(&handle, range.clone())?, &range)?;
-                csv::open(task, records, &file.columns, &stored)?
+                csv::open(split, records, &file.columns, &stored)?
             }
             Content::Libfm => {
-                libfm::open(task, file.lines(&handle, byte_range(task, file)?)?, &stored)?
+                libfm::open(split, file.lines(&handle, byte_range(split, file)?)?, &stored)?
             }
         };
-        Ok(with_constants(reader, task, &constant))
+        Ok(with_constants(reader, split, &constant))
     }
 
     fn fingerprint(&self) -> Result<u64> {
         Ok(self.listing.files.iter().fold(0, |sum, file| mix64(sum ^ file.hash)))
     }
 
-    fn prefetch(&self, task: &Task) {
-        // Opening the task reports the same error.
-        _ = downpour_store::BucketPath::split(&task.file).map(|_| self.start_prefetch(task));
+    fn prefetch(&self, split: &Split) {
+        // Opening the split reports the same error.
+        _ = downpour_store::BucketPath::split(&split.file).map(|_| self.start_prefetch(split));
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {
@@ -523,7 +525,7 @@ impl Dataset for Files {
 }
 
 /// Appends columns that have the same text, or null, in every row.
-fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> BatchReader {
+fn with_constants(reader: BatchReader, split: &Split, constants: &[Constant]) -> BatchReader {
     if constants.is_empty() {
         return reader;
     }
@@ -531,7 +533,7 @@ fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> B
         let values = StringArray::from(vec![value; CHUNK_ROWS_MAX]);
         (Arc::new(Field::new(name, DataType::Utf8, true)), Arc::new(values) as ArrayRef)
     };
-    let file = task.file.clone();
+    let file = split.file.clone();
     let constants = Vec::from_iter(constants.iter().map(constant));
     Box::new(reader.map(move |chunk| {
         let Chunk { batch, rows } = chunk?;
@@ -540,7 +542,7 @@ fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> B
             schema.fields().iter().chain(constants.iter().map(|constant| &constant.0)).cloned();
         let schema = Arc::new(arrow_schema::Schema::new(Vec::from_iter(fields)));
         arrays.extend(constants.iter().map(|(_, values)| values.slice(0, count)));
-        Ok(Chunk { batch: task::batch(&file, schema, arrays, count)?, rows })
+        Ok(Chunk { batch: split::batch(&file, schema, arrays, count)?, rows })
     }))
 }
 
@@ -561,11 +563,11 @@ pub(crate) fn column_index(column: &str, present: &[impl AsRef<str>], file: &str
     }
 }
 
-/// Returns the byte range of a text task.
-fn byte_range(task: &Task, file: &DataFile) -> Result<Range<u64>> {
-    match task.part {
+/// Returns the byte range of a text split.
+fn byte_range(split: &Split, file: &DataFile) -> Result<Range<u64>> {
+    match split.part {
         Part::Whole => Ok(0..u64::MAX),
         Part::Bytes { start, end } if file.compression.is_none() => Ok(start..end),
-        _ => Err(task::nonexistent(task)),
+        _ => Err(split::nonexistent(split)),
     }
 }

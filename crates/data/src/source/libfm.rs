@@ -14,22 +14,22 @@ use arrow_schema::{DataType, Field, Schema};
 
 use crate::encode::column::show;
 use crate::source::lines::Lines;
-use crate::source::task::{self, batch};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Task};
+use crate::source::split::{self, batch};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Split};
 
-pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
+pub(crate) fn open(split: &Split, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
     if let Some(&name) = wanted.iter().find(|name| !is_column(name)) {
         let present = ["label", "qid", "index", "index.value", "f<field>", "f<field>.value"];
-        let file = task.file.clone();
+        let file = split.file.clone();
         let present = present.map(String::from).to_vec();
         return Err(Error::MissingColumn { file, column: name.into(), present, hint: None });
     }
     let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
     let needs_label = wanted.contains(&"label");
     let mut columns = Columns { lists: lists.collect(), needs_label, ..Columns::default() };
-    let task = task.clone();
+    let split = split.clone();
     let wanted = Vec::from_iter(wanted.iter().map(|&name| name.to_owned()));
-    Ok(task::reader(move || {
+    Ok(split::reader(move || {
         let mut rows = Vec::new();
         let end = lines.position + CHUNK_BYTES_MAX as u64;
         while rows.len() < CHUNK_ROWS_MAX && lines.position < end {
@@ -39,8 +39,8 @@ pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<Bat
                 continue;
             }
             columns.append(line).map_err(|(column, reason)| Error::Value {
-                file: task.file.clone(),
-                row: task.row_in_file(row),
+                file: split.file.clone(),
+                row: split.row_in_file(row),
                 column: column.into(),
                 reason,
             })?;
@@ -52,7 +52,7 @@ pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<Bat
             Some((Field::new(name, array.data_type().clone(), true), array.clone()))
         };
         let (fields, arrays): (Vec<_>, _) = wanted.iter().filter_map(column).unzip();
-        let batch = batch(&task.file, Schema::new(fields).into(), arrays, rows.len())?;
+        let batch = batch(&split.file, Schema::new(fields).into(), arrays, rows.len())?;
         Ok((!rows.is_empty()).then(|| Chunk { batch, rows: rows.into() }))
     }))
 }

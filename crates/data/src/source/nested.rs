@@ -88,7 +88,7 @@ pub fn select_columns<'a>(
         fields.push(field.with_name(name));
         columns.push(column);
     }
-    super::task::batch(source, arrow_schema::Schema::new(fields).into(), columns, batch.num_rows())
+    super::split::batch(source, arrow_schema::Schema::new(fields).into(), columns, batch.num_rows())
 }
 
 fn children(data_type: &DataType) -> Option<&Fields> {

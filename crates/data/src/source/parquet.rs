@@ -27,9 +27,9 @@ use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::Found;
 use crate::source::files::column_index;
 use crate::source::nested::{self, Flat};
+use crate::source::split::{self, batch};
 use crate::source::storage::{Cursor, Handle};
-use crate::source::task::{self, batch};
-use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Error, Part, Result, Task};
+use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Error, Part, Result, Split};
 
 /// The metadata at the end of a file.
 pub(crate) struct Footer {
@@ -46,7 +46,7 @@ impl Footer {
     pub(crate) fn read(file: &str, handle: &Handle) -> Result<Self> {
         let source = Source { handle: handle.clone(), headers: Headers::default() };
         let load = || {
-            // The offset index lets a task jump to its first page.
+            // The offset index lets a split jump to its first page.
             let reader =
                 ParquetMetaDataReader::new().with_offset_index_policy(PageIndexPolicy::Optional);
             let parsed = reader.parse_and_finish(&source);
@@ -195,19 +195,19 @@ fn declared_types(file: &ArrowReaderMetadata) -> Option<Vec<Option<Declared>>> {
     Some(types)
 }
 
-/// Returns one task per row group, splitting groups that have more than `rows_max` rows.
-pub(crate) fn tasks(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Task> {
-    let mut tasks = Vec::new();
+/// Returns one split per row group, splitting groups that have more than `rows_max` rows.
+pub(crate) fn splits(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Split> {
+    let mut splits = Vec::new();
     let mut first = 0;
     for (group, &rows) in (0..).zip(groups) {
-        tasks.extend(task::split(rows, rows_max).filter_map(|Range { start, end }| {
+        splits.extend(split::divide(rows, rows_max).filter_map(|Range { start, end }| {
             let live = end - start - within(&file.deleted, first + start..first + end).len() as u64;
             let part = Part::Rows { group, start, end };
-            (live > 0).then(|| Task { file: file.object.path.clone(), part, rows: Some(live) })
+            (live > 0).then(|| Split { file: file.object.path.clone(), part, rows: Some(live) })
         }));
         first += rows;
     }
-    tasks
+    splits
 }
 
 /// Returns the part of `sorted` that is in `range`.
@@ -217,7 +217,7 @@ fn within(sorted: &[u64], range: Range<u64>) -> &[u64] {
     &sorted[start..end]
 }
 
-/// The columns and rows that a task reads from a file.
+/// The columns and rows that a split reads from a file.
 pub(crate) struct Scan {
     footer: Arc<Footer>,
     /// Each column's name, and its source unless a Delta table added it after writing the file.
@@ -230,7 +230,7 @@ pub(crate) struct Scan {
 
 impl Scan {
     pub(crate) fn new(
-        task: &Task,
+        split: &Split,
         file: &Found,
         footer: Arc<Footer>,
         wanted: &[&str],
@@ -242,14 +242,14 @@ impl Scan {
                 Ok(whole(name))
             }
             Some(table) => Ok(table.find(name, &footer.columns).cloned()),
-            None => match column_index(name, &names, &task.file) {
+            None => match column_index(name, &names, &split.file) {
                 Ok(index) => Ok(Some(footer.columns[index].clone())),
                 Err(error) => whole(name).filter(|_| !names.contains(&name)).map(Some).ok_or(error),
             },
         };
         let columns = wanted.iter().map(|&name| Ok((name.into(), source(name)?)));
         let columns = columns.collect::<Result<_>>()?;
-        let (part, rows) = match task.part {
+        let (part, rows) = match split.part {
             Part::Whole => (None, 0..footer.groups.iter().sum()),
             Part::Rows { group, start, end }
                 if footer
@@ -260,7 +260,7 @@ impl Scan {
                 let first: u64 = footer.groups[..group as usize].iter().sum();
                 (Some((group as usize, start..end)), first + start..first + end)
             }
-            _ => return Err(task::nonexistent(task)),
+            _ => return Err(split::nonexistent(split)),
         };
         Ok(Self { footer, columns, part, rows })
     }
@@ -272,7 +272,7 @@ impl Scan {
             .flat_map(|source| source.leaves.clone())
     }
 
-    /// Starts to download the pages that the task needs.
+    /// Starts to download the pages that the split needs.
     pub(crate) fn prefetch(&self, handle: &Handle) {
         let metadata = self.footer.metadata.metadata();
         let (group, rows) = self.part.clone().unwrap_or((0, 0..u64::MAX));
@@ -284,14 +284,14 @@ impl Scan {
         {
             let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
             let end = start.saturating_add(chunk.compressed_size());
-            // Without an index, the reader visits every page before the task's.
+            // Without an index, the reader visits every page before the split's.
             let pages = index.page_locations(leaf).map_or(&[][..], Vec::as_slice);
             let after = |row| pages.partition_point(|page| page.first_row_index as u64 <= row);
             let offset = |page: usize| pages.get(page).map_or(end, |page| page.offset);
             ranges.push(start..offset(0));
             ranges.push(offset(after(rows.start).saturating_sub(1))..offset(after(rows.end)));
         }
-        // More would evict the blocks of the task that is being read.
+        // More would evict the blocks of the split that is being read.
         let limit = CACHE_BYTES / 2 / self.leaves().count().max(1) as u64;
         let total: i64 = ranges
             .iter()
@@ -329,7 +329,7 @@ impl Scan {
         let deleted = within(&file.deleted, rows.clone()).to_vec();
         let ends_group =
             self.part.as_ref().is_none_or(|part| part.1.end == self.footer.groups[part.0]);
-        Ok(task::reader(move || {
+        Ok(split::reader(move || {
             while let Some(decoder) = decoder.as_mut().filter(|_| !rows.is_empty()) {
                 let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
                 let stored = decoder.next(rows.end - rows.start).map_err(corrupt)?;
@@ -348,12 +348,12 @@ impl Scan {
             let leaves = leaves.clone();
             let decoder = decoder.take().filter(|_| in_order);
             *parked.lock() =
-                (!ends_group).then_some(TaskEnd { file, row: rows.end, leaves, decoder });
+                (!ends_group).then_some(SplitEnd { file, row: rows.end, leaves, decoder });
             Ok(None)
         }))
     }
 
-    /// Creates a decoder for the task's rows, or with `continues` for the rest of its row group.
+    /// Creates a decoder for the split's rows, or with `continues` for the rest of its row group.
     fn decoder(&self, path: &str, handle: Handle, continues: bool) -> Result<Decoder> {
         let metadata = &self.footer.metadata;
         let chunks =
@@ -399,21 +399,21 @@ impl Scan {
     }
 }
 
-/// The end of the latest task that stopped inside a row group. While tasks are read in order, each
+/// The end of the latest split that stopped inside a row group. While splits are read in order, each
 /// continues the decoder of the previous one, instead of decoding the same dictionaries again.
-pub(crate) type Parked = Arc<Mutex<Option<TaskEnd>>>;
+pub(crate) type Parked = Arc<Mutex<Option<SplitEnd>>>;
 
-pub(crate) struct TaskEnd {
+pub(crate) struct SplitEnd {
     file: String,
     row: u64,
     leaves: Vec<usize>,
-    /// `None` if the task did not follow another, so that its decoder ended with it.
+    /// `None` if the split did not follow another, so that its decoder ended with it.
     decoder: Option<Decoder>,
 }
 
 struct Decoder {
     batches: ParquetRecordBatchReader,
-    /// Decoded rows that belong to the next task.
+    /// Decoded rows that belong to the next split.
     rest: Option<RecordBatch>,
 }
 
@@ -443,7 +443,7 @@ fn without(chunk: Chunk, deleted: &[u64]) -> std::result::Result<Chunk, ArrowErr
 }
 
 /// The first bytes of the pages that have been visited, by offset. Without an offset index, every
-/// task reads the headers of all earlier pages in its row group.
+/// split reads the headers of all earlier pages in its row group.
 type Headers = Arc<Mutex<HashMap<u64, Bytes>>>;
 
 /// A file as the Parquet library reads it.

@@ -122,7 +122,7 @@ fn errors_in_byte_ranges_use_file_line_numbers() {
     content += "1,a,x,1\n";
     let file = dir.file("in.csv", content);
     let schema = schema(SCHEMA);
-    let files = open(&[&file], &schema).expect("files").task_size(1, 1000);
+    let files = open(&[&file], &schema).expect("files").split_size(1, 1000);
     let result = crate::batches(files, schema, crate::options(100));
     assert_eq!(
         message(result),

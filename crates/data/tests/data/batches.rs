@@ -1,4 +1,4 @@
-//! Tests for batching and shuffling a stream of tasks.
+//! Tests for batching and shuffling a stream of splits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn dir() -> TestDir {
 
 fn read_batches(dir: &TestDir, options: BatchOptions) -> Vec<Encoded> {
     let schema = schema(SCHEMA);
-    let files = open(&[dir.name("")], &schema).expect("files").task_size(1, 4000);
+    let files = open(&[dir.name("")], &schema).expect("files").split_size(1, 4000);
     batches(files, schema, options).expect("batches")
 }
 
@@ -32,7 +32,7 @@ fn values(batches: &[Encoded]) -> Vec<f32> {
 }
 
 #[test]
-fn batches_span_tasks_without_losing_rows() {
+fn batches_span_splits_without_losing_rows() {
     let dir = dir();
     let expected: Vec<f32> = (0..3000_u16).map(f32::from).collect();
     for rows in [1, 7, 500, 1000, 1024, 3000, 5000] {
@@ -45,7 +45,7 @@ fn batches_span_tasks_without_losing_rows() {
 }
 
 #[test]
-fn task_is_finished_once_after_its_last_row() {
+fn split_is_finished_once_after_its_last_row() {
     let dir = dir();
     for shuffle_rows in [0, 1, 100, 10_000] {
         for rows in [1, 10, 1000, 3000] {
@@ -55,18 +55,18 @@ fn task_is_finished_once_after_its_last_row() {
             let mut rows_of = HashMap::new();
             for batch in &batches {
                 for origin in &batch.origins {
-                    assert!(!finished.contains(&origin.task), "a row of a finished task");
-                    *rows_of.entry(origin.task.clone()).or_insert(0) += 1;
+                    assert!(!finished.contains(&origin.split), "a row of a finished split");
+                    *rows_of.entry(origin.split.clone()).or_insert(0) += 1;
                 }
                 for one in &batch.finished {
-                    assert_eq!(one.rows, rows_of.get(&one.task).copied().unwrap_or(0));
-                    finished.push(one.task.clone());
+                    assert_eq!(one.rows, rows_of.get(&one.split).copied().unwrap_or(0));
+                    finished.push(one.split.clone());
                 }
             }
-            let tasks = open(&[dir.name("")], &schema(SCHEMA)).expect("files");
-            let tasks = tasks.task_size(1, 4000).tasks().expect("tasks");
+            let splits = open(&[dir.name("")], &schema(SCHEMA)).expect("files");
+            let splits = splits.split_size(1, 4000).splits().expect("splits");
             finished.sort();
-            assert!(finished.iter().map(AsRef::as_ref).eq(&tasks), "{shuffle_rows} {rows}");
+            assert!(finished.iter().map(AsRef::as_ref).eq(&splits), "{shuffle_rows} {rows}");
         }
     }
 }
@@ -95,17 +95,17 @@ fn shuffle_displacement_is_bounded_by_buffer_size() {
 }
 
 #[test]
-fn batches_resume_after_tasks_run_out() {
+fn batches_resume_after_splits_run_out() {
     let dir = dir();
     let schema = schema(SCHEMA);
     let files = open(&[dir.name("3.csv"), dir.name("4.csv")], &schema).expect("files");
-    let files = files.task_size(1, 1 << 20);
-    let mut tasks = files.tasks().expect("tasks").into_iter();
+    let files = files.split_size(1, 1 << 20);
+    let mut splits = files.splits().expect("splits").into_iter();
     let mut pause = false;
-    // Simulates leases that are temporarily unavailable: one task, none, the other task, none.
+    // Simulates leases that are temporarily unavailable: one split, none, the other split, none.
     let leases = std::iter::from_fn(move || {
         pause = !pause;
-        if pause { tasks.next() } else { None }
+        if pause { splits.next() } else { None }
     });
     let mut batches = Batches::new(Arc::new(files), Encoder::new(schema), leases, options(2000));
     let mut next = || batches.next().map(|batch| batch.expect("a batch").rows());
@@ -117,13 +117,13 @@ fn batches_resume_after_tasks_run_out() {
 
 #[test]
 #[ignore = "slow"]
-fn default_task_size_gives_many_but_not_tiny_tasks() {
+fn default_split_size_gives_many_but_not_tiny_splits() {
     let dir = TestDir::new();
-    for (lines, tasks) in [(2, 1), (200_000, 7), (6_000_000, 128)] {
+    for (lines, splits) in [(2, 1), (200_000, 7), (6_000_000, 128)] {
         let file = dir.file("x.csv", "1\n".repeat(lines));
         let files = open(&[&file], &schema("[[number]]\ncolumn = \"1\"")).expect("files");
-        let found = files.tasks().expect("tasks").len();
-        assert!((tasks..=tasks + tasks / 2).contains(&found), "{lines} lines: {found} tasks");
+        let found = files.splits().expect("splits").len();
+        assert!((splits..=splits + splits / 2).contains(&found), "{lines} lines: {found} splits");
     }
 }
 

@@ -106,8 +106,8 @@ fn file_that_changes_after_the_listing_is_an_error() {
     let dir = TestDir::new();
     let files = open(&[dir.file("a.csv", "a\n1\n")], &schema(NUMBER)).expect("files");
     dir.file("a.csv", "a\n1\n2\n");
-    let task = &files.tasks().expect("tasks")[0];
-    assert!(message(files.open(task)).starts_with("a.csv: the file changed"));
+    let split = &files.splits().expect("splits")[0];
+    assert!(message(files.open(split)).starts_with("a.csv: the file changed"));
 }
 
 #[test]

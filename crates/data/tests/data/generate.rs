@@ -58,8 +58,8 @@ fn summary_matches_generated_files() {
 
     let schema = Schema::load(&summary.schema).expect("a schema");
     let files = open(&[dir.name("out/train-*.parquet")], &schema).expect("files");
-    let tasks = downpour_data::Dataset::tasks(&files).expect("tasks");
-    let sizes: Vec<u64> = tasks.iter().filter_map(|task| task.rows).collect();
+    let splits = downpour_data::Dataset::splits(&files).expect("splits");
+    let sizes: Vec<u64> = splits.iter().filter_map(|split| split.rows).collect();
     assert_eq!(sizes, [1000, 400, 100, 400, 400, 200]);
     let batches = batches(files, schema, options(5000)).expect("batches");
     assert_eq!(batches[0].rows(), 2500);

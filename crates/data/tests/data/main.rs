@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use downpour_data::{
-    BatchOptions, Batches, Dataset, Encoded, Encoder, Files, Result, Schema, Task, open,
+    BatchOptions, Batches, Dataset, Encoded, Encoder, Files, Result, Schema, Split, open,
 };
 
 /// A temporary directory that is deleted on drop.
@@ -55,8 +55,8 @@ fn options(batch: usize) -> BatchOptions {
 }
 
 fn batches(files: Files, schema: Schema, options: BatchOptions) -> Result<Vec<Encoded>> {
-    let tasks = files.tasks()?;
-    Batches::new(Arc::new(files), Encoder::new(schema), tasks, options).collect()
+    let splits = files.splits()?;
+    Batches::new(Arc::new(files), Encoder::new(schema), splits, options).collect()
 }
 
 /// Reads all rows of the files into one batch.
@@ -84,6 +84,6 @@ fn message<T>(result: Result<T>) -> String {
     }
 }
 
-fn rows(tasks: &[Task]) -> Option<u64> {
-    tasks.iter().map(|task| task.rows).sum()
+fn rows(splits: &[Split]) -> Option<u64> {
+    splits.iter().map(|split| split.rows).sum()
 }

@@ -4,22 +4,22 @@ use std::sync::Arc;
 
 use arrow_array::types::Int32Type;
 use arrow_array::{ArrayRef, DictionaryArray, RecordBatch};
-use downpour_data::{Chunk, Dataset, Encoder, FileSpec, Schema, Task, open, open_all_columns};
+use downpour_data::{Chunk, Dataset, Encoder, FileSpec, Schema, Split, open, open_all_columns};
 use proptest::prelude::*;
 
 use crate::{TestDir, schema};
 
-/// Reads the whole file in small tasks. Errors are allowed, but returned rows must be well formed.
+/// Reads the whole file in small splits. Errors are allowed, but returned rows must be well formed.
 fn read(name: &str, content: &[u8], schema: &Schema) {
     let dir = TestDir::new();
     let file = dir.file(name, content);
-    let Ok(files) = open(&[&file], schema).map(|files| files.task_size(5000, 37)) else { return };
+    let Ok(files) = open(&[&file], schema).map(|files| files.split_size(5000, 37)) else { return };
     let encoder = Encoder::new(schema.clone());
-    for task in files.tasks().unwrap_or_default() {
-        let Ok(reader) = files.open(&task) else { continue };
-        let task = Arc::new(task);
+    for split in files.splits().unwrap_or_default() {
+        let Ok(reader) = files.open(&split) else { continue };
+        let split = Arc::new(split);
         for chunk in reader {
-            let Ok(encoded) = chunk.and_then(|chunk| encoder.encode(&task, &chunk)) else { break };
+            let Ok(encoded) = chunk.and_then(|chunk| encoder.encode(&split, &chunk)) else { break };
             for keys in &encoded.features {
                 assert_eq!(keys.offsets.len(), encoded.rows() + 1);
                 assert_eq!(keys.offsets.last().copied(), u32::try_from(keys.keys.len()).ok());
@@ -93,7 +93,7 @@ fn empty_dictionary_column_is_all_missing() {
     let schema =
         schema("dim = 1\n[[key]]\ncolumn = \"k\"\n[[number]]\ncolumn = \"k\"\ndefault = 3.0");
     let chunk = Chunk::new(batch, 1);
-    let encoded = Encoder::new(schema).encode(&Arc::new(Task::whole("memory")), &chunk);
+    let encoded = Encoder::new(schema).encode(&Arc::new(Split::whole("memory")), &chunk);
     let encoded = encoded.expect("encoded");
     assert_eq!(
         (&encoded.features[0].offsets[..], &encoded.numbers[..]),

@@ -10,7 +10,7 @@ use arrow_array::{
     Int64Array, LargeStringArray, ListArray, RecordBatch, StringArray, Time32MillisecondArray,
     Time64MicrosecondArray,
 };
-use downpour_data::{Dataset, Encoder, Part, Salt, Task, open};
+use downpour_data::{Dataset, Encoder, Part, Salt, Split, open};
 use parquet::arrow::ArrowWriter;
 use parquet::file::properties::WriterProperties;
 
@@ -119,7 +119,7 @@ fn dictionary_arrays_are_decoded() {
     let batch = RecordBatch::try_from_iter([("k", Arc::new(values) as ArrayRef)]).expect("a batch");
     let encoder = Encoder::new(schema("dim = 1\n[[key]]\ncolumn = \"k\""));
     let chunk = downpour_data::Chunk::new(batch, 1);
-    let encoded = encoder.encode(&Arc::new(Task::whole("memory")), &chunk).expect("encoded");
+    let encoded = encoder.encode(&Arc::new(Split::whole("memory")), &chunk).expect("encoded");
     assert_eq!(encoded.features[0].offsets, [0, 1, 1, 2]);
 }
 
@@ -132,7 +132,7 @@ fn list_columns_are_read_across_chunk_boundaries() {
         items.iter().enumerate().map(|(i, row)| (i % 5 != 0).then_some(row.as_slice())).collect();
     let file = write(&dir, vec![("items", Arc::new(lists(&bags)))], 5000);
     let schema = schema("dim = 4\n[[key]]\ncolumn = \"items\"\nraw = true\npool = \"sqrtn\"");
-    let files = open(&[&file], &schema).expect("files").task_size(700, 1);
+    let files = open(&[&file], &schema).expect("files").split_size(700, 1);
     let batches = crate::batches(files, schema, crate::options(100)).expect("batches");
     let read: Vec<u64> = batches.iter().flat_map(|batch| batch.features[0].keys.clone()).collect();
     let expected =
@@ -157,19 +157,19 @@ fn per_key_weights_come_from_a_second_list_column() {
 }
 
 #[test]
-fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
+fn row_group_splits_cover_all_rows_with_file_row_numbers() {
     let dir = TestDir::new();
     let values = Int64Array::from_iter_values(0..5000);
     let file = write(&dir, vec![("a", Arc::new(values))], 2000);
     let schema = schema("[[number]]\ncolumn = \"a\"");
     for rows_max in [1, 100, 1999, 10_000] {
-        let files = open(&[&file], &schema).expect("files").task_size(rows_max, 1);
-        let tasks = files.tasks().expect("tasks");
-        assert_eq!(rows(&tasks), Some(5000));
-        assert!(tasks.is_sorted());
-        for task in tasks.iter().step_by(97) {
+        let files = open(&[&file], &schema).expect("files").split_size(rows_max, 1);
+        let splits = files.splits().expect("splits");
+        assert_eq!(rows(&splits), Some(5000));
+        assert!(splits.is_sorted());
+        for split in splits.iter().step_by(97) {
             let mut next = None;
-            for chunk in files.open(task).expect("a reader") {
+            for chunk in files.open(split).expect("a reader") {
                 let chunk = chunk.expect("a chunk");
                 let values = chunk.batch.column(0).as_any().downcast_ref::<Int64Array>();
                 let first = values.expect("integers").value(0) as u64;
@@ -178,17 +178,17 @@ fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
                 next = Some(chunk.rows[0] + chunk.batch.num_rows() as u64);
             }
         }
-        // Consecutive tasks share a decoder, and a repeated task must not continue it.
-        for task in tasks.iter().take(20).chain(tasks.iter().take(9).skip(3)) {
+        // Consecutive splits share a decoder, and a repeated split must not continue it.
+        for split in splits.iter().take(20).chain(splits.iter().take(9).skip(3)) {
             let mut count = 0;
-            for chunk in files.open(task).expect("a reader").map(Result::unwrap) {
+            for chunk in files.open(split).expect("a reader").map(Result::unwrap) {
                 let values = chunk.batch.column(0).as_any().downcast_ref::<Int64Array>();
                 let numbers =
                     values.expect("integers").values().iter().map(|value| *value as u64 + 1);
-                assert!(numbers.eq(chunk.rows.iter().copied()), "{task}");
+                assert!(numbers.eq(chunk.rows.iter().copied()), "{split}");
                 count += chunk.rows.len() as u64;
             }
-            assert_eq!(Some(count), task.rows);
+            assert_eq!(Some(count), split.rows);
         }
     }
 }
@@ -204,7 +204,7 @@ fn large_row_group_is_read_in_small_projected_chunks() {
     let file = write(&dir, columns, 100_000);
     let schema = schema("[[number]]\ncolumn = \"a\"");
     let files = open(&[&file], &schema).expect("files");
-    let reader = files.open(&Task::whole(&file)).expect("a reader");
+    let reader = files.open(&Split::whole(&file)).expect("a reader");
     let mut rows = 0;
     for chunk in reader {
         let batch = chunk.expect("a chunk").batch;
@@ -250,13 +250,13 @@ fn missing_column_and_nan_label_are_reported() {
 }
 
 #[test]
-fn task_of_changed_file_is_rejected() {
+fn split_of_changed_file_is_rejected() {
     let dir = TestDir::new();
     let file = write(&dir, vec![("a", Arc::new(Int64Array::from(vec![1, 2])))], 10);
     let files = open(&[&file], &schema("[[number]]\ncolumn = \"a\"")).expect("files");
     for (group, end) in [(1, 1), (0, 3)] {
         let part = Part::Rows { group, start: 0, end };
-        let error = message(files.open(&Task { file: file.clone(), part, rows: None }));
+        let error = message(files.open(&Split { file: file.clone(), part, rows: None }));
         assert!(error.contains("the file may have changed"), "{error}");
     }
 }

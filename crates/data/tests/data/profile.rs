@@ -21,7 +21,7 @@ fn scan(threads: usize, sample_rows: Option<u64>) -> Scan {
 }
 
 fn read(paths: &[&str], scan: Scan) -> Scanned<Profile> {
-    let files = open_all_columns(paths, &FileSpec::default()).unwrap().task_size(50, 4000);
+    let files = open_all_columns(paths, &FileSpec::default()).unwrap().split_size(50, 4000);
     scan.run(&files, &Profile::default(), |_| {}).unwrap()
 }
 
@@ -254,7 +254,7 @@ fn table_keys_are_those_of_the_encoder() {
          [[bucket]]\ncolumn = 'x'\nboundaries = [300]\n[[cross]]\ncolumns = ['a', 'x_bucket']",
     );
     let count = |text: &str| {
-        let files = open(&[dir.file("a.csv", text)], &schema).unwrap().task_size(50, 1000);
+        let files = open(&[dir.file("a.csv", text)], &schema).unwrap().split_size(50, 1000);
         scan(2, None).run(&files, &TableKeys::new(schema.clone()), |_| {})
     };
     let tables = count(&text).unwrap().statistics.tables;

@@ -8,7 +8,7 @@ fn positives(set: &str, split: &str) -> (usize, usize) {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/datasets");
     let schema = Schema::load(format!("{dir}/{set}.toml")).expect("a schema");
     let files = open(&[format!("{dir}/{set}/{split}.parquet")], &schema).expect("files");
-    let count = rows(&files.tasks().expect("tasks")).expect("known") as usize;
+    let count = rows(&files.splits().expect("splits")).expect("known") as usize;
     let batches = batches(files, schema, options(4096)).expect("batches");
     assert_eq!(batches.iter().map(downpour_data::Encoded::rows).sum::<usize>(), count);
     assert!(batches.iter().all(|batch| batch.numbers.iter().all(|x| x.abs() < 20.0)));

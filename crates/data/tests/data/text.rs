@@ -40,17 +40,17 @@ fn byte_ranges_cover_each_line_exactly_once() {
     let file = dir.file("x.csv", format!("c,a\n{content}"));
     let schema = schema("[[number]]\ncolumn = \"a\"");
     for bytes_max in [1, 7, 64, 1000, 1 << 20] {
-        let files = open(&[&file], &schema).expect("files").task_size(1, bytes_max);
+        let files = open(&[&file], &schema).expect("files").split_size(1, bytes_max);
         let batch = batches(files, schema.clone(), options(1000)).expect("batches").remove(0);
         let expected: Vec<f32> = (0..200_u16).map(f32::from).collect();
         assert_eq!(batch.numbers, expected, "{bytes_max}");
         let last = &batch.origins[199];
-        assert_eq!(last.task.row_in_file(last.row), 201, "{bytes_max}");
+        assert_eq!(last.split.row_in_file(last.row), 201, "{bytes_max}");
     }
 }
 
 #[test]
-fn tasks_are_sorted_by_file_and_offset() {
+fn splits_are_sorted_by_file_and_offset() {
     let dir = TestDir::new();
     let b = dir.file("b.csv", "a\n1\n");
     let a = dir.file("a.csv", "a\n1\n2\n3\n");
@@ -59,10 +59,11 @@ fn tasks_are_sorted_by_file_and_offset() {
     let directory = dir.name("");
     let pattern = dir.name("[ab].c*");
     for paths in [vec![&b, &a, &b], vec![&directory], vec![&pattern]] {
-        let tasks = open(&paths, &schema).expect("files").task_size(1, 5).tasks().expect("tasks");
-        assert_eq!(tasks.len(), 3, "{tasks:?}");
-        assert!(tasks.is_sorted());
-        assert_eq!(tasks[1].part, Part::Bytes { start: 4, end: 8 });
+        let splits =
+            open(&paths, &schema).expect("files").split_size(1, 5).splits().expect("splits");
+        assert_eq!(splits.len(), 3, "{splits:?}");
+        assert!(splits.is_sorted());
+        assert_eq!(splits[1].part, Part::Bytes { start: 4, end: 8 });
     }
 }
 
@@ -183,7 +184,7 @@ fn ambiguous_quotes_and_headers_are_errors() {
 
 proptest::proptest! {
     #[test]
-    fn tasks_cover_each_quoted_record_exactly_once(
+    fn splits_cover_each_quoted_record_exactly_once(
         values in proptest::collection::vec("[x,\"\\n\\\\]{0,6}", 1..30),
         bytes_max in 1_u64..60,
     ) {
@@ -192,14 +193,14 @@ proptest::proptest! {
         let dir = TestDir::new();
         let file = dir.file("x.csv", format!("b,a\n{}", rows.collect::<String>()));
         let schema = schema(&format!("{KEY}[file]\nescape = '\"'"));
-        let files = open(&[&file], &schema).expect("files").task_size(1, bytes_max);
+        let files = open(&[&file], &schema).expect("files").split_size(1, bytes_max);
         let batch = batches(files, schema, options(1000)).expect("batches").remove(0);
         assert_eq!(batch.features[0].keys, keys_of(&Vec::from_iter(values.iter().map(String::as_str))));
     }
 }
 
 #[test]
-fn late_line_break_at_a_task_boundary_is_never_misread() {
+fn late_line_break_at_a_split_boundary_is_never_misread() {
     // With this many files, only the first 128 KiB of each are searched for line breaks.
     let dir = TestDir::new();
     (0..130).for_each(|index| _ = dir.file(&format!("{index}.csv"), "b,a\n"));

@@ -100,7 +100,7 @@ fn kept_columns_have_their_declared_types() {
     let file = parquet::write(&dir, columns.clone(), 100);
     let (names, arrays): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
     let data = open(&[&file], "dim = 1\n[[key]]\ncolumn = 'user.age'", &names).expect("opened");
-    let rows = data.rows().expect("tasks").next().expect("a chunk").expect("read");
+    let rows = data.rows().expect("splits").next().expect("a chunk").expect("read");
     assert_eq!(rows.kept, arrays);
 }
 

@@ -16,7 +16,7 @@ use arrow_array::{
 use arrow_buffer::{NullBuffer, OffsetBuffer, i256};
 use arrow_schema::{Field, Schema as ArrowSchema};
 use downpour_data::{
-    BatchOptions, BatchReader, Batches, Chunk, Dataset, Encoded, Encoder, Keys, Result, Salt, Task,
+    BatchOptions, BatchReader, Batches, Chunk, Dataset, Encoded, Encoder, Keys, Result, Salt, Split,
 };
 use proptest::prelude::*;
 
@@ -60,7 +60,7 @@ fn chunk(x: &ArrayRef) -> Chunk {
 }
 
 fn encode(schema_text: &str, x: &ArrayRef) -> Result<Encoded> {
-    Encoder::new(schema(schema_text)).encode(&Arc::new(Task::whole("in")), &chunk(x))
+    Encoder::new(schema(schema_text)).encode(&Arc::new(Split::whole("in")), &chunk(x))
 }
 
 fn bag(schema_text: &str, x: &ArrayRef) -> Keys {
@@ -316,12 +316,12 @@ fn last_keys_are_kept_in_order_with_their_weights() {
 struct Memory(Vec<ArrayRef>);
 
 impl Dataset for Memory {
-    fn tasks(&self) -> Result<Vec<Task>> {
-        Ok((0..self.0.len()).map(|at| Task::whole(at.to_string())).collect())
+    fn splits(&self) -> Result<Vec<Split>> {
+        Ok((0..self.0.len()).map(|at| Split::whole(at.to_string())).collect())
     }
 
-    fn open(&self, task: &Task) -> Result<BatchReader> {
-        Ok(Box::new([Ok(chunk(&self.0[task.file.parse::<usize>().unwrap()]))].into_iter()))
+    fn open(&self, split: &Split) -> Result<BatchReader> {
+        Ok(Box::new([Ok(chunk(&self.0[split.file.parse::<usize>().unwrap()]))].into_iter()))
     }
 }
 
@@ -332,8 +332,8 @@ fn weights_stay_with_their_keys_if_only_some_files_have_any() {
     let data = Arc::new(Memory(vec![plain.clone(), map.clone(), plain.clone(), map, plain]));
     for (batch_size, shuffle_rows) in [(2, 0), (15, 0), (2, 1), (4, 2), (15, 4)] {
         let options = BatchOptions { batch_size, shuffle_rows, seed: 3 };
-        let tasks = data.tasks().unwrap();
-        for batch in Batches::new(data.clone(), Encoder::new(schema(KEY)), tasks, options) {
+        let splits = data.splits().unwrap();
+        for batch in Batches::new(data.clone(), Encoder::new(schema(KEY)), splits, options) {
             let Keys { keys: found, weights, .. } = batch.unwrap().features.remove(0);
             let weight = |key: &u64| if [*key] == *keys(&["m"]) { 5.0 } else { 1.0 };
             let expected = Vec::from_iter(found.iter().map(weight));

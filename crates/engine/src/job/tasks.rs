@@ -428,11 +428,11 @@ enum Pause {
 
 /// Returns a hash that distinguishes `dataset` from other data.
 pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
-    let sum = dataset.tasks()?.iter().fold(0, |sum, task| {
+    let sum = dataset.splits()?.iter().fold(0, |sum, split| {
         // Ignore the directory, which may differ between machines.
-        let file = task.file.rsplit('/').next().unwrap_or_default();
+        let file = split.file.rsplit('/').next().unwrap_or_default();
         // Checkpoints store this hash, so the `Debug` output of `Part` must not change.
-        let text = format!("{file}\n{:?}\n{:?}", task.part, task.rows);
+        let text = format!("{file}\n{:?}\n{:?}", split.part, split.rows);
         text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
     });
     Ok(format!("{sum:016x}{:016x}", dataset.fingerprint()?))
@@ -440,7 +440,7 @@ pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
 
 /// Builds the training plan, which must be identical for all workers of a job.
 fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
-    let tasks = dataset.tasks()?;
+    let tasks = dataset.splits()?;
     let mut seen = HashSet::new();
     if let Some(twice) = tasks.iter().find(|task| !seen.insert(*task)) {
         return Err(Error::usage(format!("the training data lists the task {twice} twice")));

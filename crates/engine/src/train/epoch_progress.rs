@@ -1,7 +1,7 @@
 //! Measures the progress through the data, for learning rate schedules that are given in epochs.
 
 use downpour_client::Session;
-use downpour_data::{Dataset, Part, Task};
+use downpour_data::{Dataset, Part, Split};
 
 use crate::job::Tasks;
 
@@ -54,23 +54,23 @@ impl EpochProgress {
     }
 }
 
-/// Returns the number of rows and of tasks. Without an estimate, the largest task is read, and the
+/// Returns the number of rows and of splits. Without an estimate, the largest split is read, and the
 /// others are assumed to have as many rows per byte.
 fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
-    let tasks = dataset.tasks()?;
+    let splits = dataset.splits()?;
     if let Some(rows) = dataset.estimated_rows() {
-        return Ok((rows.max(1) as f64, tasks.len().max(1) as f64));
+        return Ok((rows.max(1) as f64, splits.len().max(1) as f64));
     }
-    let bytes = |task: &Task| match task.part {
+    let bytes = |split: &Split| match split.part {
         Part::Bytes { start, end } => end.saturating_sub(start).max(1),
-        _ => std::fs::metadata(&task.file).map_or(1, |file| file.len().max(1)),
+        _ => std::fs::metadata(&split.file).map_or(1, |file| file.len().max(1)),
     };
-    let mut rows = tasks.iter().filter_map(|task| task.rows).sum::<u64>() as f64;
-    let uncounted = || tasks.iter().filter(|task| task.rows.is_none());
-    if let Some(largest) = uncounted().max_by_key(|task| bytes(task)) {
+    let mut rows = splits.iter().filter_map(|split| split.rows).sum::<u64>() as f64;
+    let uncounted = || splits.iter().filter(|split| split.rows.is_none());
+    if let Some(largest) = uncounted().max_by_key(|split| bytes(split)) {
         let chunks = dataset.open(largest)?.map(|chunk| chunk.map(|chunk| chunk.batch.num_rows()));
         let counted = chunks.sum::<downpour_data::Result<usize>>()? as f64;
         rows += counted * uncounted().map(bytes).sum::<u64>() as f64 / bytes(largest) as f64;
     }
-    Ok((rows.max(1.0), tasks.len().max(1) as f64))
+    Ok((rows.max(1.0), splits.len().max(1) as f64))
 }

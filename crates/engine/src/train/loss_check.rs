@@ -263,10 +263,10 @@ mod tests {
         std::fs::write(&file, format!("y\n{}", rows.concat())).unwrap();
         let schema = Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}")).unwrap();
         let data = downpour_data::open(&[file.path().to_str().unwrap()], &schema).unwrap();
-        let tasks = data.tasks().unwrap();
+        let splits = data.splits().unwrap();
         let encoder = Encoder::new(schema.clone());
         let options = BatchOptions { batch_size: 100, shuffle_rows: 0, seed: 0 };
-        let batch = Batches::new(std::sync::Arc::new(data), encoder, tasks, options).next();
+        let batch = Batches::new(std::sync::Arc::new(data), encoder, splits, options).next();
         (schema, batch.unwrap().unwrap())
     }
 

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{
-    BatchOptions, Batches, DataCheck, Dataset, Encoded, Encoder, Task, prefetching,
+    BatchOptions, Batches, DataCheck, Dataset, Encoded, Encoder, Split, prefetching,
 };
 use tokio::sync::mpsc;
 
@@ -108,12 +108,12 @@ struct Reader {
 impl Reader {
     /// Reads every task in every epoch.
     fn read_all(&self) -> std::result::Result<(), ReaderExit> {
-        let tasks = self.dataset.tasks()?;
+        let tasks = self.dataset.splits()?;
         let seed = (self.read_options.shuffle_rows > 0).then_some(self.read_options.seed);
         for epoch in 0..self.read_options.epochs {
             let order = TaskOrder::new(tasks.len().try_into().unwrap_or(u32::MAX), seed, epoch);
             let task = |position| tasks[order.task(position) as usize].clone();
-            let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
+            let ordered: Vec<Split> = (0..tasks.len() as u32).map(task).collect();
             for encoded in self.batches(epoch, prefetching(self.dataset.clone(), ordered)) {
                 self.batch(epoch, self.observe(encoded?)?, Vec::new(), None)?;
             }
@@ -123,7 +123,7 @@ impl Reader {
 
     /// Reads the tasks that the job's task queue assigns to this worker.
     fn read_shared(&self, shared: &Arc<Tasks>) -> std::result::Result<(), ReaderExit> {
-        let tasks: Arc<[Task]> = self.dataset.tasks()?.into();
+        let tasks: Arc<[Split]> = self.dataset.splits()?.into();
         let mut next = shared.next();
         while let Some(NextTask { epoch, position }) = next {
             let order = shared.plan().order(epoch);
@@ -139,7 +139,7 @@ impl Reader {
                 leases.upcoming(epoch).into_iter().for_each(|next| dataset.prefetch(task(next)));
                 Some(task(position).clone())
             });
-            let positions: HashMap<&Task, u32> = (0..tasks.len() as u32)
+            let positions: HashMap<&Split, u32> = (0..tasks.len() as u32)
                 .map(|position| (&tasks[order.task(position) as usize], position))
                 .collect();
             let mut batches = self.batches(epoch, leased);
@@ -148,7 +148,7 @@ impl Reader {
                 for encoded in batches.by_ref() {
                     let encoded = self.observe(encoded?)?;
                     let last_row = |one: &downpour_data::Finished| {
-                        let position = *positions.get(&*one.task)?;
+                        let position = *positions.get(&*one.split)?;
                         Some(LastRow { position, rows: one.rows })
                     };
                     let last_rows = encoded.finished.iter().filter_map(last_row);
@@ -187,7 +187,7 @@ impl Reader {
     fn batches(
         &self,
         epoch: u64,
-        tasks: impl IntoIterator<Item = Task, IntoIter: Send + 'static>,
+        tasks: impl IntoIterator<Item = Split, IntoIter: Send + 'static>,
     ) -> Batches {
         let encoder = Encoder::new(self.layout.schema.clone());
         Batches::new(self.dataset.clone(), encoder, tasks, self.read_options.options(epoch))

@@ -7,7 +7,7 @@ use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Schema, Task, prefetching};
+use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Schema, Split, prefetching};
 
 use super::Options;
 use crate::drift::{Profile, round_weights, with_novel_keys};
@@ -15,9 +15,9 @@ use crate::{Error, Predictions, Predictor, Result};
 
 /// The approximate size of the sample, in rows.
 const SAMPLE_ROWS: u64 = if cfg!(test) { 3000 } else { 50_000 };
-/// The sample is drawn from at most this many rows, in tasks spread evenly over the data.
+/// The sample is drawn from at most this many rows, in splits spread evenly over the data.
 const READ_ROWS_MAX: u64 = 2_000_000;
-const READ_TASKS_MAX: usize = 256;
+const READ_SPLITS_MAX: usize = 256;
 
 pub(super) struct Data {
     files: Arc<Files>,
@@ -62,12 +62,12 @@ impl Data {
     fn read(schema: &Schema, paths: &[String], options: &Options) -> Result<Self> {
         let files = Arc::new(downpour_data::open(paths, schema)?);
         let encoder = Encoder::new(schema.clone());
-        let all = files.tasks()?;
-        let count = all.len().min(READ_TASKS_MAX);
-        let tasks = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
-        // Tasks can differ in size, so each contributes the same fraction of its rows.
+        let all = files.splits()?;
+        let count = all.len().min(READ_SPLITS_MAX);
+        let splits = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
+        // Splits can differ in size, so each contributes the same fraction of its rows.
         let rows = (files.summary().rows * count as u64 / all.len().max(1) as u64).max(1);
-        let limit = |task: &Task| match task.rows {
+        let limit = |split: &Split| match split.rows {
             _ if rows <= READ_ROWS_MAX => u64::MAX,
             Some(own) => (own * READ_ROWS_MAX).div_ceil(rows),
             None => READ_ROWS_MAX / count as u64,
@@ -75,11 +75,11 @@ impl Data {
         let read = rows.min(READ_ROWS_MAX);
         let mut drawn = 0;
         let mut sample = Vec::new();
-        for (done, task) in (0..).zip(prefetching(files.clone(), tasks)) {
-            options.advance("sampled", done, count as u64, "tasks")?;
-            let mut left = limit(&task);
-            let task = Arc::new(task);
-            for chunk in files.open(&task)? {
+        for (done, split) in (0..).zip(prefetching(files.clone(), splits)) {
+            options.advance("sampled", done, count as u64, "splits")?;
+            let mut left = limit(&split);
+            let split = Arc::new(split);
+            for chunk in files.open(&split)? {
                 let Chunk { batch, rows } = chunk?;
                 let mut draw = |_| {
                     drawn += 1;
@@ -90,9 +90,9 @@ impl Data {
                 let rows =
                     rows.iter().zip(&chosen).filter(|pair| *pair.1).map(|pair| *pair.0).collect();
                 let batch = filter_record_batch(&batch, &BooleanArray::from(chosen));
-                let batch = batch.map_err(|error| Error::model(&task.file, error))?;
+                let batch = batch.map_err(|error| Error::model(&split.file, error))?;
                 if batch.num_rows() > 0 {
-                    sample.push(encoder.encode(&task, &Chunk { batch, rows })?);
+                    sample.push(encoder.encode(&split, &Chunk { batch, rows })?);
                 }
                 if left == 0 {
                     break;
@@ -110,14 +110,14 @@ impl Data {
         options: &Options,
     ) -> Result<BTreeMap<String, Vec<u16>>> {
         let encoder = Encoder::new(model.schema().clone());
-        let tasks = self.files.tasks()?;
-        let total = tasks.len() as u64;
+        let splits = self.files.splits()?;
+        let total = splits.len() as u64;
         let uses = model.shared.feed.lookups();
         let mut counts = BTreeMap::<_, Vec<u16>>::new();
-        for (done, task) in (0..).zip(prefetching(self.files.clone(), tasks).map(Arc::new)) {
-            options.advance("counted the keys of", done, total, "tasks")?;
-            for chunk in self.files.open(&task)? {
-                let batch = encoder.encode(&task, &chunk?)?;
+        for (done, split) in (0..).zip(prefetching(self.files.clone(), splits).map(Arc::new)) {
+            options.advance("counted the keys of", done, total, "splits")?;
+            for chunk in self.files.open(&split)? {
+                let batch = encoder.encode(&split, &chunk?)?;
                 for &(feature, table) in &uses {
                     let rows = &model.tables[table];
                     let counts = counts.entry(table).or_insert_with(|| vec![0; rows.keys().len()]);

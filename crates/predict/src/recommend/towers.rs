@@ -150,7 +150,7 @@ impl<'a> Towers<'a> {
             .unzip();
         let batch = RecordBatch::try_new(arrow_schema::Schema::new(fields).into(), arrays);
         let batch = batch.map_err(|error| self.error(error))?;
-        Ok(self.encoder.encode(&rows.task, &Chunk { batch, rows: rows.chunk.rows.clone() })?)
+        Ok(self.encoder.encode(&rows.split, &Chunk { batch, rows: rows.chunk.rows.clone() })?)
     }
 
     /// Runs the model on the columns of `rows` that pass the test.
@@ -199,7 +199,7 @@ impl<'a> Towers<'a> {
         }
         let vectors = own.values.swap_remove(self.outputs[side]);
         if let Some(at) = vectors.iter().position(|x| !x.is_finite()) {
-            let file = rows.task.file.clone();
+            let file = rows.split.file.clone();
             let row = rows.chunk.rows[at / self.dim()];
             let reason = format!("the model's `{}` vector is not finite", SIDES[side]);
             return Err(downpour_data::Error::Row { file, row, reason }.into());

@@ -246,12 +246,12 @@ fn score(
 ) -> anyhow::Result<Tally> {
     let encoder = Encoder::new(model.schema().clone());
     let score_chunk = |rows: downpour_data::Result<Rows>, tally: &mut Tally| {
-        let Rows { task, chunk, kept: mut columns } = rows?;
-        let mut values = model.run_and_count(&[&encoder.encode(&task, &chunk)?], tally)?.values;
+        let Rows { split, chunk, kept: mut columns } = rows?;
+        let mut values = model.run_and_count(&[&encoder.encode(&split, &chunk)?], tally)?.values;
         for &at in outputs {
             columns.push(array(&model.outputs()[at], std::mem::take(&mut values[at]))?);
         }
-        anyhow::Ok((task, chunk.rows.len(), columns))
+        anyhow::Ok((split, chunk.rows.len(), columns))
     };
     let chunks = data.rows()?;
     let total = data.summary().rows;
@@ -279,8 +279,8 @@ fn score(
         });
         let workers = Vec::from_iter((0..threads.get()).map(|_| scope.spawn(work)));
         for result in results {
-            let (task, rows, columns) = result.recv().context("a scoring thread failed")??;
-            sink.start_task(task)?;
+            let (split, rows, columns) = result.recv().context("a scoring thread failed")??;
+            sink.start_split(split)?;
             sink.write(columns)?;
             bar.add("scored", rows as u64, total, "rows");
         }

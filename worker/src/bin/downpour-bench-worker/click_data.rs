@@ -1,4 +1,4 @@
-//! The data files of the click benchmark as a dataset with one task per batch. Worker `w` of `n`
+//! The data files of the click benchmark as a dataset with one split per batch. Worker `w` of `n`
 //! reads batches `w`, `w + n`, and so on.
 
 use std::fs::File;
@@ -12,7 +12,7 @@ use arrow_array::{
 };
 use arrow_schema::Field;
 use downpour::Dataset;
-use downpour_data::{BatchReader, Chunk, Error, Part, Result, Task};
+use downpour_data::{BatchReader, Chunk, Error, Part, Result, Split};
 
 /// Number of IDs per sample.
 pub(crate) const FIELDS: usize = 26;
@@ -130,22 +130,22 @@ impl Clicks {
 }
 
 impl Dataset for Clicks {
-    fn tasks(&self) -> Result<Vec<Task>> {
+    fn splits(&self) -> Result<Vec<Split>> {
         let file = self.paths[0].display().to_string();
-        let task = |start: u64| {
+        let split = |start: u64| {
             let end = (start + self.batch).min(self.rows);
             let part = Part::Rows { group: 0, start, end };
-            Task { file: file.clone(), part, rows: Some(end - start) }
+            Split { file: file.clone(), part, rows: Some(end - start) }
         };
         let starts = (0..self.rows).step_by(self.batch as usize);
         let (worker, workers) = self.share;
-        Ok(starts.skip(worker).step_by(workers).map(task).collect())
+        Ok(starts.skip(worker).step_by(workers).map(split).collect())
     }
 
-    fn open(&self, task: &Task) -> Result<BatchReader> {
-        let Part::Rows { start, end, .. } = task.part else {
-            let reason = "not a task of this dataset".into();
-            return Err(Error::File { file: task.file.clone(), reason });
+    fn open(&self, split: &Split) -> Result<BatchReader> {
+        let Part::Rows { start, end, .. } = split.part else {
+            let reason = "not a split of this dataset".into();
+            return Err(Error::File { file: split.file.clone(), reason });
         };
         let chunk = self.read((start, end)).map(|batch| Chunk::new(batch, start + 1));
         Ok(Box::new(std::iter::once(chunk)))

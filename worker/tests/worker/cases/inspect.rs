@@ -132,8 +132,8 @@ fn memory_estimate_holds_for_20_million_keys() {
     let mut steps = job.manual_loop(OnNonFinite::Stop).unwrap();
     let files = downpour_data::open(&[case.path("ids.csv").to_str().unwrap()], &schema).unwrap();
     let options = BatchOptions { batch_size: 16_384, shuffle_rows: 0, seed: 0 };
-    let tasks = files.tasks().unwrap();
-    for batch in Batches::new(Arc::new(files), Encoder::new(schema), tasks, options) {
+    let splits = files.splits().unwrap();
+    for batch in Batches::new(Arc::new(files), Encoder::new(schema), splits, options) {
         for (feature, table) in batch.unwrap().features.into_iter().zip(&tables) {
             let mut keys = feature.keys;
             let table = table.clone();

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use arrow_array::{ArrayRef, new_empty_array};
 use arrow_schema::{DataType, Field, Fields};
 
-use super::{Files, Listing, Summary, TASK_ROWS, names};
+use super::{Files, Listing, SPLIT_ROWS, Summary, names};
 use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
 use crate::source::survey::{Content, DataFile, Expected};
 use crate::source::{kept, libfm, nested};
-use crate::{Chunk, Dataset as _, Error, FileSpec, Result, Schema, Task, prefetching};
+use crate::{Chunk, Dataset as _, Error, FileSpec, Result, Schema, Split, prefetching};
 
 /// A dataset that needs no labels, and that is read once and in order.
 pub struct Unlabeled {
@@ -21,7 +21,7 @@ pub struct Unlabeled {
 
 /// Consecutive rows of an [`Unlabeled`] dataset.
 pub struct Rows {
-    pub task: Arc<Task>,
+    pub split: Arc<Split>,
     /// The model's input columns, for an [`Encoder`](crate::Encoder).
     pub chunk: Chunk,
     /// One array for each of [`Unlabeled::kept`].
@@ -49,8 +49,8 @@ impl Unlabeled {
         let wanted = wanted.into_iter().map(|&name| name.into()).collect();
         let structs = keep.iter().map(|&name| name.into()).collect();
         // One reader has no need to split text, which is unsafe if fields contain line breaks.
-        let files =
-            Files { structs, ..Files::new(listing, Some(wanted)) }.task_size(TASK_ROWS.1, u64::MAX);
+        let files = Files { structs, ..Files::new(listing, Some(wanted)) }
+            .split_size(SPLIT_ROWS.1, u64::MAX);
 
         let all =
             files.listing.files.iter().filter(|file| !(file.columns.is_empty() && file.exact));
@@ -119,20 +119,20 @@ impl Unlabeled {
 
     /// Returns all rows, in the order of the paths and then of the file names. There may be none.
     pub fn rows(&self) -> Result<impl Iterator<Item = Result<Rows>> + Send + '_> {
-        let mut tasks = match self.files.tasks() {
+        let mut splits = match self.files.splits() {
             Err(Error::NoData { .. }) => Vec::new(),
-            tasks => tasks?,
+            splits => splits?,
         };
-        tasks.sort_by_key(|task| self.files.listing.positions.get(&task.file));
-        Ok(prefetching(Arc::new(self.files.clone()), tasks).flat_map(move |task| {
+        splits.sort_by_key(|split| self.files.listing.positions.get(&split.file));
+        Ok(prefetching(Arc::new(self.files.clone()), splits).flat_map(move |split| {
             let failed = |error| Box::new(std::iter::once(Err(error))) as _;
-            let chunks = self.files.open(&task).unwrap_or_else(failed);
-            let task = Arc::new(task);
-            chunks.map(move |chunk| self.with_kept(&task, chunk?))
+            let chunks = self.files.open(&split).unwrap_or_else(failed);
+            let split = Arc::new(split);
+            chunks.map(move |chunk| self.with_kept(&split, chunk?))
         }))
     }
 
-    fn with_kept(&self, task: &Arc<Task>, chunk: Chunk) -> Result<Rows> {
+    fn with_kept(&self, split: &Arc<Split>, chunk: Chunk) -> Result<Rows> {
         let convert = |field: &Field| {
             let index = chunk.batch.schema_ref().index_of(field.name())?;
             let from = chunk.batch.schema_ref().field(index);
@@ -140,17 +140,17 @@ impl Unlabeled {
         };
         let column = |field: &Arc<Field>| {
             convert(field).map_err(|error| Error::Column {
-                file: task.file.clone(),
+                file: split.file.clone(),
                 column: field.name().clone(),
                 reason: format!(
                     "a value at or after row {} cannot be copied as {} ({error})",
-                    task.row_in_file(chunk.rows.first().copied().unwrap_or(1)),
+                    split.row_in_file(chunk.rows.first().copied().unwrap_or(1)),
                     field.data_type()
                 ),
             })
         };
         let kept = self.kept.iter().map(column).collect::<Result<_>>()?;
-        Ok(Rows { task: task.clone(), chunk, kept })
+        Ok(Rows { split: split.clone(), chunk, kept })
     }
 }
 

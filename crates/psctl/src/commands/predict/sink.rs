@@ -14,7 +14,7 @@ use arrow_array::{ArrayRef, RecordBatch};
 use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use downpour_checkpoint::store::{Access, Location, Store};
-use downpour_data::{Part, Task};
+use downpour_data::{Part, Split};
 use downpour_local::Interrupt;
 use downpour_predict::Interruptible;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
@@ -148,7 +148,7 @@ pub(crate) struct Sink {
     destination: Destination,
     schema: SchemaRef,
     writer: Writer,
-    task: Option<Arc<Task>>,
+    split: Option<Arc<Split>>,
 }
 
 enum Writer {
@@ -177,19 +177,19 @@ impl Sink {
             anyhow::Ok(Writer::Text(file, delimiter))
         };
         let writer = start().with_context(|| destination.failed())?;
-        Ok(Self { destination, schema, writer, task: None })
+        Ok(Self { destination, schema, writer, split: None })
     }
 
     /// Announces the origin of the next rows. The dictionaries of two input row groups may together
     /// have more values than 8-bit or 16-bit indices can address, so they stay apart.
-    pub(super) fn start_task(&mut self, task: Arc<Task>) -> anyhow::Result<()> {
+    pub(super) fn start_split(&mut self, split: Arc<Split>) -> anyhow::Result<()> {
         let is_narrow = |field: &&Field| match field.data_type() {
             DataType::Dictionary(key, _) => key.primitive_width() < Some(4),
             _ => false,
         };
-        let starts_group = !matches!(task.part, Part::Rows { start: 1.., .. });
+        let starts_group = !matches!(split.part, Part::Rows { start: 1.., .. });
         if let Writer::Parquet(writer) = &mut self.writer
-            && self.task.replace(task.clone()).is_some_and(|last| last != task && starts_group)
+            && self.split.replace(split.clone()).is_some_and(|last| last != split && starts_group)
             && self.schema.flattened_fields().iter().any(is_narrow)
         {
             writer.flush().with_context(|| self.destination.failed())?;

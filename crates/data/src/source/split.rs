@@ -9,29 +9,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// A source of training data that is split into tasks, each readable as Arrow record batches.
+/// A source of training data that is divided into splits, each readable as Arrow record batches.
 ///
 /// Implement this trait to support a custom format. [`crate::open`] returns an implementation for
 /// files.
 pub trait Dataset: Send + Sync {
-    /// Returns all tasks. The order must depend only on the data.
-    fn tasks(&self) -> Result<Vec<Task>>;
+    /// Returns all splits. The order must depend only on the data.
+    fn splits(&self) -> Result<Vec<Split>>;
 
-    /// Streams the rows of one task. Implementations must keep only a bounded number of rows in
+    /// Streams the rows of one split. Implementations must keep only a bounded number of rows in
     /// memory.
-    fn open(&self, task: &Task) -> Result<BatchReader>;
+    fn open(&self, split: &Split) -> Result<BatchReader>;
 
-    /// Returns a cheap hash that distinguishes this data from other data with the same tasks. It
+    /// Returns a cheap hash that distinguishes this data from other data with the same splits. It
     /// must not depend on where the data is stored.
     ///
-    /// The default implementation returns 0, so the dataset is identified by its tasks alone.
+    /// The default implementation returns 0, so the dataset is identified by its splits alone.
     fn fingerprint(&self) -> Result<u64> {
         Ok(0)
     }
 
-    /// Announces that `task` will probably be opened soon, so that its download can start. It must
+    /// Announces that `split` will probably be opened soon, so that its download can start. It must
     /// not block. The default implementation does nothing.
-    fn prefetch(&self, _task: &Task) {}
+    fn prefetch(&self, _split: &Split) {}
 
     /// Returns the names of all columns of one file, without reading its rows. The default
     /// implementation returns none, which means that they are unknown.
@@ -51,23 +51,23 @@ pub trait Dataset: Send + Sync {
     }
 }
 
-/// Yields `tasks` in order, and [prefetches](Dataset::prefetch) each one while the previous one is
+/// Yields `splits` in order, and [prefetches](Dataset::prefetch) each one while the previous one is
 /// being read.
-pub fn prefetching(dataset: Arc<dyn Dataset>, tasks: Vec<Task>) -> impl Iterator<Item = Task> {
-    (0..tasks.len()).map(move |at| {
-        tasks[at..].iter().take(2).for_each(|task| dataset.prefetch(task));
-        tasks[at].clone()
+pub fn prefetching(dataset: Arc<dyn Dataset>, splits: Vec<Split>) -> impl Iterator<Item = Split> {
+    (0..splits.len()).map(move |at| {
+        splits[at..].iter().take(2).for_each(|split| dataset.prefetch(split));
+        splits[at].clone()
     })
 }
 
-/// An iterator over the rows of a task, in file order. It ends after the first error.
+/// An iterator over the rows of a split, in file order. It ends after the first error.
 pub type BatchReader = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
-/// Consecutive rows of a task.
+/// Consecutive rows of a split.
 #[derive(Clone, Debug)]
 pub struct Chunk {
     pub batch: RecordBatch,
-    /// The number of each row, counted from 1. It is relative to the task's first line for
+    /// The number of each row, counted from 1. It is relative to the split's first line for
     /// [`Part::Bytes`], and to the start of the file otherwise. Deleted rows and blank lines leave
     /// gaps.
     pub rows: ScalarBuffer<u64>,
@@ -87,10 +87,10 @@ impl Chunk {
     }
 }
 
-/// A part of a dataset that one worker trains on at a time.
+/// A file, or a range of a file, that can be read on its own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Task {
+pub struct Split {
     pub file: String,
     pub part: Part,
     /// Number of rows, if known without reading them.
@@ -98,7 +98,7 @@ pub struct Task {
     pub rows: Option<u64>,
 }
 
-/// The part of a file that a [`Task`] covers.
+/// The part of a file that a [`Split`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -116,13 +116,13 @@ pub enum Part {
     },
 }
 
-impl Task {
-    /// Creates a task for an entire file with an unknown number of rows.
+impl Split {
+    /// Creates a split for an entire file with an unknown number of rows.
     pub fn whole(file: impl Into<String>) -> Self {
         Self { file: file.into(), part: Part::Whole, rows: None }
     }
 
-    /// Converts a row number of this task to a row number in its file.
+    /// Converts a row number of this split to a row number in its file.
     ///
     /// For a byte range, this scans the file to count the preceding lines, so use it only for error
     /// reports.
@@ -137,8 +137,8 @@ impl Task {
     }
 }
 
-/// Splits `0..total` into the fewest equal ranges of at most `max`.
-pub(crate) fn split(total: u64, max: u64) -> impl Iterator<Item = Range<u64>> {
+/// Divides `0..total` into the fewest equal ranges of at most `max`.
+pub(crate) fn divide(total: u64, max: u64) -> impl Iterator<Item = Range<u64>> {
     let count = total.div_ceil(max);
     let boundary = move |i: u64| (u128::from(total) * u128::from(i) / u128::from(count)) as u64;
     (0..count).map(move |i| boundary(i)..boundary(i + 1))
@@ -166,12 +166,12 @@ pub(crate) fn batch(
         .map_err(|error| Error::file(file, error))
 }
 
-pub(crate) fn nonexistent(task: &Task) -> Error {
-    Error::file(&task.file, format!("{task} does not exist; the file may have changed"))
+pub(crate) fn nonexistent(split: &Split) -> Error {
+    Error::file(&split.file, format!("{split} does not exist; the file may have changed"))
 }
 
-/// Formats a task for logs, such as `train.parquet (row group 3, rows 0 to 65536)`.
-impl fmt::Display for Task {
+/// Formats a split for logs, such as `train.parquet (row group 3, rows 0 to 65536)`.
+impl fmt::Display for Split {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.part {
             Part::Whole => f.write_str(&self.file),
