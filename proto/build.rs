@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 47] = [
+const IN_CHECKPOINTS: [&str; 48] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -38,6 +38,7 @@ const IN_CHECKPOINTS: [&str; 47] = [
     "TaskQueuePlan",
     "TaskQueueHolder",
     "PositionRange",
+    "TaskOffset",
     "Validation",
     "ValidationSchedule",
     "BestCheckpoint",

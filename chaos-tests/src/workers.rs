@@ -39,7 +39,7 @@ const POLL: Duration = Duration::from_millis(5);
 pub struct Sizes {
     /// Number of samples per epoch.
     pub rows: u64,
-    /// Number of samples per task.
+    /// Number of samples per row group. A task has at most as many, rounded up to whole batches.
     pub task_rows: u64,
     /// Number of held-out samples for evaluation.
     pub test_rows: u64,
@@ -101,7 +101,9 @@ pub struct TrainingRun {
     pub once: u64,
     /// Number of samples that were trained more than once.
     pub more: u64,
-    /// Number of tasks with a sample that was trained more than once.
+    /// Number of tasks in the epoch.
+    pub tasks: u64,
+    /// The samples that were trained more than once, in tasks and rounded up.
     pub tasks_again: u64,
     /// Number of tasks that the killed workers had started. Tasks that were only leased have not
     /// been trained.
@@ -214,7 +216,7 @@ fn trainings(
         scenario: Scenario::Workers,
         seed,
         samples: sizes.rows,
-        tasks: sizes.rows.div_ceil(sizes.task_rows),
+        tasks: undisturbed.tasks,
         auc_best,
         undisturbed,
         auc_difference: differences.fold(0.0, f64::max),
@@ -273,8 +275,11 @@ impl Runner<'_> {
             worker.wait_success(TRAINING_TIMEOUT)?;
         }
         training.seconds = began.elapsed().as_secs_f64();
-        let tasks = self.sizes.rows.div_ceil(self.sizes.task_rows);
-        let done = self.status(job)?.map_or(0, |job| tasks_done(&job));
+        let status = self.status(job)?.context("the job no longer exists")?;
+        let done = tasks_done(&status);
+        let plan = status.task_queue.and_then(|queue| queue.plan);
+        let tasks = u64::from(plan.context("the job has no task queue")?.tasks);
+        training.tasks = tasks;
         ensure!(done == tasks, "all workers exited, but only {done} of {tasks} tasks are done");
         let mut evaluation = self.start(job, "evaluate")?;
         evaluation.wait_success(TRAINING_TIMEOUT)?;
@@ -364,7 +369,7 @@ impl Runner<'_> {
             session.close().await?;
             anyhow::Ok(counts)
         })?;
-        summarize(&counts, self.sizes.task_rows as usize, training);
+        summarize(&counts, self.sizes.task_rows.next_multiple_of(self.sizes.batch), training);
         Ok(())
     }
 }
@@ -389,15 +394,13 @@ impl KilledWorkers {
     }
 }
 
-/// Summarizes the per-sample `counts` in `training`. A task is `task_rows` consecutive samples.
-fn summarize(counts: &[f32], task_rows: usize, training: &mut TrainingRun) {
+/// Summarizes the per-sample `counts` in `training`. A task has at most `task_rows` samples.
+fn summarize(counts: &[f32], task_rows: u64, training: &mut TrainingRun) {
     let with = |wanted: fn(&f32) -> bool| counts.iter().filter(|count| wanted(count)).count();
     training.never = with(|count| *count < 1.0) as u64;
     training.more = with(|count| *count > 1.0) as u64;
     training.once = counts.len() as u64 - training.never - training.more;
-    let tasks = counts.chunks(task_rows);
-    let again = tasks.filter(|task| task.iter().any(|count| *count > 1.0));
-    training.tasks_again = again.count() as u64;
+    training.tasks_again = training.more.div_ceil(task_rows);
 }
 
 fn tasks_done(status: &v1::JobStatus) -> u64 {
@@ -442,7 +445,7 @@ mod tests {
         let TrainingRun { never, once, more, tasks_again, .. } = training;
         assert_eq!((never, once, more, tasks_again), (0, 5, 2, 1));
         assert!(training.trained_all());
-        summarize(&[1.0, 2.0, 2.0, 1.0], 2, &mut training);
+        summarize(&[1.0, 2.0, 2.0, 2.0], 2, &mut training);
         assert!(!training.trained_all(), "only one task was in flight");
         summarize(&[1.0, 0.0], 2, &mut training);
         assert!(training.never == 1 && !training.trained_all());

@@ -216,19 +216,21 @@ class Job:
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
-        Each iteration lists the files and checks them before its first batch, but a Delta table
-        stays at the version of the first iteration. Each problem of the data or the loss is logged
-        once, to the logger "downpour" (docs/operations/troubleshooting.md).
+        Each iteration lists the files and checks them before its first batch. An unfinished run
+        keeps the files that it started with, and a Delta table stays at the version of the first
+        iteration. Each problem of the data or the loss is logged once, to the logger "downpour"
+        (docs/operations/troubleshooting.md).
 
         Args:
             data: Files, directories, glob patterns or Delta tables, local or at `s3://`, `gs://` or
                 `az://`. "PATH where day >= 2026-12-01" selects partitions, and "PATH@v3" a version
                 of a table (docs/guides/data.md).
             schema: A `Schema`, or its path or dictionary. Default: the job's own.
-            batch_size: Samples per batch. A batch may be smaller at the end of an epoch.
+            batch_size: Samples per batch. The last batch of each window of about 65,536 rows may be
+                smaller (docs/guides/elastic-workers.md).
             epochs: The number of passes over the data, by all workers together.
             train: With `False`, this worker reads all of the data once, in order, for predictions.
-            shuffle: Whether to shuffle the files' parts, and rows within a buffer of 65,536.
+            shuffle: Whether to shuffle the rows, in windows that are drawn from all over the data.
             drop_last: Whether to skip batches that are smaller than `batch_size`. A leftover single
                 sample is always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
@@ -263,7 +265,7 @@ class Job:
             "drop_last": bool(drop_last),
             "batch_size": _check.integer("batch_size", batch_size, 1),
             "epochs": _check.integer("epochs", epochs, 1),
-            "shuffle_rows": 1 << 16 if shuffle else 0,
+            "shuffle": bool(shuffle),
             "seed": _check.integer("seed", seed, 0, 2**64 - 1),
             "pipeline_depth": _check.integer("pipeline_depth", pipeline_depth, 1, 1024),
             "check_schema": bool(check_schema),

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_core::protocol::task_queue::TaskOrder;
-use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Salt};
+use downpour_data::{Encoded, EpochBatches, EpochOptions, Salt, permutation, read_epoch};
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CheckOptions, DataCheck, Source as _};
 use parking_lot::Mutex;
@@ -176,7 +175,7 @@ impl Columns {
 /// One pass over a share of a dataset's splits.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Reader {
-    batches: Local<(Mutex<Batches>, Arc<DataCheck>)>,
+    batches: Local<(Mutex<EpochBatches>, Arc<DataCheck>)>,
     epoch: u64,
 }
 
@@ -196,10 +195,11 @@ impl Reader {
         py: Python<'_>,
         paths: &Paths,
         schema: &Schema,
-        options: (usize, usize, u64, u64),
+        options: (usize, Option<u64>, u64),
         share: (usize, usize),
     ) -> PyResult<Self> {
-        let ((batch_size, shuffle_rows, seed, epoch), schema) = (options, schema.0.clone());
+        let (batch_size, seed, epoch) = options;
+        let schema = schema.0.clone();
         let paths = paths.get(py)?;
         wait(py, move || {
             // The data may be for training or for evaluation, so the milder rules apply.
@@ -207,14 +207,15 @@ impl Reader {
             warn(&check)?;
             let dataset = check.dataset().clone();
             let splits = dataset.splits()?;
-            let count = u32::try_from(splits.len()).map_err(usage)?;
-            let order = TaskOrder::new(count, (shuffle_rows > 0).then_some(seed), epoch);
-            let own = (0..count).skip(share.0).step_by(share.1);
-            let own = Vec::from_iter(own.map(|at| splits[order.task(at) as usize].clone()));
-            let seed = downpour_core::hash::mix64(seed).wrapping_add(epoch);
-            let options = BatchOptions { batch_size, shuffle_rows, seed };
-            let own = downpour_data::prefetching(dataset.clone(), own);
-            let batches = Batches::new(dataset, Encoder::new(schema), own, options);
+            let order = match seed {
+                Some(seed) => permutation(splits.len(), seed, epoch),
+                None => (0..splits.len()).collect(),
+            };
+            let mut own = Vec::from_iter(order.into_iter().skip(share.0).step_by(share.1));
+            own.sort_unstable();
+            let own = own.into_iter().map(|index| splits[index].clone()).collect();
+            let batches =
+                read_epoch(dataset, schema, own, EpochOptions { batch_size, seed, epoch })?;
             Ok(Self { batches: Local::new((Mutex::new(batches), check)), epoch })
         })
     }

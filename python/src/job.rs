@@ -377,7 +377,9 @@ impl Job {
             let (sender, left) = std::sync::mpsc::channel();
             std::thread::spawn(move || {
                 // A loader that is closing holds the state while it reports its finished tasks.
-                drop(shared.state.try_lock_for(ABORT_TIMEOUT / 2));
+                if let Some(mut state) = shared.state.try_lock_for(ABORT_TIMEOUT / 2) {
+                    state.return_untrained();
+                }
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);

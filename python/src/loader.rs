@@ -30,7 +30,7 @@ struct Options {
     allow_unlearnable: bool,
     batch_size: usize,
     epochs: u64,
-    shuffle_rows: usize,
+    shuffle: bool,
     seed: u64,
     pipeline_depth: usize,
     check_schema: bool,
@@ -123,7 +123,7 @@ impl Running {
             .train(paths, features)
             .checks(CheckOptions { allow_unlearnable, ..CheckOptions::TRAINING })
             .batch_size(options.batch_size)
-            .shuffle_rows(options.shuffle_rows)
+            .shuffle(options.shuffle)
             .seed(options.seed)
             .pipeline_depth(options.pipeline_depth)
             .on_nonfinite(state.on_nonfinite());
@@ -136,7 +136,7 @@ impl Running {
         let Some(steps) = shared.passes.lock().start(builder, options.epochs)? else {
             return Ok(Self::Skipped);
         };
-        state.begin_loader();
+        state.begin_loader(&steps);
         Ok(Self::Training(Box::new(steps)))
     }
 
@@ -156,6 +156,7 @@ impl Running {
                     None if shared.job.stopping() => return Err(Error::Stopped),
                     None => {
                         steps.finish()?;
+                        state.complete_loader();
                         shared.passes.lock().complete();
                         Next::End
                     }
@@ -183,10 +184,15 @@ impl Running {
                 drop(locked);
                 state.forget_rows();
                 // A loop that is dropped with its step leaves that batch for another worker.
-                if matches!(running, Self::Training(_)) {
+                let trains = matches!(running, Self::Training(_));
+                if trains {
                     state.end_loader();
                 }
                 drop(running);
+                if trains && state.is_midway() {
+                    shared.passes.lock().interrupt();
+                    state.return_untrained();
+                }
             });
         }
         receiver
@@ -249,6 +255,19 @@ impl Loop {
             }
             Next::Validate => Some(PyDict::new(py)),
             Next::End => None,
+        })
+    }
+
+    /// Returns true if this training loop continues one that was left before its end.
+    fn is_continuation(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with(py, |_, shared| Ok(shared.passes.lock().is_continuation()))
+    }
+
+    /// Records that the loader does not yield its current batch.
+    fn withhold_batch(&self, py: Python<'_>) -> PyResult<()> {
+        self.with(py, |_, shared| {
+            shared.state.lock().withhold_batch();
+            Ok(())
         })
     }
 

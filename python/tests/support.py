@@ -134,7 +134,7 @@ def stored(job: downpour.Job, table: str = "t") -> list[int]:
 
 
 def write_parquet(path: Path, group: int = 100, **columns: Any) -> Path:
-    """Writes a file in which every `group` rows are a task."""
+    """Writes a file in which every `group` rows are a split."""
     pq.write_table(pa.table(columns), path, row_group_size=group)
     return path
 

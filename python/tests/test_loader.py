@@ -349,14 +349,12 @@ def test_a_late_worker_skips_the_datasets_that_the_job_has_moved_on_from(cluster
         assert rows_per_day(late, [first, second, first, third]) == [0, 0, 0, 100]
 
 
-def test_leaving_the_loop_warns_of_repeated_rows_and_keeps_the_last_step(job, clicks):
+def test_leaving_the_loop_keeps_the_last_step(job, clicks):
     model = Net()
     optimizer, loader = job.optimizer(model), job.loader(clicks, SCHEMA, 10)
     before = model.mlp[0].weight.clone()
     train(model, optimizer, itertools.islice(loader, 1))
     assert not torch.equal(model.state_dict()["mlp.0.weight"], before)
-    with pytest.warns(RuntimeWarning, match="left early"):
-        next(iter(loader))
 
 
 def test_a_loader_that_keeps_the_best_model_refuses_an_outer_loop(job, clicks, tmp_path):

@@ -122,11 +122,11 @@ def test_errors_name_the_path_and_the_cause(cases, monkeypatch, path, variables,
 
 
 def test_training_survives_a_restart_of_the_store(store, job, tmp_path):
-    # An unused column separates the row groups, so that no download contains a later task.
-    random, rows = np.random.default_rng(0), np.arange(6_400)
-    padding = [random.bytes(3_000) for _ in rows]
+    # An unused column separates the row groups, so that no download contains a later window.
+    random, rows = np.random.default_rng(0), np.arange(256_000)
+    padding = [random.bytes(75) for _ in rows]
     columns = {"t": rows % 40, "click": rows % 2, "row": rows, "padding": padding}
-    url = store.upload(write_parquet(tmp_path / "clicks.parquet", 50, **columns))
+    url = store.upload(write_parquet(tmp_path / "clicks.parquet", 2_000, **columns))
 
     def restart_after_a_failed_read():
         try:
@@ -140,7 +140,7 @@ def test_training_survives_a_restart_of_the_store(store, job, tmp_path):
     model, trained = Net(), []
     optimizer = job.optimizer(model, SGD(0.1), SGD(0.1))
     with ThreadPoolExecutor(1) as pool:
-        for step, batch in enumerate(job.loader(url, SCHEMA, 50, shuffle=False)):
+        for step, batch in enumerate(job.loader(url, SCHEMA, 2_000, shuffle=False)):
             if step == 10:
                 store.kill()
                 request = pool.submit(restart_after_a_failed_read)

@@ -48,7 +48,7 @@ forward!(TrainBuilder {
         fn pipeline_depth(depth: usize);
         fn in_order(in_order: bool);
         fn seed(seed: u64);
-        fn shuffle_rows(rows: usize);
+        fn shuffle(shuffle: bool);
         fn on_nonfinite(on_nonfinite: OnNonFinite);
         fn out(dir: impl Into<PathBuf>);
         fn log_every(every: Every);

@@ -201,7 +201,8 @@ impl Replicas {
     pub fn replicate(&mut self) -> Vec<v1::Record> {
         let mut sent = Vec::new();
         while let Some(batch) = self.primary.batch(server(1), BatchCapacity::EmptyMessage(4096)) {
-            let wire = Vec::from_iter(batch.records.iter().map(|record| v1::Record::from(&**record)));
+            let wire =
+                Vec::from_iter(batch.records.iter().map(|record| v1::Record::from(&**record)));
             let record = |wire: &v1::Record| Record::try_from(wire.clone()).expect("it is valid");
             let epoch = batch.epoch;
             let commit = batch.commit;

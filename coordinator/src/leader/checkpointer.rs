@@ -317,20 +317,21 @@ async fn execute(
     let Some(job) = cluster.job(id) else { return Ok(()) };
     match due {
         Action::Finish { late } => {
-            let error = match finish_or_time_out(late, finish(handle, id, completed)).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(error)) => error,
-                Err(Failure::Store(error)) if error.is_refusal() || error.is_full() => {
-                    error.to_string()
-                }
-                Err(error @ Failure::TakenOver { .. }) => error.to_string(),
-                Err(Failure::Store(error @ StoreError::Missing(_)))
-                    if known.stalled > VISIBILITY_TIMEOUT =>
-                {
-                    format!("{error}; the servers and coordinators must share the location")
-                }
-                Err(error) => return Err(error),
-            };
+            let error =
+                match finish_or_time_out(late, Box::pin(finish(handle, id, completed))).await {
+                    Ok(None) => return Ok(()),
+                    Ok(Some(error)) => error,
+                    Err(Failure::Store(error)) if error.is_refusal() || error.is_full() => {
+                        error.to_string()
+                    }
+                    Err(error @ Failure::TakenOver { .. }) => error.to_string(),
+                    Err(Failure::Store(error @ StoreError::Missing(_)))
+                        if known.stalled > VISIBILITY_TIMEOUT =>
+                    {
+                        format!("{error}; the servers and coordinators must share the location")
+                    }
+                    Err(error) => return Err(error),
+                };
             end(handle, job, format!("cannot write the manifest: {error}")).await
         }
         Action::Abort => {

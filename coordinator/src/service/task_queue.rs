@@ -121,15 +121,6 @@ impl TaskRequest {
         let Some(task_queue) = cluster.task_queues.get(&self.job) else {
             return v1::AdvanceTaskQueueResponse::default();
         };
-        let holder = task_queue.leases(self.session);
-        let mut view = v1::TaskQueueView::from(task_queue.as_ref());
-        // Workers do not use this list, which may name all of them.
-        view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
-        v1::AdvanceTaskQueueResponse {
-            started: holder.map_or_else(Vec::new, |one| one.started.iter().copied().collect()),
-            ahead: holder.map_or_else(Vec::new, |one| one.ahead.iter().copied().collect()),
-            slow: task_queue.is_straggler(self.session),
-            task_queue: Some(view),
-        }
+        v1::AdvanceTaskQueueResponse::new(task_queue, self.session)
     }
 }

@@ -1,7 +1,7 @@
 //! Limits the size of the state, so that a snapshot always fits into one message.
 
 use downpour_core::cluster::checkpoint::Rollback;
-use downpour_core::protocol::task_queue::{OUTSTANDING_MAX, Plan};
+use downpour_core::protocol::task_queue::{OFFSETS_MAX, OUTSTANDING_MAX, Plan};
 use prost::Message as _;
 
 use super::checkpoints::SAVED_BYTES;
@@ -27,6 +27,8 @@ const ROLLBACK_SHARD_BYTES: usize = 30;
 const TASK_QUEUE_BYTES: usize = 512;
 /// Bytes of a leased task, which in the worst case is a range of its own.
 const TASK_BYTES: usize = 12;
+/// Bytes of the offset of a task that was handed over.
+const OFFSET_BYTES: usize = 18;
 /// Bytes of a worker's entry in the task queue, excluding its tasks.
 const HOLDER_BYTES: usize = 48;
 
@@ -41,7 +43,10 @@ const EVICTED_BYTES: usize = 11;
 const MEMBER_BYTES: usize = 320;
 /// Returns an upper bound on the snapshot size of a task queue, in bytes.
 pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
-    TASK_QUEUE_BYTES + OUTSTANDING_MAX.min(plan.tasks as usize) * TASK_BYTES
+    let tasks = plan.tasks as usize;
+    TASK_QUEUE_BYTES
+        + OUTSTANDING_MAX.min(tasks) * TASK_BYTES
+        + OFFSETS_MAX.min(tasks) * OFFSET_BYTES
 }
 
 fn rollback_bytes(rollback: &Rollback) -> usize {

@@ -28,6 +28,7 @@ impl State {
                 if plan.epochs > task_queue.plan().epochs {
                     Arc::make_mut(task_queue).extend(plan.epochs);
                 }
+                self.resize_tasks(id, &plan);
                 return Ok(Reply::Done);
             }
             if !task_queue.is_finished() && !task_queue.is_untouched() {
@@ -45,12 +46,31 @@ impl State {
         self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
         self.revise_variables(id, Variable::start_new_data);
         // No checkpoint contains any task of the new queue.
+        self.recount_saved_tasks(id, |_| 0);
+        Ok(Reply::Done)
+    }
+
+    /// Fits the tasks to the batch size of `plan`, if the current epoch has not begun.
+    fn resize_tasks(&mut self, id: JobId, plan: &Plan) {
+        let is_due = |task_queue: &Arc<TaskQueue>| task_queue.can_resize_tasks(plan);
+        if self.cluster.task_queues.get(&id).is_some_and(is_due)
+            && self.check_size_limit(task_queue_bytes(plan)).is_ok()
+            && let Some(task_queue) = self.cluster.task_queues.get_mut(&id)
+        {
+            let tasks_before = u64::from(task_queue.plan().tasks);
+            Arc::make_mut(task_queue).resize_tasks(plan);
+            let recount = |saved: u64| (saved / tasks_before).saturating_mul(plan.tasks.into());
+            self.recount_saved_tasks(id, recount);
+        }
+    }
+
+    /// Changes the number of completed tasks that the job's latest checkpoints count as having.
+    fn recount_saved_tasks(&mut self, id: JobId, recount: impl Fn(u64) -> u64) {
         let v1::JobCheckpoints { complete, locations, .. } = &mut self.job_mut(id).checkpoints;
         let completed = locations.iter_mut().filter_map(|location| location.complete.as_mut());
         for complete in completed.chain(complete) {
-            complete.tasks_done = 0;
+            complete.tasks_done = recount(complete.tasks_done);
         }
-        Ok(Reply::Done)
     }
 
     /// Applies a worker's request to the task queue. A request for another generation is ignored.

@@ -45,6 +45,8 @@ pub enum Bug {
     ForgetRemovals,
     /// A replica that is built from a snapshot starts with empty admission counters.
     ForgetAdmissionCounts,
+    /// The offset of a task that was handed over still applies in the next epoch.
+    KeepTaskOffset,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
     /// A coordinator answers the servers of another cluster, which then drop their shards.
@@ -57,7 +59,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 23] = [
+    pub const ALL: [(&'static str, Bug); 24] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -77,6 +79,7 @@ impl Bug {
         ("skip-rate-change", Bug::SkipRateChange),
         ("forget-removals", Bug::ForgetRemovals),
         ("forget-admission-counts", Bug::ForgetAdmissionCounts),
+        ("keep-task-offset", Bug::KeepTaskOffset),
         ("local-rounding", Bug::LocalRounding),
         ("accept-other-cluster", Bug::AcceptOtherCluster),
         ("keep-writing-after-takeover", Bug::KeepWritingAfterTakeover),

@@ -162,8 +162,8 @@ impl DataCheck {
         self.options
     }
 
-    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all splits have now
-    /// been seen for the first time, so that there may be new [warnings](DataCheck::warnings).
+    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all splits have
+    /// now been seen for the first time, so that there may be new [warnings](DataCheck::warnings).
     pub fn observe(&self, batch: &Encoded) -> bool {
         let mut tally = self.tally();
         let was_complete = tally.is_complete();

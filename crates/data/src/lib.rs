@@ -1,20 +1,21 @@
 //! Reads training data as a stream of Arrow record batches and encodes it into model inputs.
 //!
-//! [`open`] finds files and returns a [`Dataset`], which divides them into [`Split`]s and reads each
-//! split as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
+//! [`open`] finds files and returns a [`Dataset`], which divides them into [`Split`]s and reads
+//! each split as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
 //! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and
-//! yields fixed-size batches from a stream of splits.
+//! yields fixed-size batches in file order. [`TaskReader`] reads the shuffled tasks that workers
+//! share, and [`read_epoch`] reads all of them.
 //!
 //! ```no_run
 //! use std::sync::Arc;
-//! use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Schema, open};
+//! use downpour_data::{Dataset, EpochOptions, Schema, open, read_epoch};
 //!
 //! let schema = Schema::load("criteo.toml")?;
 //! let data = Arc::new(open(&["train/*.tsv"], &schema)?);
 //! let splits = data.splits()?;
-//! let options = BatchOptions { batch_size: 1024, shuffle_rows: 16_384, seed: 7 };
-//! for batch in Batches::new(data, Encoder::new(schema), splits, options) {
+//! let options = EpochOptions { batch_size: 1024, seed: Some(7), epoch: 0 };
+//! for batch in read_epoch(data, schema, splits, options)? {
 //!     let batch = batch?;
 //!     println!("{} rows, {} keys in feature 0", batch.rows(), batch.features[0].keys.len());
 //! }
@@ -22,7 +23,7 @@
 //! ```
 //!
 //! [`generate`] produces synthetic data with a known best achievable score. This crate does not
-//! depend on the cluster or LibTorch, and does not assign splits to workers. See
+//! depend on the cluster or LibTorch, and does not assign tasks to workers. See
 //! `docs/guides/data.md` for paths and formats, and `docs/reference/schema.md` for schema files.
 
 mod batches;
@@ -35,10 +36,11 @@ pub mod pool;
 pub mod profile;
 pub mod schema;
 mod source;
+mod tasks;
 mod vectors;
 
 pub use arrow_array::RecordBatch;
-pub use batches::{BatchOptions, Batches};
+pub use batches::Batches;
 pub use check::{CheckOptions, DataCheck, LabelUse, LargeValues};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
@@ -54,6 +56,7 @@ pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
 pub use source::split::{BatchReader, Chunk, Dataset, Part, Split, prefetching};
+pub use tasks::{EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.

@@ -15,4 +15,4 @@ pub use gradient::TableGradient;
 pub use keys::{UniqueKeys, unique};
 pub use lookup::Rows;
 pub(crate) use lookup::{lookup, pull};
-pub(crate) use prepare::{LastRow, PreparedBatch};
+pub(crate) use prepare::PreparedBatch;

@@ -52,7 +52,7 @@ pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 use sessions::Sessions;
 pub use tasks::StartPosition;
-pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
+pub(crate) use tasks::{NextTask, ReadOptions, StepEnd, TaskRows, Tasks, ValidationPlan, data_id};
 pub use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
@@ -82,6 +82,8 @@ const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that [`Job::finish`] waits for the in-flight work of loops that still exist. A synchronous
 /// round may be waiting for other workers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same after a stop signal. A loop that takes longer does not hand over its position.
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time allowed for closing the session when a job is dropped without [`Job::finish`].
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -648,10 +650,14 @@ impl Job {
             tasks.iter().filter_map(Weak::upgrade).for_each(|tasks| tasks.close());
             self.inner.active_loops.wait_idle().await;
         };
+        let stopped = async {
+            self.cluster().stop().cancelled().await;
+            tokio::time::sleep(STOP_DRAIN_TIMEOUT).await;
+        };
         self.cluster().block_on(async {
             tokio::select! {
                 _ = tokio::time::timeout(DRAIN_TIMEOUT, drained) => {}
-                () = self.cluster().stop().cancelled() => {}
+                () = stopped => {}
             }
             let timeout = if self.stopping() { STOP_FLUSH_TIMEOUT } else { Duration::MAX };
             match tokio::time::timeout(timeout, self.session().flush()).await {

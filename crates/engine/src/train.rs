@@ -97,8 +97,7 @@ impl Job {
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });
-        let read_options =
-            ReadOptions { batch_size: 1024, epochs: 1, shuffle_rows: 1 << 16, seed: 0 };
+        let read_options = ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0 };
         TrainBuilder {
             job: self.clone(),
             opened,
@@ -160,9 +159,9 @@ impl TrainBuilder {
         self
     }
 
-    /// Sets the size of the shuffle buffer, in rows. 0 keeps the file order. Default: 65,536.
-    pub fn shuffle_rows(mut self, rows: usize) -> Self {
-        self.read_options.shuffle_rows = rows;
+    /// Sets whether each epoch shuffles the rows, or keeps the file order. Default: true.
+    pub fn shuffle(mut self, shuffle: bool) -> Self {
+        self.read_options.shuffle = shuffle;
         self
     }
 
@@ -190,30 +189,28 @@ impl TrainBuilder {
     ///
     /// The coordinators lease each epoch's tasks to workers, record the completed ones, and
     /// reassign the tasks of a worker that exits or fails. Workers can join and leave at any time.
-    /// Each task is trained once per epoch, and is repeated only if its worker was lost before
-    /// completing it. Checkpoints include the completed tasks, so a restored job resumes from
-    /// there.
+    /// A worker that leaves hands over its position, so rows are repeated only if their worker was
+    /// lost. Checkpoints include the completed tasks, so a restored job resumes from there.
     ///
     /// All workers must use the same files and seed. Starting fails if the job is partway through
     /// different data. [`Steps::start_position`] returns the job's position. Until the job's run
-    /// is complete, Delta tables are read at the version with which it started.
+    /// is complete, it keeps the files and the Delta versions with which it started.
     pub fn dynamic_sharding(mut self) -> Self {
         self.dynamic_sharding = true;
-        if let Err(error) = self.pin_versions() {
+        if let Err(error) = self.pin_data() {
             self.opened = Err(error);
         }
         self
     }
 
-    /// Opens the Delta tables at the versions of the job's current run. Returns true if that
+    /// Opens the files and the Delta versions of the job's current run. Returns true if that
     /// changed the dataset.
-    fn pin_versions(&mut self) -> Result<bool> {
+    fn pin_data(&mut self) -> Result<bool> {
         let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, self.source.paths()) else {
             return Ok(false);
         };
-        if dataset.versions().is_empty()
-            || self.job.running_data_id()?.and_then(|id| paths.pin(&id)).is_none()
-        {
+        // After a stop signal, the loop has no steps.
+        if self.job.stopping() || !self.job.pin_to_run(&paths)? {
             return Ok(false);
         }
         *dataset = Arc::new(paths.files(&layout.schema)?);
@@ -260,7 +257,7 @@ impl TrainBuilder {
     /// starts at epoch 0. The ID is empty if the data cannot be opened.
     fn plan_id(&self) -> Result<String> {
         let Ok((_, dataset)) = &self.opened else { return Ok(String::new()) };
-        let seed = (self.read_options.shuffle_rows > 0).then_some(self.read_options.seed);
+        let seed = self.read_options.shuffle_seed();
         Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))
     }
 
@@ -281,7 +278,7 @@ impl TrainBuilder {
         let restart_schedule = self.restart_schedule;
         let joined = match self.join(validation) {
             // Another worker has just started the run, with another version of a table.
-            Err(_) if self.pin_versions().unwrap_or(false) => {
+            Err(_) if self.pin_data().unwrap_or(false) => {
                 (_, data) = self.check_data()?;
                 self.join(validation)?
             }
@@ -290,8 +287,7 @@ impl TrainBuilder {
         if let Some((tasks, start)) = &joined {
             if !start.done && !self.job.stopping() {
                 let files = self.source.paths().and_then(|paths| paths.opened());
-                self.job
-                    .record_tables(files.as_ref().map_or(&[], |files| &files.summary().tables))?;
+                self.job.record_run(files.as_ref())?;
             }
             self.job.schedule_checkpoints()?;
             if let (Some(to), false) = (best_location, start.done) {
@@ -338,9 +334,9 @@ impl TrainBuilder {
         } else {
             self.job.progress().out == self.out
         };
-        let ReadOptions { batch_size, epochs, shuffle_rows, seed } = self.read_options;
+        let ReadOptions { batch_size, epochs, shuffle, seed } = self.read_options;
         let params = serde_json::json!({
-            "batch_size": batch_size, "epochs": epochs, "shuffle_rows": shuffle_rows, "seed": seed,
+            "batch_size": batch_size, "epochs": epochs, "shuffle": shuffle, "seed": seed,
             "pipeline_depth": self.pipeline_depth,
             "data": self.source.paths().map(|paths| paths.texts().join(", ")),
         });

@@ -30,6 +30,8 @@ pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
 /// The Delta tables and versions of the current run, for people to read.
 pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
+/// The files that the current run started with.
+pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
 /// The datasets that the job has trained on.
 pub static DATASETS: Label<Datasets> = Label::json("datasets");
 /// The job's warm start, and how far it has come.
@@ -172,6 +174,25 @@ impl Datasets {
     #[must_use]
     pub fn has_moved_past(&self, id: &str) -> bool {
         self.0.split_last().is_some_and(|(_, earlier)| earlier.contains(&salt(id)))
+    }
+}
+
+/// The value of [`RUN_FILES`]. Its text has eight hexadecimal digits for each file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileIds(pub Vec<u32>);
+
+impl Display for FileIds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.iter().try_for_each(|id| write!(f, "{id:08x}"))
+    }
+}
+
+impl FromStr for FileIds {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        let id = |start| u32::from_str_radix(text.get(start..start + 8).unwrap_or_default(), 16);
+        (0..text.len()).step_by(8).map(id).collect::<std::result::Result<_, _>>().map(Self)
     }
 }
 

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
-    Advance, CompletedTask, LEASED_MAX, OUTSTANDING_MAX, Plan, TASKS_MAX, TaskQueue,
+    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, ReopenedTask, TASKS_MAX, TaskProgress, TaskQueue,
     TaskQueueParts, Totals, WorkerLeases,
 };
 
@@ -15,8 +15,8 @@ const WAIT_MS_MAX: u64 = 1000;
 
 impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
-        let Plan { data, tasks, epochs, seed, shuffled } = plan.clone();
-        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled }
+        let Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size } = plan.clone();
+        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size }
     }
 }
 
@@ -24,8 +24,9 @@ impl TryFrom<v1::TaskQueuePlan> for Plan {
     type Error = Invalid;
 
     fn try_from(plan: v1::TaskQueuePlan) -> Result<Self, Invalid> {
-        let v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled } = plan;
-        let plan = Plan { data, tasks, epochs, seed, shuffled };
+        let v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size } =
+            plan;
+        let plan = Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size };
         plan.validate()?;
         Ok(plan)
     }
@@ -39,19 +40,27 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
         check_range("done", request.done.len() as u64, 0, LEASED_MAX.into())?;
         check_range("returned", request.returned.len() as u64, 0, LEASED_MAX.into())?;
         check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)?;
-        let done = |done: v1::TaskDone| {
-            let v1::TaskDone { position, clock, rows } = done;
-            CompletedTask { position, clock, rows }
+        check_range("reopened", request.reopened.len() as u64, 0, LEASED_MAX.into())?;
+        let reopened = |task: v1::ReopenedTask| {
+            let v1::ReopenedTask { position, offset, rows } = task;
+            ReopenedTask { position, offset, rows }
+        };
+        let progress = |task: v1::TaskProgress| {
+            let v1::TaskProgress { position, clock, rows } = task;
+            TaskProgress { position, clock, rows }
         };
         Ok(Advance {
             turn: request.sequence,
             epoch: request.epoch,
-            done: request.done.into_iter().map(done).collect(),
+            done: request.done.into_iter().map(progress).collect(),
             returned: request.returned,
             started: request.started,
             ahead: request.ahead,
             step_us: request.step_us,
+            waiting: request.waiting,
             leave: request.leave,
+            unfinished: request.unfinished.map(progress),
+            reopened: request.reopened.into_iter().map(reopened).collect(),
             validation: request.validation.unwrap_or_default().try_into()?,
         })
     }
@@ -77,6 +86,26 @@ impl From<&TaskQueue> for v1::TaskQueueView {
     }
 }
 
+impl v1::AdvanceTaskQueueResponse {
+    /// Describes the queue and the tasks that `session` leases.
+    #[must_use]
+    pub fn new(task_queue: &TaskQueue, session: SessionId) -> Self {
+        let no_leases = WorkerLeases::default();
+        let WorkerLeases { started, ahead, .. } = task_queue.leases(session).unwrap_or(&no_leases);
+        let mut view = v1::TaskQueueView::from(task_queue);
+        // Workers do not use this list, which may name all of them.
+        view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
+        let offset = |&position| v1::TaskOffset { position, rows: task_queue.offset(position) };
+        Self {
+            started: started.iter().copied().collect(),
+            ahead: ahead.iter().copied().collect(),
+            offsets: started.iter().map(offset).filter(|offset| offset.rows > 0).collect(),
+            slow: task_queue.is_straggler(session),
+            task_queue: Some(view),
+        }
+    }
+}
+
 impl From<&TaskQueue> for v1::TaskQueueRecord {
     fn from(task_queue: &TaskQueue) -> Self {
         let TaskQueueParts {
@@ -85,6 +114,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned,
+            offsets,
             workers,
             totals,
             finished_by,
@@ -105,6 +135,10 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned: ranges(&returned),
+            offsets: offsets
+                .into_iter()
+                .map(|(position, rows)| v1::TaskOffset { position, rows })
+                .collect(),
             holders: workers.into_iter().map(holder).collect(),
             tasks_done: totals.tasks,
             samples: totals.samples,
@@ -150,6 +184,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             epoch: record.epoch,
             next: record.next,
             returned: positions("returned", record.returned)?,
+            offsets: record.offsets.iter().map(|offset| (offset.position, offset.rows)).collect(),
             workers: holders,
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
@@ -196,13 +231,21 @@ mod tests {
     use super::*;
 
     fn task_queue() -> TaskQueue {
-        let plan = Plan { data: "d".into(), tasks: 99, epochs: 2, seed: 3, shuffled: true };
+        let plan = Plan {
+            data: "d".into(),
+            tasks: 99,
+            epochs: 2,
+            seed: 3,
+            shuffled: true,
+            window_tasks: 1,
+            batch_size: 1,
+        };
         let mut task_queue = TaskQueue::new(plan, 4);
         for session in [5, 6, 7] {
             let request = Advance { turn: 1, started: 3, ahead: 2, ..Advance::default() };
             task_queue.advance(SessionId(session), &request);
         }
-        let done = vec![CompletedTask { position: 6, clock: 8, rows: 100 }];
+        let done = vec![TaskProgress { position: 6, clock: 8, rows: 100 }];
         task_queue
             .advance(SessionId(6), &Advance { turn: 2, done, step_us: 9, ..Advance::default() });
         task_queue.release(SessionId(5));

@@ -33,8 +33,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
         schema: A `Schema`, or its path or dictionary.
         batch_size: Samples per batch. The last batch of a share may be smaller.
-        shuffle: Whether to shuffle the order of the files' parts, and rows within a buffer of
-            65,536. Call `set_epoch` to get another order.
+        shuffle: Whether to shuffle the rows as `Job.loader` does.
+            Call `set_epoch` to get another order.
         seed: The shuffle seed, which must be the same on all workers.
         shard: Whether each training worker reads only its share (see `worker_index`). Pass `False`
             to evaluate all of the data on one worker.
@@ -61,7 +61,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         self.schema = Schema(schema)
         self._paths = _check.paths("data", data)
         self._batch_size = _check.integer("batch_size", batch_size, 1)
-        self._shuffle_rows = 1 << 16 if shuffle else 0
+        self._shuffle = bool(shuffle)
         self._seed = _check.integer("seed", seed, 0, 2**64 - 1)
         self._share = (worker_index(), worker_count()) if shard else (0, 1)
         if self._share[0] >= self._share[1]:
@@ -91,7 +91,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             if child.id > 0 or self._has_warned:
                 logging.getLogger("downpour").addFilter(_is_error)
         paths = _native.Paths(self._paths, self._versions)
-        options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
+        options = (self._batch_size, self._seed if self._shuffle else None, self._epoch)
         schema = Schema(self.schema._native.with_list_lengths(paths))
         reader = _native.Reader(paths, schema._native, options, (index, count))
         if child is None or child.id == 0:

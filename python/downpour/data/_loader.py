@@ -4,7 +4,6 @@ import copy
 import json
 import logging
 import math
-import warnings
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -129,7 +128,6 @@ class Loader:
         #: The versions of the Delta tables in the first iteration, which later ones keep.
         self._versions: list[int] = []
         self._loop: _native.Loop | None = None
-        self._was_left_early = False
         self._report: dict[str, Any] = {}
         self.schema = schema
         self.best: dict[str, Any] | None = None
@@ -180,14 +178,6 @@ class Loader:
         smallest = self._options["batch_size"] if self._options["drop_last"] else 1
         if trains and any(isinstance(module, _BatchNorm) for module in model.module.modules()):
             smallest = max(smallest, min(2, self._options["batch_size"]))
-        if self._was_left_early:
-            warnings.warn(
-                "the previous iteration over this loader was left early, so its unfinished tasks "
-                "are trained again from their start; to continue where it stopped, keep one "
-                "iterator: `batches = iter(loader)`, then `itertools.islice(batches, steps)`",
-                RuntimeWarning,
-                stacklevel=2,
-            )
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
         has_other_bar = trains and _environment.is_under_psctl()
@@ -199,10 +189,11 @@ class Loader:
             leave=trains,
             disable=hidden if self._progress is None else not self._progress,
         )
-        steps_before = model.steps
         is_waiting = False
         longest = 1
         try:
+            # The previous iteration may have stopped after its last batch, without seeing the end.
+            starts_over = trains and loop.is_continuation()
             while True:
                 is_waiting = True
                 arrays = loop.next()
@@ -219,7 +210,9 @@ class Loader:
                     _advance(bar, arrays, job._last_loss if trains else None)
                 if arrays["size"] < smallest:
                     _log.info("skipped a batch of %d samples", arrays["size"])
+                    loop.withhold_batch()
                     continue
+                starts_over = False
                 batch = Batch(self.schema, arrays)
                 model.observe(self.schema, arrays["labels"])
                 if trains and arrays["size"] > longest:
@@ -230,7 +223,6 @@ class Loader:
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
         except BaseException as error:
-            self._was_left_early = trains and model.steps > steps_before
             if is_waiting and not isinstance(error, DownpourError):
                 # A signal handler raised this. Closing would wait for the interrupted call, so the
                 # loop ends when that call returns.
@@ -242,8 +234,9 @@ class Loader:
             if self._loop is not None and job._is_usable():
                 loop.close()
             del loop
-        self._was_left_early = False
-        if trains:
+        if starts_over and not self._report.get("skipped"):
+            yield from self
+        elif trains:
             self._finish(model)
 
     def _validate(self, loop: _native.Loop, model: AttachedModel) -> None:

@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_data::{BatchOptions, Batches, Encoded, Encoder};
+use downpour_data::{Batches, Encoded, Encoder};
 
 use crate::{Error, Result, Schema, Source};
 
@@ -25,9 +25,9 @@ impl Catalog {
         }
         let dataset = source.open(schema)?;
         let splits = dataset.splits()?;
-        let options = BatchOptions { batch_size: 8192, shuffle_rows: 0, seed: 0 };
+        let batch_size = 8192;
         let mut catalog = Self::default();
-        for batch in Batches::new(dataset, Encoder::new(schema.clone()), splits, options) {
+        for batch in Batches::new(dataset, Encoder::new(schema.clone()), splits, batch_size) {
             let batch = batch?;
             for row in 0..batch.rows() {
                 let users = batch.features[0].row(row);

@@ -195,7 +195,7 @@ fn non_finite_value_names_its_rows_and_stops_or_skips() {
     cluster.file("poisoned.csv", &lines.join("\n"));
     // Two hidden layers amplify the value beyond the range of `f32`.
     let train = "train --coordinators @cluster --model wide-deep --schema @schema.toml --train \
-         @poisoned.csv --batch-size 100 --shuffle-rows 0 --shards 4 --hidden 64,64 --lr-dense 0.5 \
+         @poisoned.csv --batch-size 100 --shuffle false --shards 4 --hidden 64,64 --lr-dense 0.5 \
          --optimizer-dense sgd";
     let stopped = error_line(&cluster.worker(&format!("{train} --job stop --out @stop")));
     assert!(stopped.contains("poisoned.csv") && stopped.contains("rows 602 to 701"), "{stopped}");

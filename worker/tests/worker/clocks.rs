@@ -64,7 +64,7 @@ fn train_shared(cluster: &TestCluster, data: &str, depth: usize, epochs: u64) {
     let cluster = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
     let (job, table) = open(&cluster);
     let steps = job.train(Paths::new([data]), features(&table)).batch_size(8).pipeline_depth(depth);
-    train(&mut steps.shuffle_rows(0).epochs(epochs).dynamic_sharding().start().unwrap());
+    train(&mut steps.shuffle(false).epochs(epochs).dynamic_sharding().start().unwrap());
     job.finish().unwrap();
 }
 
@@ -159,7 +159,7 @@ fn train_in_lockstep(consistency: &Consistency, steps: u64) -> [f32; 3] {
         let rows = format!("{own},0\n9,0\n").repeat(steps as usize);
         let data = cluster.file(&format!("{own}.csv"), &format!("row,y\n{rows}"));
         let loop_ = job.train(Paths::new([data]), features(&table));
-        let mut loop_ = loop_.batch_size(2).shuffle_rows(0).pipeline_depth(2).start().unwrap();
+        let mut loop_ = loop_.batch_size(2).shuffle(false).pipeline_depth(2).start().unwrap();
         let mut step = loop_.next().unwrap();
         // Both workers must join before the first round ends.
         joined.wait();

@@ -28,7 +28,7 @@ const JOB: &str = "counts";
 /// [`worker_process`].
 const WORKER: &str = "DOWNPOUR_TEST_WORKER";
 
-/// The shape of the test data. Each file is one task.
+/// The shape of the test data. Without shuffling, each file is one task.
 #[derive(Clone, Copy)]
 struct Data {
     files: u32,
@@ -82,7 +82,7 @@ fn worker_process() {
         .train(Paths::new([data]), features)
         .batch_size(BATCH)
         .pipeline_depth(2)
-        .shuffle_rows(30)
+        .shuffle(false)
         .epochs(epochs.parse().unwrap())
         .dynamic_sharding()
         .start()
@@ -136,9 +136,9 @@ impl TestCluster {
         wait_until(&format!("{done} tasks are done"), || self.tasks_done() >= done);
     }
 
-    /// Returns the largest number of tasks that any worker currently leases.
-    fn max_leased(&self) -> u64 {
-        let leased = self.status().sessions.iter().map(|one| one.tasks_leased).max();
+    /// Returns the largest number of tasks that any worker has started and not finished.
+    fn max_started(&self) -> u64 {
+        let leased = self.status().sessions.iter().map(|one| one.tasks_started).max();
         leased.unwrap_or(0).into()
     }
 }
@@ -158,10 +158,10 @@ fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
     let mut leased = 0;
     for death in 0..3 {
         cluster.wait_for_tasks(all * (death + 1) / 5 + draw(death, all / 10));
-        let before = cluster.max_leased();
+        let before = cluster.max_started();
         workers.remove(draw(death + 3, workers.len() as u64) as usize).kill();
         // The killed worker leased at most about as many tasks as the busiest one.
-        leased += before.max(cluster.max_leased()) + 4;
+        leased += before.max(cluster.max_started()) + 4;
         assert!(cluster.tasks_done() < all, "killed too late");
         if death < 2 {
             workers.push(start());
@@ -217,7 +217,7 @@ fn samples_train_once_and_stopped_worker_releases_tasks() {
     let task_queue = cluster.status().task_queue.unwrap();
     assert_eq!(task_queue.leased, 0, "{task_queue:?}");
     Worker::start(&cluster, JOB, &dir, 4).wait_success();
-    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count >= 4));
+    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count == 4));
     assert_eq!(cluster.tasks_done(), 240);
     job.finish().unwrap();
 }
@@ -247,18 +247,17 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
 
     let restored = cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
     let (job, table) = join(&cluster.cluster, "again");
-    let order = task_queue.plan().order(task_queue.epoch());
     let parts = task_queue.to_parts();
     let counts = data.counts(&job, &table);
     for position in 0..parts.next {
         let done = !parts.returned.contains(&position);
-        let task = &counts[order.task(position) as usize];
+        let task = &counts[position as usize];
         assert!(!done || task.iter().all(|count| *count == 1), "{position}: {task:?}, {restored}");
     }
     Worker::start(&cluster, "again", &dir, 1).wait_success();
     let counts = data.counts(&job, &table);
     for position in 0..data.files {
-        let task = &counts[order.task(position) as usize];
+        let task = &counts[position as usize];
         // Tasks that started after the queue was captured may also be in the rows, because shard
         // snapshots are taken later.
         let once = position < parts.next && !parts.returned.contains(&position);
@@ -341,7 +340,6 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
 
         cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
         let (job, table) = join(&cluster.cluster, "again");
-        let order = task_queue.plan().order(task_queue.epoch());
         let parts = task_queue.to_parts();
         // In rounds a sample contributes a fraction, because its gradient is divided by the number
         // of participants.
@@ -352,7 +350,7 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
         let counts = trained();
         for position in 0..data.files {
             let done = position < parts.next && !parts.returned.contains(&position);
-            let task = counts.chunks(rows).nth(order.task(position) as usize).unwrap();
+            let task = counts.chunks(rows).nth(position as usize).unwrap();
             let exact = task.iter().all(|count| if done { once(count) } else { *count == 0.0 });
             assert!(exact, "{mode}, {position} of {parts:?}: {task:?}");
         }
@@ -398,7 +396,7 @@ fn failed_loop_leaves_tasks_undone_and_can_restart() {
     let (job, table) = join(&cluster.cluster, JOB);
     let start = || {
         let features = Features::new().one("row", &table).raw().label("y");
-        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle_rows(0);
+        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle(false);
         steps.dynamic_sharding().start().unwrap()
     };
     // Simulate an error between `next` and `push`, in the only step of a task.
@@ -431,7 +429,7 @@ fn fully_trained_task_is_done_even_if_loop_is_dropped() {
     // Each loop trains one single-step task and is dropped without waiting for the push.
     for done in 1..=u64::from(data.files) {
         let features = Features::new().one("row", &table).raw().label("y");
-        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle_rows(0);
+        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle(false);
         let mut steps = steps.dynamic_sharding().start().unwrap();
         let step = steps.next().unwrap().expect("a task is left");
         let loss = step.embedding("row").sum(Kind::Float);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder};
+use downpour_data::{Batches, Dataset as _, Encoder};
 use downpour_predict::Predictor;
 
 use crate::support::TestCluster;
@@ -141,9 +141,9 @@ fn assert_predicts(export: &str, data: &str, outputs: &[f32], logits: &[bool]) {
     let files = Arc::new(downpour_data::open(&[data], model.schema()).unwrap());
     let splits = files.splits().unwrap();
     let encoder = Encoder::new(model.schema().clone());
-    let options = BatchOptions { batch_size: 128, shuffle_rows: 0, seed: 0 };
+    let batch_size = 128;
     let mut predictions = Vec::new();
-    for batch in Batches::new(files, encoder, splits, options) {
+    for batch in Batches::new(files, encoder, splits, batch_size) {
         let scored = model.run(&[&batch.unwrap()]).unwrap();
         let shown =
             || model.outputs().iter().zip(&scored.values).filter(|(output, _)| !output.optional);

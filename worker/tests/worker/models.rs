@@ -45,7 +45,7 @@ fn loss_applies_masks_and_sample_class_and_label_weights() {
         [[label]]\ncolumn = 'b'\nobjective = 'regression'\nloss_weight = 0.1\n[[label]]\ncolumn = 'c'";
     let features = Features::from_schema(&Schema::parse(schema).unwrap(), Default::default());
     let job = cluster.cluster.job("loss").shards(1).open().unwrap();
-    let mut steps = job.train(Paths::new([data]), features).shuffle_rows(0).start().unwrap();
+    let mut steps = job.train(Paths::new([data]), features).shuffle(false).start().unwrap();
     let step = steps.next().unwrap().unwrap();
     let outputs = Tensor::linspace(-2.0, 3.0, 12, (Kind::Float, Device::Cpu)).view([4, 3]);
     let outputs = outputs.set_requires_grad(true);

@@ -71,7 +71,7 @@ fn in_order_worker_finishes_open_steps_before_pausing() {
     let addresses = cluster.processes.coordinator_addresses();
     let text = format!(
         "train --coordinators {addresses} --job steps --model lr --schema {schema} --train \
-         {train} --batch-size 1 --shuffle-rows 0 --shards 4 --pipeline-depth 2 --in-order"
+         {train} --batch-size 1 --shuffle false --shards 4 --pipeline-depth 2 --in-order"
     );
     let arguments = text.split_whitespace().map(str::to_owned).collect();
     let worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();

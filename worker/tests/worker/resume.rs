@@ -23,7 +23,7 @@ const BATCH: u64 = 20;
 const EPOCHS: u64 = 6;
 /// Number of rows across all epochs.
 const ALL: u64 = ROWS * EPOCHS;
-/// Number of files. Each file is one task.
+/// Number of files, and of tasks.
 const PARTS: u64 = 30;
 const DEADLINE: Duration = Duration::from_secs(90);
 
@@ -58,7 +58,7 @@ impl Workspace {
             self.path("train"),
             self.path("test.csv"),
         );
-        let own = format!("--batch-size {BATCH} --seed 7 --shuffle-rows 500");
+        let own = format!("--batch-size {BATCH} --seed 7");
         let own: Vec<&str> = own.split_whitespace().collect();
         let own = own.chunks(2).filter(|flag| !more.contains(flag[0])).flatten();
         let text = own.fold(text, |text, word| format!("{text} {word}"));
@@ -380,22 +380,25 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
     let at = cluster.samples();
     assert!(at < ALL, "training finished too early for this test");
 
-    let one_more = Path::new(&workspace.path("train")).join("999.csv");
-    for (flags, more, word) in
-        [("--shuffle-rows 0", false, "shuffling was turned off"), ("", true, "different files")]
+    let files = std::fs::read_dir(workspace.path("train")).unwrap();
+    let file = files.flatten().next().unwrap().path();
+    let original = text(&file);
+    for (flags, is_changed, word) in
+        [("--shuffle false", false, "shuffling was turned off"), ("", true, "different files")]
     {
-        if more {
-            std::fs::write(&one_more, clicks(10)).unwrap();
+        if is_changed {
+            std::fs::write(&file, clicks(10)).unwrap();
         }
         let mut other = workspace.train(&cluster, "other", flags);
         assert!(other.wait_success(DEADLINE).is_err());
         let log = text(other.log());
         assert!(log.contains(word) && log.contains("--fresh"), "{flags}: {log}");
     }
-    std::fs::remove_file(&one_more).unwrap();
-    // The tasks do not depend on the batch size.
+    std::fs::write(&file, original).unwrap();
+    // The run keeps its tasks, whatever the batch size is.
     let (log, _) = ended(workspace.train(&cluster, "again", &format!("{logging} --batch-size 50")));
-    assert!(first_line(&log).contains(&format!(" {at} samples in total")), "{at}: {log}");
+    assert!(log.contains("consist of batches of 20 rows"), "{log}");
+    assert!(start_line(&log).0.contains(&format!(" {at} samples in total")), "{at}: {log}");
     let metrics = text(&Path::new(&out).join("metrics.jsonl"));
     let last: Value = serde_json::from_str(metrics.lines().last().unwrap()).unwrap();
     assert_eq!(last["total_samples"], ALL, "every sample is counted exactly once");

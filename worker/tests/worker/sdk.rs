@@ -159,7 +159,7 @@ fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
     let job = cluster.cluster.job("clip").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let train = || job.train(Paths::new([&data]), features()).batch_size(1).shuffle_rows(0).start();
+    let train = || job.train(Paths::new([&data]), features()).batch_size(1).shuffle(false).start();
     let mut steps = train().unwrap();
     for (clock, wanted_norm) in [(0, 8f64.sqrt()), (1, 0.0), (2, 8f64.sqrt())] {
         let step = steps.next().unwrap().expect("a step");
@@ -282,7 +282,7 @@ fn stacked_embeddings_match_individual_features() {
         let features = features.bag("l", &u, Pooling::Mean).separated_by("|").one("b", &t);
         let features =
             features.bag("p", &u, Pooling::Padded).separated_by("|").max_len(2).label("y");
-        let mut steps = job.train(Paths::new([&data]), features).shuffle_rows(0).start().unwrap();
+        let mut steps = job.train(Paths::new([&data]), features).shuffle(false).start().unwrap();
         let step = steps.next().unwrap().expect("a step");
         // Reading under `no_grad` first must not prevent training.
         let mut numbers: Vec<f32> = tch::no_grad(|| stack(&step)).iter().flat_map(floats).collect();
@@ -482,7 +482,7 @@ fn finish_flushes_pushes_and_completed_tasks() {
         let table = counting(job, "t");
         let features = Features::new().one("a", &table).raw().label("y");
         let train =
-            job.train(Paths::new(&files), features).batch_size(1).pipeline_depth(3).shuffle_rows(0);
+            job.train(Paths::new(&files), features).batch_size(1).pipeline_depth(3).shuffle(false);
         (table, train.dynamic_sharding().start().unwrap())
     };
     let job = open();
@@ -530,7 +530,7 @@ fn batch_without_keys_trains_nothing() {
     let job = cluster.cluster.job("missing").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = Features::new().one("a", &table).raw().label("y");
-    let train = job.train(Paths::new([data]), features).batch_size(1).shuffle_rows(0);
+    let train = job.train(Paths::new([data]), features).batch_size(1).shuffle(false);
     let mut steps = train.start().unwrap();
     while let Some(step) = steps.next().unwrap() {
         push_ones(step);

@@ -356,7 +356,14 @@ impl Tasks {
     async fn join(connection: &Connection, job: u64, session: u64) -> Result<Self> {
         let data = "simulated".into();
         let epochs = 1;
-        let plan = Some(v1::TaskQueuePlan { data, tasks: TASKS_MAX, epochs, ..Default::default() });
+        let plan = Some(v1::TaskQueuePlan {
+            data,
+            tasks: TASKS_MAX,
+            epochs,
+            window_tasks: 1,
+            batch_size: 1,
+            ..Default::default()
+        });
         let request = v1::DefineTaskQueueRequest { job, session, plan };
         let defined = call!(connection, Other, define_task_queue, request).await?;
         let request = v1::AdvanceTaskQueueRequest {
@@ -379,7 +386,7 @@ impl Tasks {
         self.request.sequence += 1;
         let clock = self.request.sequence;
         let done = self.started.first().filter(|_| clock.is_multiple_of(POLLS_PER_TASK));
-        let done = done.map(|&position| v1::TaskDone { position, clock, rows: 65_536 });
+        let done = done.map(|&position| v1::TaskProgress { position, clock, rows: 65_536 });
         self.request.done = Vec::from_iter(done);
         self.started =
             call!(connection, Task, advance_task_queue, self.request.clone()).await?.started;

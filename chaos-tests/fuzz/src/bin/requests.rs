@@ -321,14 +321,23 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
 }
 
 fn coordinator_requests() -> Vec<Request> {
-    let plan = v1::TaskQueuePlan { data: "d".into(), tasks: 3, epochs: 2, seed: 1, shuffled: true };
+    let plan = v1::TaskQueuePlan {
+        data: "d".into(),
+        tasks: 3,
+        epochs: 2,
+        seed: 1,
+        shuffled: true,
+        window_tasks: 1,
+        batch_size: 1,
+    };
     let name = "ps".into();
     let address = "127.0.0.1:1".into();
     let node = v1::NodeView { node: 1, incarnation: 1, name, address, ..Default::default() };
     let queue = v1::TaskQueueRecord { plan: Some(plan), ..Default::default() };
     let mut requests = vec![Request::Node(node), Request::Queue(queue)];
     for sequence in 1..=4 {
-        let done = (0..3).map(|position| v1::TaskDone { position, clock: 1, rows: 1 }).collect();
+        let done =
+            (0..3).map(|position| v1::TaskProgress { position, clock: 1, rows: 1 }).collect();
         let validation = Some(v1::ValidationRequest {
             schedule: Some(v1::ValidationSchedule { every_epochs: 1, at_end: true }),
             phase: u64::from(sequence > 2),

@@ -5,9 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use downpour_data::{
-    BatchOptions, Batches, Dataset, Encoded, Encoder, Files, Result, Schema, open,
-};
+use downpour_data::{Batches, Dataset, Encoded, Encoder, Files, Result, Schema, open};
 use downpour_fuzz::{rows, write_seeds};
 use libfuzzer_sys::fuzz_target;
 
@@ -75,7 +73,8 @@ fn compare(path: &str, content: &[u8], schema: &Schema) {
     let text = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
     if let (Ok(whole), false) = (whole, matches!(text, [b'\n' | b'\r', ..])) {
         let split = split.expect("a file that is valid as a whole can be split");
-        let labels = |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|label| label.to_bits()));
+        let labels =
+            |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|label| label.to_bits()));
         assert_eq!((&whole.features, labels(&whole)), (&split.features, labels(&split)));
     }
 }
@@ -84,7 +83,7 @@ fn compare(path: &str, content: &[u8], schema: &Schema) {
 fn read(files: Files, schema: &Schema) -> Result<Encoded> {
     let splits = files.splits()?;
     let encoder = Encoder::new(schema.clone());
-    let options = BatchOptions { batch_size: 1 << 20, shuffle_rows: 0, seed: 1 };
-    let batch = Batches::new(Arc::new(files), encoder, splits, options).next();
+    let batch_size = 1 << 20;
+    let batch = Batches::new(Arc::new(files), encoder, splits, batch_size).next();
     batch.unwrap_or_else(|| Ok(Encoded::empty(schema))).inspect(|rows| rows::check(schema, rows))
 }

@@ -157,7 +157,9 @@ fn final_checkpoint_is_due_if_no_worker_is_left() {
     }
     // Training on another data set makes one due again, even with fewer tasks.
     let worker = dead.open(JobId(1));
-    dead.define_tasks(worker, plan(1, 1)).expect("the first data set is finished");
+    let mut other = plan(1, 1);
+    other.data = "other".into();
+    dead.define_tasks(worker, other).expect("the first data set is finished");
     dead.advance(worker, wants(1, 0));
     dead.finish_task(worker, 0);
     dead.close(JobId(1), worker);

@@ -1,14 +1,22 @@
 //! Tests of task queues: assigning and releasing tasks, and capturing them in checkpoints (protocol
 //! 7.7, 8.1).
 
-use downpour_core::protocol::task_queue::{Advance, CompletedTask, Plan, TaskQueue};
+use downpour_core::protocol::task_queue::{Advance, Plan, TaskProgress, TaskQueue};
 
 use super::checkpoints::{ended, saved, start};
 use super::*;
 use crate::state::command::Command;
 
 pub(crate) fn plan(tasks: u32, epochs: u64) -> Plan {
-    Plan { data: "d".into(), tasks, epochs, seed: 1, shuffled: true }
+    Plan {
+        data: "d".into(),
+        tasks,
+        epochs,
+        seed: 1,
+        shuffled: true,
+        window_tasks: 1,
+        batch_size: 1,
+    }
 }
 
 pub(crate) fn wants(started: u32, ahead: u32) -> Advance {
@@ -38,7 +46,7 @@ impl Machine {
     }
 
     pub(crate) fn finish_task(&mut self, session: SessionId, position: u32) -> Vec<u32> {
-        let done = vec![CompletedTask { position, clock: 1, rows: 5 }];
+        let done = vec![TaskProgress { position, clock: 1, rows: 5 }];
         self.advance(session, Advance { done, ..wants(1, 1) })
     }
 }
@@ -159,7 +167,7 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
     assert!(machine.task_queue().generation() > generation);
     let late = Advance {
         turn: 9,
-        done: vec![CompletedTask { position: 1, clock: 1, rows: 1 }],
+        done: vec![TaskProgress { position: 1, clock: 1, rows: 1 }],
         ..wants(3, 0)
     };
     machine.apply(Command::AdvanceTaskQueue(JOB, worker, generation, late)).unwrap();

@@ -1,9 +1,12 @@
 //! The task queue, which assigns a dataset's tasks to workers, epoch by epoch
 //! (docs/internals/protocol.md 7.7).
 //!
-//! A task is identified by its *position* in the epoch's order, which [`TaskOrder`] derives from a
-//! seed. Tasks are leased in ascending position, so completed tasks need no list: they are all
-//! positions before `next` that are neither leased nor returned.
+//! A task is identified by its *position* in the epoch. Workers derive its rows from the [`Plan`].
+//! Tasks are leased in ascending position, so completed tasks need no list: they are all positions
+//! before `next` that are neither leased nor returned.
+//!
+//! Consecutive tasks form a *window*, which a worker must decode completely to train any of them.
+//! The queue therefore leases whole windows, and divides one only when no task is pending.
 //!
 //! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
 //! reassigned. It then marks the task as *started*, after which it stays with the session until
@@ -11,7 +14,7 @@
 //! a committed response marks it as started, so each task is trained once per epoch, and again only
 //! if its session ended before finishing it.
 
-mod order;
+mod hand_over;
 #[cfg(test)]
 mod tests;
 mod validation;
@@ -22,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
-pub use order::TaskOrder;
+pub use hand_over::{OFFSETS_MAX, ReopenedTask};
 pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,
     ValidationSchedule,
@@ -38,11 +41,13 @@ pub const EPOCHS_MAX: u64 = u32::MAX as u64;
 pub const OUTSTANDING_MAX: usize = 16_384;
 /// Maximum number of started tasks per session, and likewise of tasks leased ahead.
 pub const LEASED_MAX: u32 = 4096;
+/// An epoch is near its end once it has fewer unstarted tasks than this for each started one.
+const FINAL_ROUNDS: u32 = 2;
 /// Maximum length of a dataset's fingerprint in bytes.
 const DATA_BYTES_MAX: u64 = 64;
 
-/// Describes the data to train on. Workers that share a task queue must agree on everything but the
-/// number of epochs.
+/// Describes the data to train on. Workers that share a task queue must agree on the data and the
+/// shuffle. They adopt the sizes of the tasks from the queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Plan {
     /// A fingerprint that identifies the dataset.
@@ -51,10 +56,14 @@ pub struct Plan {
     pub tasks: u32,
     /// The number of epochs to train.
     pub epochs: u64,
-    /// The seed for shuffling the tasks.
+    /// The seed for shuffling the rows.
     pub seed: u64,
-    /// Whether tasks are shuffled. If not, they are trained in dataset order.
+    /// Whether rows are shuffled. If not, the tasks follow the dataset's order.
     pub shuffled: bool,
+    /// The number of tasks in each window. It divides `tasks`.
+    pub window_tasks: u32,
+    /// Tasks consist of whole batches of this many rows, except at the end of a window.
+    pub batch_size: u32,
 }
 
 /// The task leases and statistics of one session.
@@ -86,9 +95,9 @@ impl WorkerLeases {
 pub struct Totals {
     /// The number of completed tasks.
     pub tasks: u64,
-    /// The number of samples in those tasks.
+    /// The number of samples in those tasks, and before the offsets of the others.
     pub samples: u64,
-    /// One more than the highest clock at which a task was completed.
+    /// One more than the highest clock at which a task was completed or handed over.
     pub clock: u64,
 }
 
@@ -105,6 +114,8 @@ pub struct TaskQueue {
     next: u32,
     /// Tasks that were leased and then returned unfinished.
     returned: BTreeSet<u32>,
+    /// The number of trained rows of each task that was handed over, until it is done.
+    offsets: BTreeMap<u32, u64>,
     workers: Workers,
     totals: Totals,
     /// The session that completed the last task of the last epoch.
@@ -121,6 +132,7 @@ pub struct TaskQueueParts {
     pub epoch: u64,
     pub next: u32,
     pub returned: BTreeSet<u32>,
+    pub offsets: BTreeMap<u32, u64>,
     pub workers: BTreeMap<SessionId, WorkerLeases>,
     pub totals: Totals,
     pub finished_by: Option<SessionId>,
@@ -136,29 +148,35 @@ pub struct Advance {
     /// The epoch that the positions refer to.
     pub epoch: u64,
     /// Tasks whose pushes have all been acknowledged.
-    pub done: Vec<CompletedTask>,
-    /// Tasks that the worker returns untrained or partially trained.
+    pub done: Vec<TaskProgress>,
+    /// Tasks that the worker returns untrained.
     pub returned: Vec<u32>,
     /// The desired number of started, unfinished tasks.
     pub started: u32,
-    /// The desired number of additional tasks leased ahead.
+    /// The desired number of additional tasks leased ahead. It is rounded up to whole windows.
     pub ahead: u32,
+    /// Whether the worker has read all its started tasks, and may thus take those of another.
+    pub waiting: bool,
     /// See [`WorkerLeases::step_us`].
     pub step_us: u64,
     /// Whether the worker returns all its tasks and wants no more.
     pub leave: bool,
+    /// With `leave`, the task that the worker has partly trained.
+    pub unfinished: Option<TaskProgress>,
+    /// With `leave`, the tasks that the worker has reported done too early.
+    pub reopened: Vec<ReopenedTask>,
     /// The worker's part in validating the model.
     pub validation: ValidationRequest,
 }
 
-/// A completed task.
+/// How far a task has been trained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CompletedTask {
+pub struct TaskProgress {
     /// The task's position in the epoch.
     pub position: u32,
-    /// The clock of the step that trained the task's last sample.
+    /// The clock of the step that trained the last of the rows.
     pub clock: u64,
-    /// The number of samples in the task.
+    /// The number of trained rows, counted from the start of the task.
     pub rows: u64,
 }
 
@@ -177,13 +195,17 @@ impl Plan {
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_range("data", self.data.len() as u64, 1, DATA_BYTES_MAX)?;
         check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
+        check_range("window_tasks", self.window_tasks.into(), 1, LEASED_MAX.into())?;
+        if !self.tasks.is_multiple_of(self.window_tasks) {
+            return Err(InvalidSpec::new("window_tasks", "must divide the number of tasks"));
+        }
+        check_range("batch_size", self.batch_size.into(), 1, u32::MAX.into())?;
         check_range("epochs", self.epochs, 1, EPOCHS_MAX)
     }
 
-    /// Returns the order of the tasks in an epoch.
-    #[must_use]
-    pub fn order(&self, epoch: u64) -> TaskOrder {
-        TaskOrder::new(self.tasks, self.shuffled.then_some(self.seed), epoch)
+    /// Returns the window of the task at `position`.
+    fn window(&self, position: u32) -> u32 {
+        position / self.window_tasks
     }
 
     /// Describes how `now` differs from this plan. Returns an empty list if both cover the same
@@ -191,12 +213,8 @@ impl Plan {
     #[must_use]
     pub fn differences(&self, now: &Plan) -> Vec<String> {
         let mut differences = Vec::new();
-        if (&self.data, self.tasks) != (&now.data, now.tasks) {
-            let was = self.tasks;
-            let is = now.tasks;
-            differences.push(format!(
-                "the training data has different files or rows (was {was} tasks, now {is})"
-            ));
+        if self.data != now.data {
+            differences.push("the training data has different files or rows".into());
         }
         match (self.shuffled, now.shuffled) {
             (true, true) if self.seed != now.seed => {
@@ -220,6 +238,7 @@ impl TaskQueue {
             epoch: 0,
             next: 0,
             returned: BTreeSet::new(),
+            offsets: BTreeMap::new(),
             workers: Workers::default(),
             totals: Totals::default(),
             finished_by: None,
@@ -318,12 +337,33 @@ impl TaskQueue {
         }
     }
 
+    /// Returns true if `plan` has another batch size, and the current epoch has not begun.
+    #[must_use]
+    pub fn can_resize_tasks(&self, plan: &Plan) -> bool {
+        plan.batch_size != self.plan.batch_size
+            && self.leased_and_pending() == (0, self.plan.tasks)
+            && self.offsets.is_empty()
+    }
+
+    /// Adopts the task sizes of `plan`, if [`TaskQueue::can_resize_tasks`] allows it.
+    pub fn resize_tasks(&mut self, plan: &Plan) {
+        if self.can_resize_tasks(plan) {
+            self.plan = Plan { epochs: self.plan.epochs, ..plan.clone() };
+            self.next = 0;
+            self.returned.clear();
+            // Checkpoint schedules and progress displays derive the epoch from this total.
+            self.totals.tasks = self.epoch * u64::from(plan.tasks);
+        }
+    }
+
     /// Records a session's progress and leases it the tasks it requests, as far as they are
     /// available.
     pub fn advance(&mut self, session: SessionId, request: &Advance) {
         if !self.workers.update(session, |leases| request.turn > leases.turn) {
             return;
         }
+        let started = self.started_limit(session, request);
+        let mut completed = Vec::new();
         self.workers.update(session, |leases| {
             (leases.turn, leases.step_us) = (request.turn, request.step_us);
             leases.validates = request.validation.schedule.filter(|_| !request.leave);
@@ -333,9 +373,7 @@ impl TaskQueue {
                 for done in &request.done {
                     if leases.started.remove(&done.position) {
                         leases.done += 1;
-                        self.totals.tasks += 1;
-                        self.totals.samples = self.totals.samples.saturating_add(done.rows);
-                        self.totals.clock = self.totals.clock.max(done.clock.saturating_add(1));
+                        completed.push(done);
                     }
                 }
                 for position in &request.returned {
@@ -344,11 +382,13 @@ impl TaskQueue {
                     }
                 }
             }
-            if request.leave {
-                self.returned.extend(std::mem::take(&mut leases.started));
-                self.returned.extend(std::mem::take(&mut leases.ahead));
-            }
         });
+        for progress in completed {
+            self.complete(progress);
+        }
+        if request.leave {
+            self.hand_over(session, request);
+        }
         if !self.is_exhausted() && self.leased_and_pending() == (0, 0) {
             (self.epoch, self.next) = (self.epoch + 1, 0);
             self.finished_by = self.is_exhausted().then_some(session);
@@ -356,7 +396,7 @@ impl TaskQueue {
         }
         self.advance_validation(session, request);
         if !request.leave && !self.is_exhausted() {
-            self.grant(session, request.started.min(LEASED_MAX), request.ahead.min(LEASED_MAX));
+            self.grant(session, started, request);
         }
     }
 
@@ -371,8 +411,10 @@ impl TaskQueue {
             && (request.done.iter().any(|done| started.contains(&done.position))
                 || request.returned.iter().any(|one| started.contains(one) || ahead.contains(one)));
         let wants = |has: &BTreeSet<u32>, wanted: u32| has.len() < wanted.min(LEASED_MAX) as usize;
-        let can_start = !ahead.is_empty() || (started.is_empty() && self.workers.ahead() > 0);
-        let leases_more = (wants(started, request.started) && (self.can_take() || can_start))
+        let may_steal = request.waiting || started.is_empty();
+        let can_start = !ahead.is_empty() || (may_steal && self.workers.ahead() > 0);
+        let started_limit = self.started_limit(session, request);
+        let leases_more = (wants(started, started_limit) && (self.can_take() || can_start))
             || (wants(ahead, request.ahead) && self.can_take());
         let progresses = leases_more || self.leased_and_pending() == (0, 0);
         // Leaving counts even without tasks: it must prevent the session's delayed requests from
@@ -385,17 +427,35 @@ impl TaskQueue {
                 || self.would_change_validation(session, &request.validation))
     }
 
-    fn grant(&mut self, session: SessionId, started: u32, ahead: u32) {
+    /// Returns the number of started tasks up to which `session` gets more. A straggler gets none
+    /// near the end of an epoch, because the others finish the rest before it would finish one.
+    fn started_limit(&self, session: SessionId, request: &Advance) -> u32 {
+        let (leased, pending) = self.leased_and_pending();
+        let ahead = self.workers.ahead() as u32;
+        let own = self.count(session, |leases| &leases.started);
+        let started_by_others = leased.saturating_sub(ahead + own);
+        let is_near_end = pending + ahead < FINAL_ROUNDS * started_by_others;
+        if is_near_end && self.is_straggler(session) { 0 } else { request.started.min(LEASED_MAX) }
+    }
+
+    fn grant(&mut self, session: SessionId, started: u32, request: &Advance) {
+        let mut may_steal = request.waiting || self.count(session, |leases| &leases.started) == 0;
         while self.count(session, |leases| &leases.started) < started {
+            if self.count(session, |leases| &leases.ahead) == 0 {
+                if self.can_take() {
+                    self.lease_window(session);
+                } else if may_steal {
+                    self.steal(session);
+                }
+            }
             let own = self.workers.update(session, |leases| leases.ahead.pop_first());
-            let Some(position) = own.or_else(|| self.take()).or_else(|| self.steal(session)) else {
-                break;
-            };
+            let Some(position) = own else { break };
             self.workers.update(session, |leases| leases.started.insert(position));
+            may_steal = false;
         }
-        while self.count(session, |leases| &leases.ahead) < ahead {
-            let Some(position) = self.take() else { break };
-            self.workers.update(session, |leases| leases.ahead.insert(position));
+        let ahead = request.ahead.min(LEASED_MAX);
+        while self.count(session, |leases| &leases.ahead) < ahead && self.can_take() {
+            self.lease_window(session);
         }
     }
 
@@ -409,29 +469,42 @@ impl TaskQueue {
             || (self.next < self.plan.tasks && self.workers.leased() < OUTSTANDING_MAX)
     }
 
-    /// Takes a pending task, if one may be leased.
-    fn take(&mut self) -> Option<u32> {
-        self.can_take().then(|| {
-            self.returned.pop_first().unwrap_or_else(|| {
-                self.next += 1;
-                self.next - 1
-            })
-        })
+    fn first_pending(&self) -> u32 {
+        self.returned.first().copied().unwrap_or(self.next)
     }
 
-    /// If `session` has no started task, takes an unstarted one from the session that would reach
-    /// it last.
-    fn steal(&mut self, session: SessionId) -> Option<u32> {
-        if self.count(session, |leases| &leases.started) > 0 || self.workers.ahead() == 0 {
-            return None;
+    /// Leases the pending tasks of the first window that has any.
+    fn lease_window(&mut self, session: SessionId) {
+        let window = self.plan.window(self.first_pending());
+        while self.can_take() && self.plan.window(self.first_pending()) == window {
+            let position = self.first_pending();
+            if !self.returned.remove(&position) {
+                self.next += 1;
+            }
+            self.workers.update(session, |leases| leases.ahead.insert(position));
         }
-        let waits =
-            |leases: &WorkerLeases| leases.step_us.max(1).saturating_mul(leases.leased() as u64);
-        let others = self.workers.iter().filter(|(id, _)| *id != session);
-        let (from, _) = others
-            .filter(|(_, leases)| !leases.ahead.is_empty())
-            .max_by_key(|(id, leases)| (waits(leases), *id))?;
-        self.workers.update(from, |leases| leases.ahead.pop_last())
+    }
+
+    /// Moves up to half of another session's unstarted tasks to `session`, all from one window. It
+    /// prefers a window that `session` has decoded, and then the session that would finish last.
+    fn steal(&mut self, session: SessionId) {
+        let Some(own) = self.workers.get(session).filter(|_| self.workers.ahead() > 0) else {
+            return;
+        };
+        let decoded = own.started.last().map(|&position| self.plan.window(position));
+        let candidates = self.workers.iter().filter_map(|(other, leases)| {
+            let window = self.plan.window(*leases.ahead.last()?);
+            let step_us = if leases.step_us > 0 { leases.step_us } else { own.step_us.max(1) };
+            let wait = step_us.saturating_mul(leases.leased() as u64);
+            Some((decoded == Some(window), wait, other, window))
+        });
+        let Some((_, _, victim, window)) = candidates.max() else { return };
+        let window_start = window * self.plan.window_tasks;
+        let stolen = self.workers.update(victim, |leases| {
+            let middle = leases.ahead.iter().nth(leases.ahead.len() / 2).copied().unwrap_or(0);
+            leases.ahead.split_off(&middle.max(window_start))
+        });
+        self.workers.update(session, |leases| leases.ahead.extend(stolen));
     }
 
     /// Returns true if a session is a straggler: its steps take much longer than those of the
@@ -467,6 +540,7 @@ impl TaskQueue {
             epoch,
             next,
             returned,
+            offsets,
             workers,
             totals,
             finished_by,
@@ -479,6 +553,7 @@ impl TaskQueue {
             epoch,
             next,
             returned,
+            offsets,
             workers,
             totals,
             finished_by,
@@ -497,6 +572,7 @@ impl TaskQueue {
             epoch,
             next,
             returned,
+            offsets,
             workers,
             totals,
             finished_by,
@@ -519,6 +595,10 @@ impl TaskQueue {
             return Err(InvalidSpec::new("returned", problem));
         }
         check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
+        check_range("offsets", offsets.len() as u64, 0, OFFSETS_MAX as u64)?;
+        if offsets.keys().any(|position| !seen.contains(position)) {
+            return Err(InvalidSpec::new("offsets", "a task is neither leased nor returned"));
+        }
         let workers = workers.into_iter().collect();
         Ok(TaskQueue {
             plan,
@@ -526,6 +606,7 @@ impl TaskQueue {
             epoch,
             next,
             returned,
+            offsets,
             workers,
             totals,
             finished_by,

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::generate::{Clicks, Compression, Shape, write_clicks, write_criteo};
-use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Schema};
+use downpour_data::{Dataset, EpochOptions, Schema, read_epoch};
 
 /// Generate synthetic training data with a known best achievable AUC
 #[derive(Parser)]
@@ -175,13 +174,9 @@ fn read(paths: &[String], schema: Schema, shuffle: bool) -> anyhow::Result<serde
     let started = Instant::now();
     let files = Arc::new(downpour_data::open(paths, &schema)?);
     let splits = files.splits()?;
-    let count = u32::try_from(splits.len())?;
-    let order = TaskOrder::new(count, shuffle.then_some(0), 0);
-    let splits = (0..count).map(move |at| splits[order.task(at) as usize].clone());
-    let shuffle_rows = if shuffle { 1 << 16 } else { 0 };
-    let options = BatchOptions { batch_size: 1024, shuffle_rows, seed: 0 };
+    let options = EpochOptions { batch_size: 1024, seed: shuffle.then_some(0), epoch: 0 };
     let mut rows = 0;
-    for batch in Batches::new(files, Encoder::new(schema), splits, options) {
+    for batch in read_epoch(files, schema, splits, options)? {
         rows += std::hint::black_box(batch?).rows();
     }
     Ok(serde_json::json!({ "rows": rows, "seconds": started.elapsed().as_secs_f64() }))

@@ -1,7 +1,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::{BatchOptions, BatchReader, Batches};
+use crate::{BatchReader, EpochOptions, read_epoch};
 
 const FIT: CheckOptions = CheckOptions { labels: LabelUse::SchemaLoss, ..CheckOptions::TRAINING };
 
@@ -62,9 +62,9 @@ impl Data {
 }
 
 fn batches(check: &DataCheck, splits: Vec<Split>) -> impl Iterator<Item = Encoded> {
-    let options = BatchOptions { batch_size: 3, shuffle_rows: 4, seed: 0 };
-    let encoder = Encoder::new(check.schema().clone());
-    Batches::new(check.dataset().clone(), encoder, splits, options).map(Result::unwrap)
+    let options = EpochOptions { batch_size: 3, seed: Some(0), epoch: 0 };
+    let batches = read_epoch(check.dataset().clone(), check.schema().clone(), splits, options);
+    batches.unwrap().map(Result::unwrap)
 }
 
 #[track_caller]

@@ -1,3 +1,4 @@
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::{Schema, Split};
@@ -51,14 +52,6 @@ pub struct Origin {
     pub row: u64,
 }
 
-/// One row in one allocation. In a batch's layout, each feature of a random row is a cache miss.
-pub(crate) struct Row {
-    /// For each feature, its numbers of keys and weights, and those. Then the numbers, the labels
-    /// and the sample weight, each after its count, and the user.
-    words: Box<[u64]>,
-    pub(crate) origin: Origin,
-}
-
 impl Default for Keys {
     fn default() -> Self {
         Self { offsets: vec![0], keys: Vec::new(), weights: Vec::new() }
@@ -72,7 +65,7 @@ impl Keys {
         &self.keys[self.range(i)]
     }
 
-    fn range(&self, i: usize) -> std::ops::Range<usize> {
+    fn range(&self, i: usize) -> Range<usize> {
         self.offsets[i] as usize..self.offsets[i + 1] as usize
     }
 
@@ -80,6 +73,44 @@ impl Keys {
         self.offsets.push(
             u32::try_from(self.keys.len()).expect("the number of keys in a batch fits in u32"),
         );
+    }
+
+    fn extend(&mut self, source: &Keys, rows: Range<usize>) {
+        let before = self.keys.len();
+        let first = source.offsets[rows.start];
+        let keys = first as usize..source.offsets[rows.end] as usize;
+        if !source.weights.is_empty() {
+            self.weights.resize(before, 1.0);
+            self.weights.extend_from_slice(&source.weights[keys.clone()]);
+        }
+        self.keys.extend_from_slice(&source.keys[keys]);
+        self.pad_weights();
+        let ends = &source.offsets[rows.start + 1..=rows.end];
+        self.offsets.extend(ends.iter().map(|end| end - first + before as u32));
+    }
+
+    fn reorder(&mut self, order: &[usize]) {
+        let has_one_key_per_row = self.offsets.iter().copied().eq(0..self.offsets.len() as u32);
+        if has_one_key_per_row {
+            reorder(&mut self.keys, order);
+            reorder(&mut self.weights, order);
+            return;
+        }
+        let source = std::mem::take(self);
+        self.offsets.reserve(order.len());
+        self.keys.reserve(source.keys.len());
+        for &row in order {
+            // A call of `memcpy` would dominate the cost of copying a single key.
+            match source.row(row) {
+                [] => {}
+                [key] => self.keys.push(*key),
+                keys => self.keys.extend_from_slice(keys),
+            }
+            if !source.weights.is_empty() {
+                self.weights.extend_from_slice(&source.weights[source.range(row)]);
+            }
+            self.end_row();
+        }
     }
 
     /// Gives weight 1 to the last keys, if they have none and earlier keys do.
@@ -150,62 +181,56 @@ impl Encoded {
         Self { features: self.features.iter().map(keys).collect(), ..Self::default() }
     }
 
-    /// Splits the batch into its rows.
-    pub(crate) fn unbatch(mut self) -> impl Iterator<Item = Row> {
-        let mut words = Vec::new();
-        std::mem::take(&mut self.origins).into_iter().enumerate().map(move |(i, origin)| {
-            words.clear();
-            for feature in &self.features {
-                let weights = feature.weights.get(feature.range(i)).unwrap_or_default();
-                words.push(feature.row(i).len() as u64 | (weights.len() as u64) << 32);
-                // A call of `memcpy` would dominate the cost of copying a single key.
-                match feature.row(i) {
-                    [] => {}
-                    [key] => words.push(*key),
-                    keys => words.extend_from_slice(keys),
-                }
-                weights.iter().for_each(|weight| words.push(weight.to_bits().into()));
-            }
-            for floats in [&self.numbers, &self.labels, &self.weights] {
-                let width = floats.len() / self.rows;
-                words.push(width as u64);
-                words.extend(floats[i * width..][..width].iter().map(|x| u64::from(x.to_bits())));
-            }
-            words.extend(self.users.get(i));
-            Row { words: words.as_slice().into(), origin }
-        })
+    /// Appends some rows of a batch that has the same schema.
+    pub(crate) fn extend(&mut self, source: &Encoded, rows: Range<usize>) {
+        if rows.is_empty() {
+            return;
+        }
+        for (feature, keys) in self.features.iter_mut().zip(&source.features) {
+            feature.extend(keys, rows.clone());
+        }
+        self.numbers.extend_from_slice(source.rows_in(&source.numbers, &rows));
+        self.labels.extend_from_slice(source.rows_in(&source.labels, &rows));
+        self.weights.extend_from_slice(source.rows_in(&source.weights, &rows));
+        self.users.extend_from_slice(source.rows_in(&source.users, &rows));
+        self.origins.extend_from_slice(source.rows_in(&source.origins, &rows));
+        self.rows += rows.len();
     }
 
-    /// Appends a row of a batch that has the same schema.
-    pub(crate) fn push(&mut self, row: Row) {
-        let mut words = &row.words[..];
-        let float = |word: &u64| f32::from_bits(*word as u32);
-        let mut take = |count: u64| words.split_off(..count as usize).expect("`unbatch` wrote it");
+    /// Returns some rows of one of this batch's row-major matrices.
+    fn rows_in<'a, T>(&self, matrix: &'a [T], rows: &Range<usize>) -> &'a [T] {
+        let width = matrix.len() / self.rows;
+        &matrix[rows.start * width..rows.end * width]
+    }
+
+    /// Moves row `order[i]` to row `i`. It copies one column at a time, which fits in the CPU's
+    /// cache and needs little extra memory.
+    pub(crate) fn reorder(&mut self, order: &[usize]) {
         for feature in &mut self.features {
-            let before = feature.keys.len();
-            let counts = take(1)[0];
-            match take(counts & u64::from(u32::MAX)) {
-                [] => {}
-                [key] => feature.keys.push(*key),
-                keys => feature.keys.extend_from_slice(keys),
-            }
-            if counts >> 32 > 0 {
-                feature.weights.resize(before, 1.0);
-                feature.weights.extend(take(counts >> 32).iter().map(float));
-            }
-            feature.pad_weights();
-            feature.end_row();
+            feature.reorder(order);
         }
-        for floats in [&mut self.numbers, &mut self.labels, &mut self.weights] {
-            let width = take(1)[0];
-            floats.extend(take(width).iter().map(float));
-        }
-        self.users.extend(words);
-        self.origins.push(row.origin);
-        self.rows += 1;
+        reorder(&mut self.numbers, order);
+        reorder(&mut self.labels, order);
+        reorder(&mut self.weights, order);
+        reorder(&mut self.users, order);
+        reorder(&mut self.origins, order);
     }
 
     pub(crate) fn end_rows(&mut self, count: usize) {
         self.rows += count;
+    }
+}
+
+/// Moves row `order[i]` of a row-major matrix to row `i`.
+fn reorder<T: Clone>(matrix: &mut Vec<T>, order: &[usize]) {
+    let source = std::mem::replace(matrix, Vec::with_capacity(matrix.len()));
+    match source.len().checked_div(order.len()) {
+        None | Some(0) => {}
+        Some(1) => matrix.extend(order.iter().map(|&row| source[row].clone())),
+        Some(width) => {
+            for row in order {
+                matrix.extend_from_slice(&source[row * width..][..width]);
+            }
+        }
     }
 }

@@ -302,11 +302,28 @@ impl Files {
         open_at(paths, schema, versions)
     }
 
-    /// Returns the same paths with their Delta tables at other [versions](Dataset::versions).
-    pub fn at_versions(&self, versions: &[u64]) -> Result<Self> {
+    /// Returns the same paths as they were earlier: with their Delta tables at other
+    /// [versions](Dataset::versions), and with only the files that have these
+    /// [IDs](Files::file_ids), if any are given.
+    pub fn as_of(&self, versions: &[u64], file_ids: Option<&HashSet<u32>>) -> Result<Self> {
         let Listing { paths, spec, .. } = &*self.listing;
-        let listing = Listing::new(paths.clone(), spec, versions.into(), None)?;
+        let mut listing = Listing::new(paths.clone(), spec, versions.into(), None)?;
+        let is_new = |file: &mut DataFile| file_ids.is_some_and(|ids| !ids.contains(&file.id()));
+        for file in listing.files.extract_if(.., is_new) {
+            listing.summary.files -= 1;
+            listing.summary.rows = listing.summary.rows.saturating_sub(file.rows);
+            listing.summary.bytes -= file.found.object.size;
+        }
+        if listing.files.is_empty() {
+            let reason = "none of the earlier files is left".into();
+            return Err(Error::NoData { path: describe(paths), reason });
+        }
         Ok(Self::new(listing, self.wanted.clone()))
+    }
+
+    /// Returns a short ID of each file, which does not depend on where the dataset is stored.
+    pub fn file_ids(&self) -> impl ExactSizeIterator<Item = u32> {
+        self.listing.files.iter().map(DataFile::id)
     }
 
     /// Returns the file paths in sorted order.
@@ -327,7 +344,7 @@ impl Files {
 
     /// Limits each split to `rows_max` rows (Parquet) or `bytes_max` bytes (uncompressed text).
     ///
-    /// By default the data is divided into at least 128 splits, with the size limit clamped to between
+    /// By default the data has at least 128 splits, with the size limit clamped to between
     /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB. A compressed text file is always one split.
     #[must_use]
     pub fn split_size(self, rows_max: u64, bytes_max: u64) -> Self {

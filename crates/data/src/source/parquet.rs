@@ -399,7 +399,7 @@ impl Scan {
     }
 }
 
-/// The end of the latest split that stopped inside a row group. While splits are read in order, each
+/// The end of the latest split that stopped inside a row group. If splits are read in order, each
 /// continues the decoder of the previous one, instead of decoding the same dictionaries again.
 pub(crate) type Parked = Arc<Mutex<Option<SplitEnd>>>;
 

@@ -228,6 +228,13 @@ impl DataFile {
         &self.found.object.path
     }
 
+    /// Returns a hash of the file's name, partitions and fingerprint.
+    pub(crate) fn id(&self) -> u32 {
+        let values = self.found.partitions.iter().filter_map(|(_, value)| value.as_deref());
+        let texts = values.chain([file_name(self.path())]);
+        mix64(texts.map(str::as_bytes).fold(self.hash, fnv1a)) as u32
+    }
+
     pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {
         Lines::open(self.path(), handle, self.compression, range)
     }

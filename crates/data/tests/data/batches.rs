@@ -1,9 +1,8 @@
 //! Tests for batching and shuffling a stream of splits.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
-use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, open};
+use downpour_data::{Batches, Dataset, Encoded, EpochOptions, open};
 
 use crate::{TestDir, batches, options, schema};
 
@@ -21,7 +20,7 @@ fn dir() -> TestDir {
     dir
 }
 
-fn read_batches(dir: &TestDir, options: BatchOptions) -> Vec<Encoded> {
+fn read_batches(dir: &TestDir, options: EpochOptions) -> Vec<Encoded> {
     let schema = schema(SCHEMA);
     let files = open(&[dir.name("")], &schema).expect("files").split_size(1, 4000);
     batches(files, schema, options).expect("batches")
@@ -47,10 +46,9 @@ fn batches_span_splits_without_losing_rows() {
 #[test]
 fn split_is_finished_once_after_its_last_row() {
     let dir = dir();
-    for shuffle_rows in [0, 1, 100, 10_000] {
+    for seed in [None, Some(3)] {
         for rows in [1, 10, 1000, 3000] {
-            let batches =
-                read_batches(&dir, BatchOptions { batch_size: rows, shuffle_rows, seed: 3 });
+            let batches = read_batches(&dir, EpochOptions { batch_size: rows, seed, epoch: 0 });
             let mut finished = Vec::new();
             let mut rows_of = HashMap::new();
             for batch in &batches {
@@ -66,7 +64,7 @@ fn split_is_finished_once_after_its_last_row() {
             let splits = open(&[dir.name("")], &schema(SCHEMA)).expect("files");
             let splits = splits.split_size(1, 4000).splits().expect("splits");
             finished.sort();
-            assert!(finished.iter().map(AsRef::as_ref).eq(&splits), "{shuffle_rows} {rows}");
+            assert!(finished.iter().map(AsRef::as_ref).eq(&splits), "{seed:?} {rows}");
         }
     }
 }
@@ -74,45 +72,12 @@ fn split_is_finished_once_after_its_last_row() {
 #[test]
 fn shuffle_keeps_all_rows_and_is_deterministic() {
     let dir = dir();
-    let draw = |seed, shuffle_rows| {
-        values(&read_batches(&dir, BatchOptions { batch_size: 64, shuffle_rows, seed }))
-    };
-    for shuffle_rows in [1, 100, 10_000] {
-        let mut rows = draw(5, shuffle_rows);
-        assert_eq!(rows, draw(5, shuffle_rows));
-        assert_ne!(rows, draw(6, shuffle_rows));
-        rows.sort_by(f32::total_cmp);
-        assert!(rows.iter().copied().eq((0..3000_u16).map(f32::from)));
-    }
-}
-
-#[test]
-fn shuffle_displacement_is_bounded_by_buffer_size() {
-    let dir = dir();
-    let rows =
-        values(&read_batches(&dir, BatchOptions { batch_size: 64, shuffle_rows: 50, seed: 5 }));
-    assert!(rows.iter().enumerate().all(|(position, row)| *row <= (position + 50 + 1024) as f32));
-}
-
-#[test]
-fn batches_resume_after_splits_run_out() {
-    let dir = dir();
-    let schema = schema(SCHEMA);
-    let files = open(&[dir.name("3.csv"), dir.name("4.csv")], &schema).expect("files");
-    let files = files.split_size(1, 1 << 20);
-    let mut splits = files.splits().expect("splits").into_iter();
-    let mut pause = false;
-    // Simulates leases that are temporarily unavailable: one split, none, the other split, none.
-    let leases = std::iter::from_fn(move || {
-        pause = !pause;
-        if pause { splits.next() } else { None }
-    });
-    let mut batches = Batches::new(Arc::new(files), Encoder::new(schema), leases, options(2000));
-    let mut next = || batches.next().map(|batch| batch.expect("a batch").rows());
-    assert_eq!(next(), Some(2000));
-    assert_eq!(next(), Some(500));
-    assert_eq!(next(), Some(489));
-    assert_eq!(next(), None);
+    let draw = |seed| values(&read_batches(&dir, EpochOptions { seed: Some(seed), ..options(64) }));
+    let mut rows = draw(5);
+    assert_eq!(rows, draw(5));
+    assert_ne!(rows, draw(6));
+    rows.sort_by(f32::total_cmp);
+    assert!(rows.iter().copied().eq((0..3000_u16).map(f32::from)));
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod malformed_input;
 mod parquet;
 mod profile;
 mod samples;
+mod tasks;
 mod text;
 mod unlabeled;
 mod values;
@@ -20,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use downpour_data::{
-    BatchOptions, Batches, Dataset, Encoded, Encoder, Files, Result, Schema, Split, open,
+    Dataset, Encoded, EpochOptions, Files, Result, Schema, Split, open, read_epoch,
 };
 
 /// A temporary directory that is deleted on drop.
@@ -50,13 +51,13 @@ fn schema(text: &str) -> Schema {
     Schema::parse(text).expect("a schema")
 }
 
-fn options(batch: usize) -> BatchOptions {
-    BatchOptions { batch_size: batch, shuffle_rows: 0, seed: 1 }
+fn options(batch: usize) -> EpochOptions {
+    EpochOptions { batch_size: batch, seed: None, epoch: 0 }
 }
 
-fn batches(files: Files, schema: Schema, options: BatchOptions) -> Result<Vec<Encoded>> {
+fn batches(files: Files, schema: Schema, options: EpochOptions) -> Result<Vec<Encoded>> {
     let splits = files.splits()?;
-    Batches::new(Arc::new(files), Encoder::new(schema), splits, options).collect()
+    read_epoch(Arc::new(files), schema, splits, options)?.collect()
 }
 
 /// Reads all rows of the files into one batch.

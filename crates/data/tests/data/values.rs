@@ -16,7 +16,8 @@ use arrow_array::{
 use arrow_buffer::{NullBuffer, OffsetBuffer, i256};
 use arrow_schema::{Field, Schema as ArrowSchema};
 use downpour_data::{
-    BatchOptions, BatchReader, Batches, Chunk, Dataset, Encoded, Encoder, Keys, Result, Salt, Split,
+    BatchReader, Chunk, Dataset, Encoded, Encoder, EpochOptions, Keys, Result, Salt, Split,
+    read_epoch,
 };
 use proptest::prelude::*;
 
@@ -330,10 +331,10 @@ fn weights_stay_with_their_keys_if_only_some_files_have_any() {
     let map = maps(&[&[("m", Some(5.0))], &[], &[("m", Some(5.0))]]);
     let plain = strings(&["p"; 3]);
     let data = Arc::new(Memory(vec![plain.clone(), map.clone(), plain.clone(), map, plain]));
-    for (batch_size, shuffle_rows) in [(2, 0), (15, 0), (2, 1), (4, 2), (15, 4)] {
-        let options = BatchOptions { batch_size, shuffle_rows, seed: 3 };
+    for (batch_size, seed) in [(2, None), (15, None), (2, Some(1)), (4, Some(2)), (15, Some(4))] {
+        let options = EpochOptions { batch_size, seed, epoch: 0 };
         let splits = data.splits().unwrap();
-        for batch in Batches::new(data.clone(), Encoder::new(schema(KEY)), splits, options) {
+        for batch in read_epoch(data.clone(), schema(KEY), splits, options).unwrap() {
             let Keys { keys: found, weights, .. } = batch.unwrap().features.remove(0);
             let weight = |key: &u64| if [*key] == *keys(&["m"]) { 5.0 } else { 1.0 };
             let expected = Vec::from_iter(found.iter().map(weight));

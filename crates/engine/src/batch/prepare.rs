@@ -10,13 +10,6 @@ use downpour_data::Encoded;
 use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::Layout;
 
-/// A task whose last row is in a given batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LastRow {
-    pub(crate) position: u32,
-    pub(crate) rows: u64,
-}
-
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.
 #[derive(Clone, Debug)]
 pub(crate) struct PreparedBatch {
@@ -24,8 +17,6 @@ pub(crate) struct PreparedBatch {
     pub(crate) encoded: Encoded,
     /// The epoch that the rows belong to, counted from 0.
     pub(crate) epoch: u64,
-    /// The tasks that have no rows after this batch.
-    pub(crate) last_rows: Vec<LastRow>,
     /// The job's progress through its data before this batch, in epochs.
     pub(crate) progress: f32,
     /// The unique keys of each table in the layout.
@@ -37,12 +28,7 @@ pub(crate) struct PreparedBatch {
 }
 
 impl PreparedBatch {
-    pub(crate) fn new(
-        layout: &Arc<Layout>,
-        encoded: Encoded,
-        last_rows: Vec<LastRow>,
-        started: SystemTime,
-    ) -> Self {
+    pub(crate) fn new(layout: &Arc<Layout>, encoded: Encoded, started: SystemTime) -> Self {
         let mut positions: Vec<Vec<u32>> = vec![Vec::new(); layout.features.len()];
         let mut keys = Vec::new();
         for table in 0..layout.tables.len() {
@@ -62,6 +48,6 @@ impl PreparedBatch {
             .collect();
         let layout = layout.clone();
         let read = started..SystemTime::now();
-        Self { layout, encoded, epoch: 0, last_rows, progress: 0.0, keys, bags, read }
+        Self { layout, encoded, epoch: 0, progress: 0.0, keys, bags, read }
     }
 }

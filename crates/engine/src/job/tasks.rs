@@ -1,8 +1,8 @@
 //! The tasks that this worker leases from the job's task queue (docs/internals/protocol.md 7.7).
 //!
-//! [`Tasks`] is shared by three parties. The reader thread takes tasks, the pipeline marks a task
-//! done once all its pushes are acknowledged, and [`Tasks::run`] reports to the coordinators and
-//! requests more.
+//! [`Tasks`] is shared by three parties. The reader thread takes tasks, the pipeline reports the
+//! end of each step, and [`Tasks::run`] reports to the coordinators and requests more. When the
+//! loop ends, it hands over the position in its unfinished task (7.10).
 //!
 //! A checkpoint captures the task queue before its shard snapshots, so every task recorded as done
 //! is reflected in the rows (8.1). For a checkpoint barrier, the reader stops taking tasks, and the
@@ -11,8 +11,9 @@
 
 mod hold;
 mod leases;
+mod ledger;
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,21 +23,26 @@ use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan};
 use downpour_core::setting::Setting;
-use downpour_data::Dataset;
+use downpour_data::{Dataset, TaskLayout};
 use downpour_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{resume, unversioned, versioned_id, with_session_error};
+use super::{Job, resume, unversioned, versioned_id, with_session_error};
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
 use leases::{Grant, TaskLeases};
+use ledger::Ledger;
+pub(crate) use ledger::{StepEnd, TaskRows};
 
 /// Interval for reporting completed tasks when no other request is due.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between requests, unless the reader is waiting.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// A worker keeps as many tasks in reserve as it has completed in this time, so that short tasks do
+/// not wait for requests.
+const RESERVE_TIME: Duration = Duration::from_millis(200);
 /// Maximum interval between requests, so that a replaced task queue is noticed even during a long
 /// task.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +57,14 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct ReadOptions {
     pub(crate) batch_size: usize,
     pub(crate) epochs: u64,
-    pub(crate) shuffle_rows: usize,
+    pub(crate) shuffle: bool,
     pub(crate) seed: u64,
+}
+
+impl ReadOptions {
+    pub(crate) fn shuffle_seed(&self) -> Option<u64> {
+        self.shuffle.then_some(self.seed)
+    }
 }
 
 /// The job's progress through its data at the time a training loop started.
@@ -66,7 +78,7 @@ pub struct StartPosition {
     pub tasks_done: u32,
     /// Number of tasks per epoch.
     pub tasks: u32,
-    /// Number of samples in all completed tasks.
+    /// Number of samples that the job has recorded as trained.
     pub samples: u64,
     /// The clock to resume from: one more than the highest clock at which a task was completed.
     pub clock: u64,
@@ -93,7 +105,14 @@ pub(crate) struct Tasks {
 
 struct State {
     leases: TaskLeases,
+    ledger: Ledger,
     hold: Hold,
+    /// The queue's layout, which may differ from that of this worker's plan.
+    layout: TaskLayout,
+    /// When the tasks of the last [`RESERVE_TIME`] were completed.
+    completions: VecDeque<Instant>,
+    /// True while the reader can get no task.
+    starved: bool,
     /// True if no more tasks are wanted or available.
     closed: bool,
     /// True while no new task may be taken, so that a checkpoint barrier contains only complete
@@ -107,11 +126,27 @@ struct State {
     samples: u64,
 }
 
+impl State {
+    fn task(&self, epoch: u64, position: u32) -> NextTask {
+        NextTask { epoch, position, offset: self.leases.offset(position), layout: self.layout }
+    }
+
+    fn record_done(&mut self, task: v1::TaskProgress) {
+        self.completions.retain(|completed| completed.elapsed() < RESERVE_TIME);
+        self.leases.set_pace(self.completions.len());
+        self.completions.push_back(Instant::now());
+        self.leases.done(task);
+    }
+}
+
 /// The next task for the reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NextTask {
     pub(crate) epoch: u64,
     pub(crate) position: u32,
+    /// The number of rows that earlier workers have trained.
+    pub(crate) offset: u64,
+    pub(crate) layout: TaskLayout,
 }
 
 impl Tasks {
@@ -142,11 +177,21 @@ impl Tasks {
         });
         let view = with_session_error(session, defined).await?;
         let leases = TaskLeases::new(&view, request_seq);
+        let layout = layout_of(&view)?;
+        if !leases.is_finished() && !layout.batch_size().is_multiple_of(plan.batch_size) {
+            tracing::warn!(
+                "the tasks of job {name:?} consist of batches of {} rows, so with a batch size of \
+                 {}, each task may end with a short batch; keep the job's batch size, or use a \
+                 divisor of it, until this run is finished",
+                layout.batch_size(),
+                plan.batch_size
+            );
+        }
         let start = StartPosition {
             epoch: view.epoch,
             epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
             tasks_done: view.done,
-            tasks: plan.tasks,
+            tasks: layout.tasks(),
             samples: view.samples,
             clock: view.clock,
             checkpoint: status
@@ -158,6 +203,10 @@ impl Tasks {
         let state = State {
             leases,
             hold: Hold::new(validation, session.id().0, &view),
+            ledger: Ledger::default(),
+            layout,
+            completions: VecDeque::new(),
+            starved: false,
             closed: false,
             suspended: true,
             step_us: 0,
@@ -179,18 +228,18 @@ impl Tasks {
         &self.plan
     }
 
-    /// Blocks until this worker gets its next task of `epoch`. Returns `None` if no task is
-    /// available for now, the epoch has ended, or the loop is closed.
-    pub(crate) fn next_of(&self, epoch: u64) -> Option<u32> {
+    /// Asks for the next task, and blocks until the coordinators have answered. Returns `None` if
+    /// no task is available for now, or the loop is closed.
+    pub(crate) fn try_next(&self) -> Option<NextTask> {
         let mut state = self.state();
         loop {
-            if state.closed || state.suspended || state.leases.epoch() != epoch {
+            if state.closed || state.suspended {
                 return None;
             }
             match state.leases.take() {
-                Grant::Task { position, .. } => {
+                Grant::Task { epoch, position } => {
                     self.wake_lease_loop.notify_one();
-                    return Some(position);
+                    return Some(state.task(epoch, position));
                 }
                 Grant::NoneAvailable | Grant::Finished => return None,
                 Grant::Wait => {}
@@ -204,6 +253,8 @@ impl Tasks {
     /// the loop is closed.
     pub(crate) fn next(&self) -> Option<NextTask> {
         let mut state = self.state();
+        state.starved = true;
+        self.record_progress(&mut state, Vec::new());
         loop {
             if state.closed {
                 return None;
@@ -212,7 +263,8 @@ impl Tasks {
             match granted {
                 Grant::Task { epoch, position } => {
                     self.wake_lease_loop.notify_one();
-                    return Some(NextTask { epoch, position });
+                    state.starved = false;
+                    return Some(state.task(epoch, position));
                 }
                 Grant::Finished => return None,
                 Grant::NoneAvailable | Grant::Wait => {}
@@ -222,17 +274,64 @@ impl Tasks {
         }
     }
 
-    /// Returns the position in `epoch` that the reader will probably get next.
-    pub(crate) fn upcoming(&self, epoch: u64) -> Option<u32> {
-        let leases = &self.state().leases;
-        leases.upcoming().filter(|_| leases.epoch() == epoch)
+    /// Returns the first task outside the window of `task` that the reader will probably get.
+    pub(crate) fn upcoming(&self, task: NextTask) -> Option<u32> {
+        let state = self.state();
+        let window = task.layout.window(task.position);
+        let found = state.leases.unread().find(|&position| task.layout.window(position) != window);
+        found.filter(|_| state.leases.epoch() == task.epoch)
     }
 
-    /// Marks a task as done once all its pushes are acknowledged. `clock` is the step that had its
-    /// last row.
-    pub(crate) fn done(&self, position: u32, rows: u64, clock: u64) {
-        self.state().leases.done(v1::TaskDone { position, clock, rows });
-        self.wake_lease_loop.notify_one();
+    /// Marks a task as done that has no rows after its offset.
+    pub(crate) fn skip_empty(&self, task: NextTask) {
+        let progress = v1::TaskProgress { position: task.position, clock: 0, rows: task.offset };
+        self.record_progress(&mut self.state(), vec![progress]);
+    }
+
+    /// Records the end of the step at `clock`. Steps must be reported in the order of their
+    /// batches.
+    pub(crate) fn end_step(&self, end: StepEnd, clock: u64) {
+        let mut state = self.state();
+        state.hold.end_step();
+        let done = state.ledger.end_step(end, clock);
+        self.record_progress(&mut state, done);
+    }
+
+    fn record_progress(&self, state: &mut State, mut done: Vec<v1::TaskProgress>) {
+        // The epoch or the barrier would wait for a push that needs another batch.
+        if state.starved {
+            done.extend(state.ledger.release());
+        }
+        if !done.is_empty() || state.hold.has_news() {
+            self.wake_lease_loop.notify_one();
+        }
+        for task in done {
+            state.record_done(task);
+        }
+    }
+
+    /// Declares that a push covers all earlier batches, except the latest `batches`. Without this
+    /// call, a step that the caller skips counts at once.
+    pub(crate) fn set_look_ahead(&self, batches: usize) {
+        self.state().ledger.set_look_ahead(batches);
+    }
+
+    /// Returns the batches that were reported early and never pushed to the queue. The session must
+    /// have no running loop.
+    pub(crate) fn reopen_untrained(&self, job: &Job) -> Result<()> {
+        let Some((epoch, reopened)) = self.state().ledger.take_released() else { return Ok(()) };
+        let (request, _) = self.request(true);
+        let request = v1::AdvanceTaskQueueRequest {
+            job: job.session().job().0,
+            session: job.session().id().0,
+            epoch,
+            reopened,
+            validation: None,
+            ..request
+        };
+        let coordinators = job.cluster().coordinators().clone().with_deadline(LEAVE_TIMEOUT);
+        job.cluster().block_on(coordinators.advance_task_queue(&request))??;
+        Ok(())
     }
 
     /// Returns true while taking tasks is suspended for a checkpoint barrier.
@@ -240,10 +339,12 @@ impl Tasks {
         self.state().suspended
     }
 
-    /// Estimates how many tasks of `epoch` the other workers have trained, given that this worker
-    /// has read `own` tasks. Both numbers include fractions of tasks.
+    /// Estimates the fraction of `epoch` that the other workers have trained, given that this
+    /// worker has read the fraction `own`.
     pub(crate) fn trained_by_others(&self, epoch: u64, own: f64) -> f64 {
-        self.state().leases.trained_by_others(epoch, own)
+        let state = self.state();
+        let tasks = f64::from(state.layout.tasks());
+        state.leases.trained_by_others(epoch, own * tasks) / tasks
     }
 
     /// Records the 95th percentile of recent step times.
@@ -384,6 +485,7 @@ impl Tasks {
         let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
+        request.unfinished = state.ledger.unfinished().filter(|_| leave);
         (request, idle)
     }
 
@@ -391,6 +493,7 @@ impl Tasks {
         let mut state = self.state();
         if let Some(view) = &response.task_queue {
             (state.finished_by, state.samples) = (view.finished_by, view.samples);
+            state.layout = layout_of(view)?;
         }
         let applied = state.leases.apply_response(response);
         if let (Ok(()), Some(view)) = (applied, &response.task_queue) {
@@ -438,19 +541,31 @@ pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
     Ok(format!("{sum:016x}{:016x}", dataset.fingerprint()?))
 }
 
-/// Builds the training plan, which must be identical for all workers of a job.
+fn layout_of(view: &v1::TaskQueueView) -> Result<TaskLayout> {
+    let plan = Plan::try_from(view.plan.clone().unwrap_or_default()).map_err(ClientError::from)?;
+    Ok(TaskLayout::from(&plan))
+}
+
+/// Builds the training plan that this worker proposes.
 fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
-    let tasks = dataset.splits()?;
+    let splits = dataset.splits()?;
     let mut seen = HashSet::new();
-    if let Some(twice) = tasks.iter().find(|task| !seen.insert(*task)) {
-        return Err(Error::usage(format!("the training data lists the task {twice} twice")));
+    if let Some(twice) = splits.iter().find(|split| !seen.insert(*split)) {
+        return Err(Error::usage(format!("the training data lists the split {twice} twice")));
     }
+    if splits.is_empty() {
+        return Err(Error::usage("the training data has no splits; list at least one"));
+    }
+    let seed = read_options.shuffle_seed();
+    let layout = TaskLayout::new(dataset, &splits, read_options.batch_size, seed)?;
     let plan = Plan {
         data: versioned_id(dataset)?,
-        tasks: tasks.len().try_into().unwrap_or(u32::MAX),
+        tasks: layout.tasks(),
         epochs: read_options.epochs.min(EPOCHS_MAX),
         seed: read_options.seed,
-        shuffled: read_options.shuffle_rows > 0,
+        shuffled: read_options.shuffle,
+        window_tasks: layout.window_tasks(),
+        batch_size: layout.batch_size(),
     };
     let fix = match dataset.versions() {
         [_, _, ..] => "; with this many Delta tables, state their versions, as in PATH@v12",
@@ -486,7 +601,7 @@ mod tests {
         let schema = "[[key]]\ncolumn = \"user\"\ndim = 1\n[[label]]\ncolumn = \"click\"\n";
         let paths = [dir.path().display().to_string()];
         let dataset = downpour_data::open(&paths, &Schema::parse(schema)?)?;
-        plan(&ReadOptions { batch_size: 8, epochs, shuffle_rows: 0, seed: 0 }, &dataset)
+        plan(&ReadOptions { batch_size: 8, epochs, shuffle: false, seed: 0 }, &dataset)
     }
 
     #[test]

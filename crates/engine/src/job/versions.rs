@@ -1,11 +1,14 @@
-//! Keeps a training run on one version of its Delta tables, and records what it reads.
+//! Keeps a training run on the files and Delta versions that it started with, and records them.
 //!
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
-//! set atomically by the run's first worker, and are in every checkpoint.
+//! set atomically by the run's first worker, and are in every checkpoint. The list of files is too
+//! long for that. It is a label, which is used only if it leads to the same data ID.
+
+use std::collections::HashSet;
 
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
-use downpour_data::{Dataset, permanent_path};
-use downpour_model::labels::{DELTA_TABLES, TRAINING_DATA};
+use downpour_data::{Dataset, Files, permanent_path};
+use downpour_model::labels::{DELTA_TABLES, FileIds, RUN_FILES, TRAINING_DATA};
 
 use super::{Job, data_id, resume};
 use crate::Result;
@@ -13,6 +16,9 @@ use crate::spec::Paths;
 
 /// Maximum length of [`TRAINING_DATA`]. The job's labels must also have room for its network.
 const DATA_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum number of files in [`RUN_FILES`], for the same reason.
+const RUN_FILES_MAX: usize = 4096;
 
 /// Returns the ID of the data, followed by the versions of its tables.
 pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
@@ -32,36 +38,67 @@ impl Paths {
             .filter(|paths| TRAINING_DATA.print(Some(paths)).len() <= DATA_BYTES_MAX)
     }
 
-    /// Switches these paths and their clones to the versions in `id`, if they then have the data of
-    /// `id`. Returns the new files if they were switched.
-    pub(crate) fn pin(&self, id: &str) -> Option<downpour_data::Files> {
+    /// Switches these paths and their clones to the versions in `id` and to the files among
+    /// `file_ids`, if they then have the data of `id`. Returns the new files if they were switched.
+    pub(crate) fn pin(&self, id: &str, file_ids: Option<FileIds>) -> Option<Files> {
         let versions =
             Vec::from_iter(id.split('@').skip(1).filter_map(|version| version.parse().ok()));
         let latest = self.opened()?;
-        if versions.len() != latest.versions().len() || versions == latest.versions() {
+        let file_ids: Option<HashSet<u32>> = file_ids.map(|ids| ids.0.into_iter().collect());
+        let present: HashSet<u32> = latest.file_ids().collect();
+        let has_new_files = file_ids
+            .as_ref()
+            .is_some_and(|ids| ids.len() < present.len() && ids.is_subset(&present));
+        let has_new_version = versions != latest.versions();
+        if versions.len() != latest.versions().len() || !(has_new_version || has_new_files) {
             return None;
         }
-        let files = latest.at_versions(&versions).inspect_err(|error| {
-            tracing::warn!("cannot return to the table version of the job's current run: {error}");
+        let files = latest.as_of(&versions, file_ids.as_ref()).inspect_err(|error| {
+            tracing::warn!("cannot return to the data of the job's current run: {error}");
         });
         let files = files
             .ok()
             .filter(|files| data_id(files).is_ok_and(|found| found == unversioned(id)))?;
-        tracing::info!("keeping the Delta table version with which the job's current run started");
+        if has_new_version {
+            tracing::info!("keeping the Delta table version that the job's run started with");
+        } else {
+            tracing::warn!(
+                "not reading {} new file(s), because the job's current run keeps the files that it \
+                 started with; the next run reads them",
+                latest.summary().files.saturating_sub(files.summary().files)
+            );
+        }
         self.replace(files.clone());
         Some(files)
     }
 }
 
 impl Job {
-    /// Returns the versioned data ID of the job's run, if one is in progress.
-    pub(crate) fn running_data_id(&self) -> Result<Option<String>> {
-        let queue = self.status()?.task_queue.filter(|queue| !queue.is_finished());
-        Ok(queue.and_then(|queue| queue.plan).map(|plan| plan.data))
+    /// Switches `paths` to the data of the job's run, if one is in progress and they have changed
+    /// since its start. Returns true if they were switched.
+    pub(crate) fn pin_to_run(&self, paths: &Paths) -> Result<bool> {
+        let status = self.status()?;
+        let Some(queue) = status.task_queue.filter(|queue| !queue.is_finished()) else {
+            return Ok(false);
+        };
+        // A program that has only looked at a batch may go on to train on more files.
+        let has_begun = queue.samples > 0 || queue.leased > 0;
+        let file_ids = RUN_FILES.get(&status.labels)?.filter(|_| has_begun);
+        Ok(queue.plan.and_then(|plan| paths.pin(&plan.data, file_ids)).is_some())
     }
 
-    /// Names the Delta tables of the run that has just been joined in a label of the job.
-    pub(crate) fn record_tables(&self, tables: &[(String, u64)]) -> Result<()> {
+    /// Records the files and the Delta tables of the run that has just been joined.
+    pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
+        let listed = files.filter(|files| files.summary().files <= RUN_FILES_MAX);
+        let file_ids = listed.map(|files| FileIds(files.file_ids().collect()));
+        let recorded = self.labels().update(RUN_FILES, |label| {
+            label.clone_from(&file_ids);
+            Ok(())
+        });
+        if let (Err(error), false) = (recorded, self.stopping()) {
+            tracing::warn!("cannot record the run's files, so add none until it ends: {error}");
+        }
+        let tables = files.map_or(&[][..], |files| &files.summary().tables);
         let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
         let tables = Some(Vec::from_iter(tables).join(", ")).filter(|tables| !tables.is_empty());
         if self.labels().get(DELTA_TABLES)? != tables {

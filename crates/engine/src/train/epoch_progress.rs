@@ -12,8 +12,8 @@ const FRACTION_MAX: f64 = 0.999;
 pub(crate) struct EpochProgress {
     /// The session of a training loop. An evaluation does not need the progress.
     session: Option<Session>,
-    /// The number of rows and of tasks in the data, once a schedule needs them.
-    size: Option<(f64, f64)>,
+    /// The number of rows in the data, once a schedule needs it.
+    size: Option<f64>,
     epoch: u64,
     rows: u64,
     fraction: f64,
@@ -37,10 +37,10 @@ impl EpochProgress {
         if self.size.is_none() && self.is_needed() {
             self.size = Some(size(dataset)?);
         }
-        if let Some((all_rows, tasks)) = self.size {
+        if let Some(all_rows) = self.size {
             let own = self.rows as f64 / all_rows;
-            let others = shared.map_or(0.0, |shared| shared.trained_by_others(epoch, own * tasks));
-            self.fraction = self.fraction.max(own + others / tasks).min(FRACTION_MAX);
+            let others = shared.map_or(0.0, |shared| shared.trained_by_others(epoch, own));
+            self.fraction = self.fraction.max(own + others).min(FRACTION_MAX);
         }
         self.rows += rows as u64;
         Ok((epoch as f64 + self.fraction) as f32)
@@ -54,12 +54,12 @@ impl EpochProgress {
     }
 }
 
-/// Returns the number of rows and of splits. Without an estimate, the largest split is read, and the
+/// Returns the number of rows. Without an estimate, the largest split is read, and the
 /// others are assumed to have as many rows per byte.
-fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
+fn size(dataset: &dyn Dataset) -> downpour_data::Result<f64> {
     let splits = dataset.splits()?;
     if let Some(rows) = dataset.estimated_rows() {
-        return Ok((rows.max(1) as f64, splits.len().max(1) as f64));
+        return Ok(rows.max(1) as f64);
     }
     let bytes = |split: &Split| match split.part {
         Part::Bytes { start, end } => end.saturating_sub(start).max(1),
@@ -72,5 +72,5 @@ fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
         let counted = chunks.sum::<downpour_data::Result<usize>>()? as f64;
         rows += counted * uncounted().map(bytes).sum::<u64>() as f64 / bytes(largest) as f64;
     }
-    Ok((rows.max(1.0), splits.len().max(1) as f64))
+    Ok(rows.max(1.0))
 }

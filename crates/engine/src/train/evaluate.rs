@@ -32,7 +32,7 @@ impl Job {
                 .pipeline_depth(PIPELINE_DEPTH)
                 .checks(CheckOptions::EVALUATION)
                 .batch_size(4096)
-                .shuffle_rows(0),
+                .shuffle(false),
             None,
         )
     }

@@ -251,7 +251,7 @@ fn show(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder, Schema};
+    use downpour_data::{Batches, Dataset as _, Encoder, Schema};
 
     use super::*;
     use crate::metrics::Scorer;
@@ -265,8 +265,8 @@ mod tests {
         let data = downpour_data::open(&[file.path().to_str().unwrap()], &schema).unwrap();
         let splits = data.splits().unwrap();
         let encoder = Encoder::new(schema.clone());
-        let options = BatchOptions { batch_size: 100, shuffle_rows: 0, seed: 0 };
-        let batch = Batches::new(std::sync::Arc::new(data), encoder, splits, options).next();
+        let batch_size = 100;
+        let batch = Batches::new(std::sync::Arc::new(data), encoder, splits, batch_size).next();
         (schema, batch.unwrap().unwrap())
     }
 

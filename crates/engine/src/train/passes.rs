@@ -21,6 +21,8 @@ pub struct Passes {
     epochs_done: u64,
     /// The value of `epochs_done` once the last loop completes.
     epochs: u64,
+    /// Whether a loop has trained toward `epochs` and was then left.
+    is_interrupted: bool,
 }
 
 impl Passes {
@@ -52,10 +54,24 @@ impl Passes {
     /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.
     pub fn complete(&mut self) {
         self.epochs_done = self.epochs;
+        self.is_interrupted = false;
+    }
+
+    /// Records that the last loop was left after it had trained.
+    pub fn interrupt(&mut self) {
+        self.is_interrupted = true;
+    }
+
+    /// Returns true if the last loop continues one that was left. If it finds nothing to train, the
+    /// program had stopped just at the end of the data, and expects further epochs.
+    #[must_use]
+    pub fn is_continuation(&self) -> bool {
+        self.is_interrupted
     }
 
     fn next(&self, plan: String, epochs: u64, keeps_best: bool) -> Result<Self> {
         let mut next = self.clone();
+        next.is_interrupted &= plan == self.plan && !keeps_best;
         if plan != self.plan {
             *next.visits.entry(plan.clone()).or_default() += 1;
             next.plan = plan;

@@ -50,7 +50,7 @@ use super::reader::ReaderEvent;
 use super::traces;
 use crate::Result;
 use crate::batch::{PreparedBatch, UniqueKeys, pull};
-use crate::job::{InFlightGuard, LrScales, with_session_error};
+use crate::job::{InFlightGuard, LrScales, StepEnd, with_session_error};
 use crate::spec::TableHandle;
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
@@ -287,7 +287,7 @@ impl TrainPipeline {
                         batch_read = Instant::now();
                         scheduler.on_batch(prepared);
                     }
-                    Some(ReaderEvent::Pause(tasks)) => self.progress.ended_before(scheduler.on_pause(), tasks),
+                    Some(ReaderEvent::Pause) => scheduler.on_pause(),
                     None => scheduler.on_end(),
                 },
                 Ok(()) = self.window.changed(), if plan.more_batches => {}
@@ -311,6 +311,7 @@ impl TrainPipeline {
                     Some(Command::Skip(clock)) => {
                         if let Some(OpenStep { number, batch, since, round, .. }) = scheduler.on_skip(clock) {
                             clocks.finish_step(round.map(|one| one.round.number), true);
+                            let batch = Batch { end: StepEnd::Skipped, ..batch };
                             self.progress.complete(number, batch, since.elapsed());
                         }
                     }
@@ -440,7 +441,7 @@ async fn closed(ready: Option<&mpsc::Sender<LoadedBatch>>) {
 /// Pulls the embedding rows and dense weights for a batch.
 async fn load(
     session: Session,
-    PendingBatch { number, mut prepared, retry }: PendingBatch,
+    PendingBatch { number, prepared, retry }: PendingBatch,
     batch_read: Instant,
     (ahead, round): (u64, Option<StepRound>),
     mut dense: Option<DenseCache>,
@@ -453,7 +454,7 @@ async fn load(
         span.int("downpour.samples", samples).int("downpour.epoch", prepared.epoch);
         span.past_child("wait", prepared.read.end..SystemTime::now());
     }
-    let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
+    let batch = Batch { samples, end: StepEnd::Pushed };
     let tables = prepared.layout.tables.iter().zip(prepared.keys.iter().map(Vec::as_slice));
     let tables = Vec::from_iter(tables);
     let traceparent = span.traceparent();

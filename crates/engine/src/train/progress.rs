@@ -1,4 +1,4 @@
-//! Tracks which steps are complete, and which tasks they finish.
+//! Tracks which steps are complete.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,8 +7,7 @@ use std::time::Duration;
 use downpour_client::StepTimes;
 use tokio::sync::watch;
 
-use crate::batch::LastRow;
-use crate::job::Tasks;
+use crate::job::{StepEnd, Tasks};
 
 /// Number of recent steps used to compute step time percentiles.
 const STEP_TIME_WINDOW: usize = 128;
@@ -23,11 +22,11 @@ pub struct Position {
     pub samples: u64,
 }
 
-/// The sample count and finished tasks of a step's batch.
+/// The sample count of a step's batch, and how the step has ended.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) samples: u64,
-    pub(crate) last_rows: Vec<LastRow>,
+    pub(crate) end: StepEnd,
 }
 
 /// Tracks the completed steps of a loop. Steps may complete out of order.
@@ -36,8 +35,6 @@ pub(crate) struct Progress {
     position: Position,
     /// Completed steps after the first incomplete one, by clock.
     ahead: BTreeMap<u64, Batch>,
-    /// Tasks that are finished once all steps before the given clock are complete.
-    after: BTreeMap<u64, Vec<LastRow>>,
     /// Durations of the most recent steps, in microseconds.
     steps_us: VecDeque<u64>,
     position_tx: watch::Sender<Position>,
@@ -55,7 +52,6 @@ impl Progress {
             first_clock,
             position: Position::default(),
             ahead: BTreeMap::new(),
-            after: BTreeMap::new(),
             steps_us: VecDeque::new(),
             position_tx,
             tasks,
@@ -86,13 +82,8 @@ impl Progress {
         while let Some(batch) = self.ahead.remove(&self.clock()) {
             self.position.batches += 1;
             self.position.samples += batch.samples;
-            // A validation that is due must be requested before the last task ends the job.
             if let Some(tasks) = &self.tasks {
-                tasks.set_completed(self.position.batches);
-            }
-            self.finish_tasks(&batch.last_rows);
-            if let Some(rest) = self.after.remove(&self.clock()) {
-                self.finish_tasks(&rest);
+                tasks.end_step(batch.end, self.clock() - 1);
             }
         }
         self.position_tx.send_replace(self.position);
@@ -109,25 +100,9 @@ impl Progress {
         StepTimes { median_us: at_most(50), p95_us: at_most(95) }
     }
 
-    /// Records that `tasks` have no rows in the step at `clock` or later.
-    pub(crate) fn ended_before(&mut self, clock: u64, tasks: Vec<LastRow>) {
-        if clock == self.clock() {
-            self.finish_tasks(&tasks);
-        } else if !tasks.is_empty() {
-            self.after.entry(clock).or_default().extend(tasks);
-        }
-    }
-
     /// Returns the clock of the first incomplete step.
     fn clock(&self) -> u64 {
         self.first_clock + self.position.batches
-    }
-
-    fn finish_tasks(&self, tasks: &[LastRow]) {
-        let clock = self.clock().saturating_sub(1);
-        if let Some(shared) = &self.tasks {
-            tasks.iter().for_each(|task| shared.done(task.position, task.rows, clock));
-        }
     }
 }
 
@@ -140,7 +115,7 @@ mod tests {
         let (sender, position_tx) = watch::channel(Position::default());
         let mut progress = Progress::new(5, sender, None);
         let mut complete = |clock, samples| {
-            let batch = Batch { samples, last_rows: Vec::new() };
+            let batch = Batch { samples, end: StepEnd::Pushed };
             progress.complete(clock, batch, Duration::ZERO);
             let Position { batches, samples } = *position_tx.borrow();
             (batches, samples)

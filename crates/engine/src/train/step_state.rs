@@ -1,12 +1,13 @@
 //! The current step of a binding whose model looks up its rows during the forward pass.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use downpour_core::id::VariableId;
 
-use super::{ManualLoop, OnNonFinite, Step};
+use super::{ManualLoop, OnNonFinite, Step, Steps};
 use crate::batch::{RowCache, Selection, TableGradient};
-use crate::job::Job;
+use crate::job::{Job, Tasks};
 use crate::spec::TableHandle;
 use crate::{Error, Result};
 
@@ -35,6 +36,17 @@ pub struct Found {
     pub positions: Vec<i64>,
 }
 
+/// How the program consumes the batches of a training loader.
+struct Consumer {
+    tasks: Arc<Tasks>,
+    fetched: usize,
+    /// The number of batches that the program fetches beyond the one that it trains, as its first
+    /// training step has shown.
+    look_ahead: Option<usize>,
+    /// Whether the loader has reached the end of its data.
+    is_complete: bool,
+}
+
 /// Serves the lookups and pushes of a model that does not know which loop drives it.
 ///
 /// A loader is a loop that reads the data, and its steps come with their rows. Outside a loader,
@@ -48,6 +60,8 @@ pub struct StepState {
     step: Option<Step>,
     /// True while a loader drives training.
     loading: bool,
+    /// Set while the program may have batches of the latest loader that it has yet to train.
+    consumer: Option<Consumer>,
     /// The loop for steps outside a loader, once there has been one.
     manual: Option<ManualLoop>,
     job: Job,
@@ -58,7 +72,16 @@ impl StepState {
     #[must_use]
     pub fn new(job: Job, dense: Vec<VariableId>, on_nonfinite: OnNonFinite) -> Self {
         let rows = HashMap::new();
-        Self { rows, dense, on_nonfinite, step: None, loading: false, manual: None, job }
+        Self {
+            rows,
+            dense,
+            on_nonfinite,
+            step: None,
+            loading: false,
+            consumer: None,
+            manual: None,
+            job,
+        }
     }
 
     /// Returns what a step with a non-finite gradient does.
@@ -68,8 +91,45 @@ impl StepState {
     }
 
     /// Marks the start of a training loader. Until it ends, each push needs one of its steps.
-    pub fn begin_loader(&mut self) {
+    pub fn begin_loader(&mut self, steps: &Steps) {
         self.loading = true;
+        self.consumer = steps.tasks.as_ref().map(|(tasks, _)| {
+            tasks.set_look_ahead(0);
+            Consumer { tasks: tasks.clone(), fetched: 0, look_ahead: None, is_complete: false }
+        });
+    }
+
+    /// Records that the training loader has reached the end of its data. Its batches without a step
+    /// now count as done, unless the program fetches ahead and has their step still before it.
+    pub fn complete_loader(&mut self) {
+        self.consumer.take_if(|consumer| consumer.look_ahead.unwrap_or(0) == 0);
+        if let Some(consumer) = &mut self.consumer {
+            consumer.is_complete = true;
+        }
+    }
+
+    /// Returns true if the latest training loader has trained, but has not reached its end.
+    #[must_use]
+    pub fn is_midway(&self) -> bool {
+        let consumer = self.consumer.as_ref();
+        consumer.is_some_and(|consumer| consumer.look_ahead.is_some() && !consumer.is_complete)
+    }
+
+    /// Returns the batches that the program will no longer train to the job. Call it after a loader
+    /// was left, or the program has failed. It has no effect while a loader runs.
+    pub fn return_untrained(&mut self) {
+        if let Some(consumer) = self.consumer.take_if(|_| !self.loading)
+            && let Err(error) = consumer.tasks.reopen_untrained(&self.job)
+        {
+            tracing::warn!("cannot return the last batches, so this epoch skips them: {error}");
+        }
+    }
+
+    /// Records that the loader's current batch does not reach the program.
+    pub fn withhold_batch(&mut self) {
+        if let Some(consumer) = &mut self.consumer {
+            consumer.fetched = consumer.fetched.saturating_sub(1);
+        }
     }
 
     /// Marks the end of a training loader, and drops its step.
@@ -92,9 +152,12 @@ impl StepState {
         self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
     }
 
-    /// Sets the step of a training loader that the next push ends. The previous step is done, even
-    /// if it was not pushed: its gradients accumulate or were discarded.
+    /// Sets the step of a training loader that the next push ends. If the previous step was not
+    /// pushed, its gradients may accumulate, so its batch counts as trained with the next push.
     pub fn set_step(&mut self, step: Option<Step>) {
+        if let Some(consumer) = &mut self.consumer {
+            consumer.fetched += usize::from(step.is_some());
+        }
         self.step = step;
     }
 
@@ -150,6 +213,14 @@ impl StepState {
     /// # Errors
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
+        if let Some(consumer) = &mut self.consumer
+            && trains
+            && consumer.look_ahead.is_none()
+        {
+            let batches = consumer.fetched.saturating_sub(1);
+            consumer.look_ahead = Some(batches);
+            consumer.tasks.set_look_ahead(batches);
+        }
         let mut located = Vec::new();
         for Lookup { table, keys, padding } in groups.iter().flatten() {
             if !self.rows.contains_key(table) {
@@ -215,6 +286,10 @@ impl StepState {
         let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
         self.job.declare_frozen(trained.map(|id| (id, false)))?;
         if let Some(step) = self.step.take() {
+            // A model without tables has no lookup that could show how far it fetches ahead.
+            if let Some(consumer) = &mut self.consumer {
+                consumer.look_ahead.get_or_insert(0);
+            }
             return step.push(loss, tables, dense).map(|()| None);
         }
         if self.is_pushed() {
@@ -223,7 +298,10 @@ impl StepState {
         let ids = self.dense.clone();
         let manual = self.manual()?;
         manual.push(samples, loss, tables, dense)?;
-        Ok(ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect())
+        let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
+        // This was the step of the batches that a loader had left with the program.
+        self.consumer = None;
+        Ok(weights)
     }
 
     fn manual(&mut self) -> Result<&mut ManualLoop> {

@@ -210,7 +210,11 @@ impl Steps {
             }
         };
         if let (Some(Event::Validate), Some(options)) = (&event, &mut validator.options)
-            && options.paths.as_ref().and_then(|paths| paths.pin(&validator.state.data)).is_some()
+            && options
+                .paths
+                .as_ref()
+                .and_then(|paths| paths.pin(&validator.state.data, None))
+                .is_some()
         {
             options.data.clone_from(&validator.state.data);
         }

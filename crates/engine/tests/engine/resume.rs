@@ -80,7 +80,7 @@ impl Counter {
 
     fn start(&self, epochs: u64) -> TestResult<Steps> {
         let builder = self.job.train(self.data.clone(), self.features()).batch_size(1);
-        Ok(builder.epochs(epochs).shuffle_rows(0).dynamic_sharding().start()?)
+        Ok(builder.epochs(epochs).shuffle(false).dynamic_sharding().start()?)
     }
 
     /// Trains until the job has done `epochs` epochs, and returns the name of a checkpoint of that.
@@ -132,8 +132,9 @@ fn rollback_retrains_what_the_checkpoint_lacks() -> TestResult {
     processes.servers.iter_mut().try_for_each(Process::start)?;
     let interrupted = train(&mut steps, usize::MAX);
     assert!(matches!(interrupted, Err(Error::JobRolledBack)), "{interrupted:?}");
-    assert!(!counter.job.rolled_back().is_empty(), "the lost pushes are reported");
+    // Only the response to a push reveals the loss, and the last push may still be in flight.
     drop(steps);
+    assert!(!counter.job.rolled_back().is_empty(), "the lost pushes are reported");
     counter.job.finish()?;
 
     let counter = workspace.open(&processes)?;
@@ -166,4 +167,25 @@ fn damaged_checkpoint_falls_back_to_the_previous_one() -> TestResult {
     steps.finish()?;
     assert_eq!(counter.counts()?, [2.0; ROWS]);
     Ok(counter.job.finish()?)
+}
+
+#[test]
+fn clean_stops_and_restores_repeat_no_row() -> TestResult {
+    let workspace = Workspace::new()?;
+    // Loops stop inside a task, and the last one has another batch size.
+    for loops in [[(2, 2), (2, 2)], [(2, 4), (3, usize::MAX)]] {
+        let processes = start_cluster()?;
+        let counter = workspace.open(&processes)?;
+        for (batch_size, limit) in loops {
+            let builder = counter.job.train(counter.data.clone(), counter.features());
+            let builder = builder.batch_size(batch_size).pipeline_depth(2).epochs(2);
+            train(&mut builder.dynamic_sharding().start()?, limit)?;
+            if limit == usize::MAX {
+                assert_eq!(counter.counts()?, [2.0; ROWS]);
+            }
+        }
+        counter.job.save()?;
+        counter.job.finish()?;
+    }
+    Ok(())
 }

@@ -110,7 +110,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut train = job
         .train(train, features.clone())
         .batch_size(BATCH_SIZE)
-        .shuffle_rows(0)
+        .shuffle(false)
         .pipeline_depth(options.pipeline_depth);
     if let Some(out) = &options.out {
         train = train.out(out);

@@ -85,8 +85,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         return Ok(job.finish()?);
     }
     let train = job.train(files("train-*.parquet"), features).batch_size(options.batch_size);
-    let mut steps =
-        train.pipeline_depth(2).shuffle_rows(4 * options.batch_size).dynamic_sharding().start()?;
+    let mut steps = train.pipeline_depth(2).dynamic_sharding().start()?;
     while let Some(step) = steps.next()? {
         let loss = forward(&step)?.f_binary_cross_entropy_with_logits::<Tensor>(
             &step.labels(),

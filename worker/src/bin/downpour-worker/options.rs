@@ -204,9 +204,9 @@ pub(crate) struct Options {
     /// Number of training epochs [default: 1]
     #[arg(long, help_heading = "Data")]
     pub(crate) epochs: Option<NonZeroU64>,
-    /// Shuffle buffer size in rows; 0 keeps the file order [default: 65536]
-    #[arg(long, value_name = "ROWS", help_heading = "Data")]
-    pub(crate) shuffle_rows: Option<usize>,
+    /// Shuffle the rows in each epoch; false keeps the file order [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Data")]
+    pub(crate) shuffle: Option<bool>,
     /// Seed for initialization, shuffling and negative sampling [default: 0]
     #[arg(long, help_heading = "Data")]
     pub(crate) seed: Option<u64>,

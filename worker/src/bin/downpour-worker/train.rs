@@ -112,7 +112,7 @@ fn train_on(
         .checks(training_checks(setup.kind, options))
         .batch_size(options.batch_size.unwrap_or(1024))
         .epochs(options.epochs.map_or(1, NonZeroU64::get))
-        .shuffle_rows(options.shuffle_rows.unwrap_or(1 << 16))
+        .shuffle(options.shuffle.unwrap_or(true))
         .seed(options.seed())
         .pipeline_depth(options.pipeline_depth.unwrap_or(1))
         .in_order(options.in_order.unwrap_or(false))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use downpour::engine::batch::TableGradient;
 use downpour::engine::{CancellationToken, Cluster, OnNonFinite, Table};
 use downpour::models::Kind;
-use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder, Schema};
+use downpour_data::{Batches, Dataset as _, Encoder, Schema};
 use downpour_local::testing::wait_for;
 use serde_json::Value;
 
@@ -131,9 +131,9 @@ fn memory_estimate_holds_for_20_million_keys() {
     let tables: Vec<_> = tables.collect();
     let mut steps = job.manual_loop(OnNonFinite::Stop).unwrap();
     let files = downpour_data::open(&[case.path("ids.csv").to_str().unwrap()], &schema).unwrap();
-    let options = BatchOptions { batch_size: 16_384, shuffle_rows: 0, seed: 0 };
+    let batch_size = 16_384;
     let splits = files.splits().unwrap();
-    for batch in Batches::new(Arc::new(files), Encoder::new(schema), splits, options) {
+    for batch in Batches::new(Arc::new(files), Encoder::new(schema), splits, batch_size) {
         for (feature, table) in batch.unwrap().features.into_iter().zip(&tables) {
             let mut keys = feature.keys;
             let table = table.clone();

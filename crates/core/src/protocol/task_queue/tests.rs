@@ -5,15 +5,23 @@ use proptest::prelude::*;
 use super::*;
 
 fn plan(tasks: u32, epochs: u64) -> Plan {
-    Plan { data: "d".into(), tasks, epochs, seed: 1, shuffled: true }
+    Plan {
+        data: "d".into(),
+        tasks,
+        epochs,
+        seed: 1,
+        shuffled: true,
+        window_tasks: 1,
+        batch_size: 1,
+    }
 }
 
 fn session(number: u64) -> SessionId {
     SessionId(number)
 }
 
-fn done(positions: impl IntoIterator<Item = u32>) -> Vec<CompletedTask> {
-    positions.into_iter().map(|position| CompletedTask { position, clock: 4, rows: 10 }).collect()
+fn done(positions: impl IntoIterator<Item = u32>) -> Vec<TaskProgress> {
+    positions.into_iter().map(|position| TaskProgress { position, clock: 4, rows: 10 }).collect()
 }
 
 /// Returns `request` with the session's next turn and the current epoch.
@@ -119,6 +127,85 @@ fn only_idle_workers_steal_and_only_unstarted_tasks() {
 }
 
 #[test]
+fn windows_are_leased_whole_and_halved_for_late_workers() {
+    let mut task_queue = TaskQueue::new(Plan { window_tasks: 8, ..plan(16, 1) }, 1);
+    let mut lease = |number, request| {
+        let leases = advance(&mut task_queue, number, request);
+        (Vec::from_iter(leases.started), Vec::from_iter(leases.ahead))
+    };
+    assert_eq!(lease(1, wants(1, 2)), (vec![0], Vec::from_iter(1..8)));
+    assert_eq!(lease(2, wants(1, 2)), (vec![8], Vec::from_iter(9..16)));
+    assert_eq!(lease(3, wants(1, 2)), (vec![12], vec![13, 14, 15]));
+    assert_eq!(lease(3, wants(5, 2)), (vec![12, 13, 14, 15], vec![]));
+    let (started, ahead) = lease(3, Advance { waiting: true, ..wants(5, 2) });
+    assert_eq!((started[0], ahead), (10, vec![11]), "the worker stays in its window");
+}
+
+fn leaves_at(position: u32, rows: u64) -> Advance {
+    let unfinished = Some(TaskProgress { position, clock: 2, rows });
+    Advance { leave: true, unfinished, ..Advance::default() }
+}
+
+#[test]
+fn offset_lasts_from_the_hand_over_until_the_task_is_done() {
+    let mut task_queue = TaskQueue::new(plan(1, 2), 1);
+    advance(&mut task_queue, 1, wants(1, 0));
+    advance(&mut task_queue, 2, leaves_at(0, 9));
+    assert_eq!(task_queue.offset(0), 0, "only the holder hands a task over");
+    advance(&mut task_queue, 1, leaves_at(0, 4));
+    assert_eq!(task_queue.totals(), Totals { tasks: 0, samples: 4, clock: 3 });
+    advance(&mut task_queue, 2, wants(1, 0));
+    task_queue.release(session(2));
+    let mut restored = TaskQueue::from_parts(task_queue.without_leases(2).to_parts()).unwrap();
+    assert_eq!(restored.offset(0), 4, "the offset survives a crash and a restore");
+    advance(&mut restored, 3, wants(1, 0));
+    advance(&mut restored, 3, Advance { done: done([0]), ..wants(1, 0) });
+    assert_eq!((restored.epoch(), restored.offset(0), restored.totals().samples), (1, 0, 10));
+}
+
+#[test]
+fn task_is_reopened_once_unless_a_later_epoch_follows() {
+    for (epochs, expected) in [(1, (0, 7, 17)), (2, (1, 0, 20))] {
+        let mut queue = TaskQueue::new(plan(2, epochs), 1);
+        advance(&mut queue, 1, wants(2, 0));
+        advance(&mut queue, 1, Advance { done: done([0, 1]), ..wants(0, 0) });
+        for turn in [3, 4] {
+            let reopened = vec![ReopenedTask { position: 1, offset: 7, rows: 10 }];
+            queue.advance(session(1), &Advance { turn, leave: true, reopened, ..wants(0, 0) });
+            assert_eq!((queue.epoch(), queue.offset(1), queue.totals().samples), expected);
+        }
+        assert_eq!(TaskQueue::from_parts(queue.to_parts()), Ok(queue));
+    }
+}
+
+#[test]
+fn tasks_are_resized_only_between_epochs() {
+    let resized = Plan { batch_size: 2, ..plan(3, 1) };
+    let mut task_queue = TaskQueue::new(plan(1, 2), 1);
+    advance(&mut task_queue, 1, wants(1, 0));
+    assert!(!task_queue.can_resize_tasks(&resized));
+    advance(&mut task_queue, 1, leaves_at(0, 4));
+    assert!(!task_queue.can_resize_tasks(&resized));
+    advance(&mut task_queue, 1, wants(1, 0));
+    advance(&mut task_queue, 1, Advance { done: done([0]), ..wants(0, 0) });
+    task_queue.resize_tasks(&resized);
+    assert_eq!(task_queue.plan(), &Plan { epochs: 2, ..resized });
+    assert_eq!((task_queue.epoch(), task_queue.totals().tasks), (1, 3));
+}
+
+#[test]
+fn straggler_leaves_the_last_tasks_to_active_workers() {
+    let mut task_queue = TaskQueue::new(plan(3, 1), 1);
+    let slow = Advance { step_us: 400, ..wants(1, 0) };
+    advance(&mut task_queue, 1, slow.clone());
+    advance(&mut task_queue, 2, Advance { step_us: 100, ..wants(1, 0) });
+    let leases = advance(&mut task_queue, 1, Advance { done: done([0]), ..slow.clone() });
+    assert!(leases.started.is_empty());
+    advance(&mut task_queue, 2, Advance { step_us: 100, leave: true, ..wants(0, 0) });
+    assert_eq!(advance(&mut task_queue, 1, slow).started.len(), 1);
+}
+
+#[test]
 fn straggler_is_detected() {
     let mut task_queue = TaskQueue::new(plan(9, 1), 1);
     advance(&mut task_queue, 1, Advance { step_us: 500, ..Advance::default() });
@@ -188,6 +275,9 @@ fn invalid_parts_are_rejected_with_the_field_name() {
     assert_eq!(broken(|parts| parts.plan.tasks = TASKS_MAX + 1), "tasks");
     assert_eq!(broken(|parts| parts.plan.epochs = 0), "epochs");
     assert_eq!(broken(|parts| parts.plan.data.clear()), "data");
+    assert_eq!(broken(|parts| parts.plan.window_tasks = 2), "window_tasks");
+    assert_eq!(broken(|parts| parts.plan.batch_size = 0), "batch_size");
+    assert_eq!(broken(|parts| _ = parts.offsets.insert(8, 1)), "offsets");
     assert_eq!(broken(|parts| parts.epoch = 4), "epoch");
     assert_eq!(broken(|parts| parts.next = 10), "next");
     assert_eq!(broken(|parts| parts.next = 4), "returned");
@@ -352,6 +442,9 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
         returned: vec![below(40) as u32],
         step_us: 100 * below(6),
         leave: below(30) == 0,
+        waiting: below(3) == 0,
+        unfinished: Some(TaskProgress { position: below(6) as u32, clock: 1, rows: below(9) }),
+        reopened: vec![ReopenedTask { position: below(12) as u32, offset: 3, rows: 10 }],
         validation,
         ..request
     }
@@ -360,7 +453,8 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
 #[test]
 fn shortcuts_agree_with_scanning_and_applying() {
     for seed in 0..100_u64 {
-        let mut queue = TaskQueue::new(plan(6, 3), 1);
+        let window_tasks = 1 + (seed % 3) as u32;
+        let mut queue = TaskQueue::new(Plan { window_tasks, ..plan(6, 3) }, 1);
         for step in 0..300 {
             let number = 1 + crate::hash::mix64(seed << 16 | step) % 4;
             let id = session(number);

@@ -196,11 +196,12 @@ impl TaskQueue {
         self.validation.state = state;
         if is_best {
             self.validation.best_is_start =
-                self.totals.tasks == 0 && self.validation.clock <= self.totals.clock;
+                self.totals.samples == 0 && self.validation.clock <= self.totals.clock;
         }
         self.validation.best = best.or_else(|| self.validation.best.take());
         if stop && !self.is_exhausted() {
             self.validation.stopped = true;
+            self.offsets.clear();
             self.totals.clock = self.totals.clock.max(self.validation.clock);
             let without_tasks = |(session, leases): (SessionId, &WorkerLeases)| {
                 (session, WorkerLeases { started: [].into(), ahead: [].into(), ..*leases })
@@ -216,7 +217,7 @@ impl TaskQueue {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{CompletedTask, Plan};
+    use super::super::{Plan, TaskProgress};
     use super::*;
 
     const EVERY_EPOCH: Option<ValidationSchedule> =
@@ -224,7 +225,15 @@ mod tests {
 
     /// Returns a queue of two tasks, of which sessions 1 and 2 have started one each.
     fn started(epochs: u64) -> TaskQueue {
-        let plan = Plan { data: "d".into(), tasks: 2, epochs, seed: 0, shuffled: false };
+        let plan = Plan {
+            data: "d".into(),
+            tasks: 2,
+            epochs,
+            seed: 0,
+            shuffled: false,
+            window_tasks: 1,
+            batch_size: 1,
+        };
         let mut queue = TaskQueue::new(plan, 1);
         send(&mut queue, 1, |_| ());
         send(&mut queue, 2, |_| ());
@@ -246,7 +255,7 @@ mod tests {
 
     fn finish_epoch(queue: &mut TaskQueue) {
         for session in [1, 2] {
-            let done = [0, 1].map(|position| CompletedTask { position, clock: 3, rows: 1 });
+            let done = [0, 1].map(|position| TaskProgress { position, clock: 3, rows: 1 });
             send(queue, session, |request| request.done = done.into());
         }
     }

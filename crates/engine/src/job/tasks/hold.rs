@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use downpour_proto::v1;
 
-use super::Tasks;
+use super::{TaskRows, Tasks};
 use crate::job::Every;
 
 /// When this worker validates.
@@ -70,6 +70,10 @@ impl Hold {
         }
     }
 
+    pub(super) fn end_step(&mut self) {
+        self.completed += 1;
+    }
+
     fn blocks(&self) -> bool {
         self.wanted || self.view.is_held() || self.view.stopped
     }
@@ -121,7 +125,7 @@ impl Hold {
 impl Tasks {
     /// Blocks the reader while the queue is held, and calls `pause` before it waits. Returns false
     /// if the batch must not be trained because the loop has ended.
-    pub(crate) fn admit_batch(&self, pause: impl FnOnce()) -> bool {
+    pub(crate) fn admit_batch(&self, batch: TaskRows, pause: impl FnOnce()) -> bool {
         let mut state = self.state();
         if state.hold.blocks() {
             drop(state);
@@ -138,16 +142,8 @@ impl Tasks {
         let steps = hold.admitted - hold.released.0;
         let elapsed = hold.released.1.elapsed();
         hold.wanted = hold.plan.is_some_and(|plan| plan.every.due(steps, elapsed));
+        state.ledger.admit(batch);
         true
-    }
-
-    /// Records that the pushes of the first `batches` batches are acknowledged.
-    pub(crate) fn set_completed(&self, batches: u64) {
-        let hold = &mut self.state().hold;
-        hold.completed = batches;
-        if hold.has_news() {
-            self.wake_lease_loop.notify_one();
-        }
     }
 
     /// Returns the job's validation state if its phase differs from `known`.

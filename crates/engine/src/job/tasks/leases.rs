@@ -8,10 +8,12 @@ use downpour_core::protocol::task_queue::LEASED_MAX;
 use downpour_proto::v1;
 
 /// Number of tasks started ahead of the one being read, so that training continues while there is
-/// no coordinator leader (docs/internals/protocol.md 9).
+/// no coordinator leader (docs/internals/protocol.md 9). It applies only while tasks are pending,
+/// because no other worker can take a started task.
 const STARTED_AHEAD: u32 = 2;
-/// Number of tasks leased beyond the started ones, so that this worker gets consecutive data unless
-/// an idle worker takes them.
+/// The most tasks that a fast worker starts ahead.
+const STARTED_AHEAD_MAX: usize = 8;
+/// The fewest tasks leased beyond the started ones. They tell the reader which window to prefetch.
 const LEASED_AHEAD: u32 = 2;
 
 /// The lease state of one worker.
@@ -34,10 +36,16 @@ pub(super) struct TaskLeases {
     /// Tasks that the reader has taken and that are not fully trained.
     open: BTreeSet<u32>,
     /// Completed tasks, until the coordinators confirm them.
-    done: Vec<v1::TaskDone>,
+    done: Vec<v1::TaskProgress>,
     /// Number of entries of `done` that the latest request reported.
     reported: usize,
-    leased: bool,
+    /// Tasks that are leased but not started. Other workers may take them.
+    ahead: Vec<u32>,
+    offsets: Vec<v1::TaskOffset>,
+    has_pending: bool,
+    window_tasks: u32,
+    /// Number of tasks that this worker has completed recently.
+    pace: u32,
     slow: bool,
     /// The latest sequence number at the time the reader started waiting.
     waiting_since: Option<u64>,
@@ -90,7 +98,11 @@ impl TaskLeases {
             open: BTreeSet::new(),
             done: Vec::new(),
             reported: 0,
-            leased: false,
+            ahead: Vec::new(),
+            offsets: Vec::new(),
+            has_pending: view.pending > 0,
+            window_tasks: view.plan.as_ref().map_or(1, |plan| plan.window_tasks),
+            pace: 0,
             slow: false,
             waiting_since: None,
             none_available: false,
@@ -122,13 +134,29 @@ impl TaskLeases {
         }
     }
 
-    /// Returns the task that [`TaskLeases::take`] would return next.
-    pub(super) fn upcoming(&self) -> Option<u32> {
-        self.queue.first().copied()
+    /// Returns the tasks that [`TaskLeases::take`] will probably return, in order.
+    pub(super) fn unread(&self) -> impl Iterator<Item = u32> {
+        self.queue.iter().chain(&self.ahead).copied()
+    }
+
+    /// Returns the number of rows of a started task that earlier workers have trained.
+    pub(super) fn offset(&self, position: u32) -> u64 {
+        let found = self.offsets.iter().find(|offset| offset.position == position);
+        found.map_or(0, |offset| offset.rows)
+    }
+
+    /// Records how many tasks this worker completes in the time of a few requests.
+    pub(super) fn set_pace(&mut self, tasks: usize) {
+        self.pace = tasks.min(STARTED_AHEAD_MAX) as u32;
+    }
+
+    /// Returns the number of started tasks to keep beyond those that the reader has.
+    fn reserve(&self) -> u32 {
+        if self.has_pending { self.pace.max(STARTED_AHEAD) } else { self.pace }
     }
 
     /// Marks a task as done once all its pushes are acknowledged.
-    pub(super) fn done(&mut self, task: v1::TaskDone) {
+    pub(super) fn done(&mut self, task: v1::TaskProgress) {
         if self.open.remove(&task.position) {
             self.done.push(task);
         }
@@ -146,7 +174,7 @@ impl TaskLeases {
 
     /// Returns true if the reader is waiting for a task.
     pub(super) fn is_reader_waiting(&self) -> bool {
-        self.waiting_since.is_some()
+        self.waiting_since.is_some() && self.queue.is_empty()
     }
 
     /// See [`Tasks::trained_by_others`](super::Tasks::trained_by_others). The others are assumed to
@@ -169,8 +197,9 @@ impl TaskLeases {
     pub(super) fn is_running_low(&self) -> bool {
         !self.is_finished()
             && !self.slow
-            && (self.queue.len() as u32) < STARTED_AHEAD
-            && (self.leased || !self.none_available)
+            && self.reserve() > 0
+            && self.queue.len() as u32 <= self.reserve() / 2
+            && (!self.ahead.is_empty() || !self.none_available)
     }
 
     /// Returns true if the worker can only wait, for other workers or for its in-flight steps.
@@ -188,13 +217,17 @@ impl TaskLeases {
             self.releasing.append(&mut self.queue);
         }
         let beyond = match (self.slow, self.waiting_since) {
-            (false, _) => STARTED_AHEAD,
+            (false, None) => self.reserve(),
+            (false, Some(_)) => self.reserve().max(1),
             // Request a task only if nothing is being released. A released task could be granted
             // again at once, and a delayed duplicate request would then revoke it while it is being
             // read.
             (true, Some(_)) if self.releasing.is_empty() => 1,
             (true, _) => 0,
         };
+        // Prefetching starts late in the first window, because workers that are still joining would
+        // take the second one.
+        let ahead = (self.own.done as u32).min(self.window_tasks).max(LEASED_AHEAD);
         v1::AdvanceTaskQueueRequest {
             generation: self.generation,
             sequence: self.sequence,
@@ -202,7 +235,8 @@ impl TaskLeases {
             done: self.done[..self.reported].to_vec(),
             returned: self.releasing.iter().copied().collect(),
             started: self.open.len() as u32 + beyond,
-            ahead: if self.slow { 0 } else { LEASED_AHEAD },
+            ahead: if self.slow { 0 } else { ahead },
+            waiting: self.is_reader_waiting(),
             step_us,
             leave,
             ..v1::AdvanceTaskQueueRequest::default()
@@ -234,13 +268,17 @@ impl TaskLeases {
             !self.open.contains(position) && self.done.iter().all(|done| done.position != *position)
         };
         self.queue = response.started.iter().copied().filter(untrained).collect();
-        self.leased = !response.ahead.is_empty();
+        self.ahead.clone_from(&response.ahead);
+        self.offsets.clone_from(&response.offsets);
+        self.has_pending = view.pending > 0;
         self.slow = response.slow;
         // A worker at the limit of started tasks cannot start a leased one until it completes some.
         let full = self.open.len() >= LEASED_MAX as usize;
         // A request that releases tasks does not ask for any.
         let asked = std::mem::take(&mut self.releasing).is_empty();
-        self.none_available = asked && self.queue.is_empty() && (!self.leased || full);
+        // Near the end of an epoch, a straggler's leased tasks are left to the others.
+        let can_start_leased = !(self.ahead.is_empty() || full || self.slow);
+        self.none_available = asked && self.queue.is_empty() && !can_start_leased;
         Ok(())
     }
 }
@@ -270,12 +308,12 @@ mod tests {
             task_queue: Some(view(epoch, pending)),
             started,
             ahead,
-            slow: false,
+            ..Default::default()
         }
     }
 
-    fn done(position: u32) -> v1::TaskDone {
-        v1::TaskDone { position, clock: 1, rows: 1 }
+    fn done(position: u32) -> v1::TaskProgress {
+        v1::TaskProgress { position, clock: 1, rows: 1 }
     }
 
     fn task(position: u32) -> Grant {
@@ -394,14 +432,42 @@ mod tests {
         }
     }
 
-    fn response_for(task_queue: &TaskQueue, session: SessionId) -> v1::AdvanceTaskQueueResponse {
-        let leased_tasks = task_queue.leases(session).cloned().unwrap_or_default();
-        v1::AdvanceTaskQueueResponse {
-            started: leased_tasks.started.into_iter().collect(),
-            ahead: leased_tasks.ahead.into_iter().collect(),
-            slow: task_queue.is_straggler(session),
-            task_queue: Some(task_queue.into()),
+    /// Simulates an epoch in which each worker reads one task ahead, and one is four times slower.
+    #[test]
+    fn sixty_four_workers_share_an_epoch_without_a_long_tail() {
+        let plan = Plan {
+            data: "d".into(),
+            tasks: 256,
+            epochs: 1,
+            seed: 0,
+            shuffled: true,
+            window_tasks: 16,
+            batch_size: 1,
+        };
+        let mut queue = TaskQueue::new(plan, 7);
+        let view = v1::TaskQueueView::from(&queue);
+        let mut workers = Vec::from_iter((0..64).map(|_| TaskLeases::new(&view, &Arc::default())));
+        // Four rounds are ideal, and the slow worker needs eight for the two tasks that it reads.
+        for round in 1..=9 {
+            for (session, leases) in (1..).map(SessionId).zip(&mut workers) {
+                let rounds_per_task = if session.0 == 40 { 4 } else { 1 };
+                if let Some(&position) = leases.open.first()
+                    && (round - 1) % rounds_per_task == 0
+                {
+                    leases.done(done(position));
+                }
+                for _ in 0..4 {
+                    if leases.open.len() < 2 {
+                        leases.take();
+                    }
+                    apply_request(&mut queue, session, &leases.request(rounds_per_task, false));
+                    let response = v1::AdvanceTaskQueueResponse::new(&queue, session);
+                    leases.apply_response(&response).unwrap();
+                }
+                assert!(round > 3 || !leases.open.is_empty(), "{session} idles in round {round}");
+            }
         }
+        assert!(queue.is_finished());
     }
 
     /// Two workers alternate at being slow. Requests are lost or delayed, and responses are lost.
@@ -410,7 +476,15 @@ mod tests {
         let mut released = 0;
         let tasks = 20;
         for seed in 0..300_u64 {
-            let plan = Plan { data: "d".into(), tasks, epochs: 1, seed: 0, shuffled: false };
+            let plan = Plan {
+                data: "d".into(),
+                tasks,
+                epochs: 1,
+                seed: 0,
+                shuffled: false,
+                window_tasks: 1,
+                batch_size: 1,
+            };
             let mut task_queue = TaskQueue::new(plan, 7);
             let view = v1::TaskQueueView::from(&task_queue);
             let mut workers =
@@ -450,7 +524,12 @@ mod tests {
                         }
                         apply_request(&mut task_queue, *session, &request);
                         if action != 5 {
-                            leases.apply_response(&response_for(&task_queue, *session)).unwrap();
+                            leases
+                                .apply_response(&v1::AdvanceTaskQueueResponse::new(
+                                    &task_queue,
+                                    *session,
+                                ))
+                                .unwrap();
                         }
                     }
                 }

@@ -193,10 +193,9 @@ impl Scheduler {
         self.number += 1;
     }
 
-    /// Records that the reader has no batch for now. Returns the number of the next batch.
-    pub(super) fn on_pause(&mut self) -> u64 {
+    /// Records that the reader has no batch for now.
+    pub(super) fn on_pause(&mut self) {
         self.paused = true;
-        self.number
     }
 
     /// Records that the reader has finished, or that the caller accepts no more steps.

@@ -36,7 +36,15 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
     let open = |name| Session::open(&coordinators, &job, SessionOptions::worker(name));
     let healthy = open("healthy").await.unwrap();
     let broken = open("broken").await.unwrap();
-    let plan = Plan { data: "data".into(), tasks: 1, epochs: 1, seed: 0, shuffled: false };
+    let plan = Plan {
+        data: "data".into(),
+        tasks: 1,
+        epochs: 1,
+        seed: 0,
+        shuffled: false,
+        window_tasks: 1,
+        batch_size: 1,
+    };
     operator.run_json("job set-consistency ctr sync");
     let mut generation = 0;
     for session in [&healthy, &broken] {

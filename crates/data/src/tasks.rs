@@ -1,0 +1,217 @@
+//! Divides an epoch into tasks, and reads them (docs/internals/protocol.md 7.7).
+//!
+//! The splits of a dataset are dealt into *windows*, so that each window has splits from all over
+//! the data. The rows of a window are shuffled together, and each of its tasks is a range of whole
+//! batches of the result. The rows of a task and their order thus depend only on the
+//! [`TaskLayout`], the epoch and the task's position.
+//!
+//! Tasks can be small and well mixed, and yet a worker that trains a whole window decodes each
+//! split once. The price is that every worker that shares a window decodes all of it.
+//!
+//! Shuffling blocks and then the rows of a few blocks is CorgiPile (Xu et al., SIGMOD 2022).
+
+mod layout;
+mod window;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+pub use layout::{TaskLayout, permutation};
+use window::Window;
+
+use crate::{Batches, Dataset, Encoded, Encoder, Finished, Result, Schema, Split, prefetching};
+
+/// Reads the tasks of one epoch, in any order. It keeps at most two windows in memory.
+pub struct TaskReader {
+    dataset: Arc<dyn Dataset>,
+    schema: Schema,
+    layout: TaskLayout,
+    epoch: u64,
+    /// The splits of each window.
+    splits: Vec<Vec<Split>>,
+    current: Option<Window>,
+    /// The window that was prefetched, or else the previous one.
+    other: Option<Window>,
+    position: u32,
+    /// The task's unread rows in the block that the current window holds.
+    unread: Range<usize>,
+    /// The number of the task's rows that must still be skipped.
+    skip_rows: u64,
+}
+
+impl TaskReader {
+    /// Creates a reader of `splits`, which must be in the order of the dataset.
+    #[must_use]
+    pub fn new(
+        dataset: Arc<dyn Dataset>,
+        schema: Schema,
+        splits: Vec<Split>,
+        layout: TaskLayout,
+        epoch: u64,
+    ) -> Self {
+        Self {
+            dataset,
+            schema,
+            layout,
+            epoch,
+            splits: layout.assign(splits, epoch),
+            current: None,
+            other: None,
+            position: 0,
+            unread: 0..0,
+            skip_rows: 0,
+        }
+    }
+
+    /// Returns true if this is a reader of `epoch` with `layout`.
+    #[must_use]
+    pub fn reads(&self, layout: TaskLayout, epoch: u64) -> bool {
+        self.layout == layout && self.epoch == epoch
+    }
+
+    /// Moves to the task at `position`, after its first `offset` rows.
+    ///
+    /// # Errors
+    /// Fails if the epoch has no such task, or if a thread cannot be started.
+    pub fn seek(&mut self, position: u32, offset: u64) -> Result<()> {
+        let number = self.layout.window(position);
+        if !is_ready(self.current.as_ref(), number) {
+            self.prefetch(position)?;
+            std::mem::swap(&mut self.current, &mut self.other);
+        }
+        self.position = position;
+        self.skip_rows = offset;
+        self.select_rows();
+        Ok(())
+    }
+
+    /// Starts to decode the window of the task at `position` in the background.
+    ///
+    /// # Errors
+    /// Fails as [`TaskReader::seek`] does.
+    pub fn prefetch(&mut self, position: u32) -> Result<()> {
+        let number = self.layout.window(position);
+        if !is_ready(self.current.as_ref(), number) && !is_ready(self.other.as_ref(), number) {
+            self.other = Some(Window::open(self, number)?);
+        }
+        Ok(())
+    }
+
+    /// Appends rows of the task to `batch` until that has `batch_size` rows or the task ends.
+    /// Returns true if the task has more rows.
+    ///
+    /// `observe` receives all rows that are decoded, including those of the window's other tasks.
+    ///
+    /// # Errors
+    /// Fails if a split of the task's window cannot be read or encoded.
+    pub fn fill(
+        &mut self,
+        batch: &mut Encoded,
+        batch_size: usize,
+        mut observe: impl FnMut(&Encoded),
+    ) -> Result<bool> {
+        while let Some(window) = &mut self.current {
+            let count = self.unread.len().min(batch_size.saturating_sub(batch.rows()));
+            batch.extend(&window.block, self.unread.start..self.unread.start + count);
+            self.unread.start += count;
+            if !self.unread.is_empty() {
+                return Ok(true);
+            }
+            if !window.advance()? {
+                break;
+            }
+            observe(&window.block);
+            self.select_rows();
+        }
+        Ok(false)
+    }
+
+    fn select_rows(&mut self) {
+        let block_rows = self.current.as_ref().map_or(0, |window| window.block.rows());
+        self.unread = self.layout.rows_of(self.position, block_rows);
+        let skipped = self.skip_rows.min(self.unread.len() as u64);
+        self.unread.start += skipped as usize;
+        self.skip_rows -= skipped;
+    }
+}
+
+fn is_ready(window: Option<&Window>, number: u32) -> bool {
+    window.is_some_and(|window| window.number == number && window.is_at_start())
+}
+
+/// Options for [`read_epoch`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EpochOptions {
+    /// The number of rows in every batch except the last.
+    pub batch_size: usize,
+    /// The shuffle seed, or `None` to keep the order of the splits.
+    pub seed: Option<u64>,
+    /// The number of the epoch. Each epoch is shuffled differently.
+    pub epoch: u64,
+}
+
+/// The batches of an epoch. The iterator ends after the first error.
+pub type EpochBatches = Box<dyn Iterator<Item = Result<Encoded>> + Send>;
+
+/// Reads all rows of `splits`, for a reader that shares them with no other.
+///
+/// Only the last batch may be short. It may be empty if it only reports [`Encoded::finished`].
+///
+/// # Errors
+/// Fails if the dataset cannot list its splits.
+pub fn read_epoch(
+    dataset: Arc<dyn Dataset>,
+    schema: Schema,
+    splits: Vec<Split>,
+    options: EpochOptions,
+) -> Result<EpochBatches> {
+    let EpochOptions { batch_size, seed, epoch } = options;
+    if seed.is_none() {
+        let splits = prefetching(dataset.clone(), splits);
+        return Ok(Box::new(Batches::new(dataset, Encoder::new(schema), splits, batch_size)));
+    }
+    let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, seed)?;
+    let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);
+    reader.seek(0, 0)?;
+    Ok(Box::new(AllTasks { reader, decoded: Vec::new(), has_ended: false }))
+}
+
+/// Reads the tasks of an epoch in turn, into batches that may span several of them.
+struct AllTasks {
+    reader: TaskReader,
+    decoded: Vec<Finished>,
+    has_ended: bool,
+}
+
+impl AllTasks {
+    fn next_batch(&mut self) -> Result<Encoded> {
+        let layout = self.reader.layout;
+        let mut batch = Encoded::empty(&self.reader.schema);
+        let mut observe = |block: &Encoded| self.decoded.extend_from_slice(&block.finished);
+        while !self.reader.fill(&mut batch, layout.batch_size() as usize, &mut observe)? {
+            let next = self.reader.position + 1;
+            if next == layout.tasks() {
+                self.has_ended = true;
+                batch.finished = std::mem::take(&mut self.decoded);
+                return Ok(batch);
+            }
+            self.reader.seek(next, 0)?;
+        }
+        let in_next_window = self.reader.position.saturating_add(layout.window_tasks());
+        if in_next_window < layout.tasks() {
+            self.reader.prefetch(in_next_window)?;
+        }
+        Ok(batch)
+    }
+}
+
+impl Iterator for AllTasks {
+    type Item = Result<Encoded>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.has_ended {
+            return None;
+        }
+        Some(self.next_batch().inspect_err(|_| self.has_ended = true))
+    }
+}

@@ -1,0 +1,186 @@
+//! Decides which rows belong to which task. Checkpoints store positions and offsets of tasks, so a
+//! change to the assignment or to the shuffle is a change of their format.
+
+use std::ops::Range;
+
+use downpour_core::hash::mix64;
+use downpour_core::protocol::task_queue::Plan;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
+use crate::{Dataset, Part, Result, Split};
+
+/// The usual size of a window. A larger one mixes better, but costs more to share.
+const WINDOW_ROWS: u64 = 1 << 16;
+/// A window ends with a short batch, so it grows with the batch size to keep those rare.
+const WINDOW_BATCHES: u64 = 32;
+/// The fewest splits in a shuffled window, even if that makes it larger than usual.
+const WINDOW_SPLITS_MIN: u64 = 4;
+/// Data whose windows would be larger is streamed, one split at a time.
+const WINDOW_ROWS_MAX: u64 = 1 << 19;
+/// The number of tasks that keeps 64 workers busy until shortly before the end of an epoch.
+const TARGET_TASKS: u64 = 256;
+/// Small data gets fewer tasks, because the coordinators commit each of them.
+const TASK_ROWS_MIN: u64 = 512;
+/// A worker leases all tasks of a window at once.
+const WINDOW_TASKS_MAX: u64 = 512;
+/// The assumed length of a line, to compare a split of text with one that has a row count.
+const LINE_BYTES: u64 = 128;
+
+/// The numbers of windows and tasks in an epoch, and its shuffle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskLayout {
+    windows: u32,
+    window_tasks: u32,
+    batch_size: u32,
+    seed: Option<u64>,
+}
+
+impl From<&Plan> for TaskLayout {
+    fn from(plan: &Plan) -> Self {
+        let window_tasks = plan.window_tasks.max(1);
+        Self {
+            windows: (plan.tasks / window_tasks).max(1),
+            window_tasks,
+            batch_size: plan.batch_size.max(1),
+            seed: plan.shuffled.then_some(plan.seed),
+        }
+    }
+}
+
+impl TaskLayout {
+    /// Chooses the layout for some or all `splits` of a dataset. Without a `seed`, the tasks follow
+    /// the order of the splits.
+    ///
+    /// # Errors
+    /// Fails if the dataset cannot list its splits.
+    pub fn new(
+        dataset: &dyn Dataset,
+        splits: &[Split],
+        batch_size: usize,
+        seed: Option<u64>,
+    ) -> Result<Self> {
+        let batch_size = u32::try_from(batch_size).unwrap_or(u32::MAX).max(1);
+        let split_count = u32::try_from(splits.len()).unwrap_or(u32::MAX).max(1);
+        let streamed = Self { windows: split_count, window_tasks: 1, batch_size, seed };
+        let Some(rows) = estimate_rows(dataset, splits)? else { return Ok(streamed) };
+
+        let batch_rows = u64::from(batch_size);
+        let target_rows = (WINDOW_BATCHES * batch_rows).clamp(WINDOW_ROWS, WINDOW_ROWS_MAX);
+        let splits_min = if seed.is_some() { WINDOW_SPLITS_MIN } else { 1 };
+        let windows = rows.div_ceil(target_rows).min(u64::from(split_count) / splits_min).max(1);
+        let window_rows = rows.div_ceil(windows);
+        if window_rows > WINDOW_ROWS_MAX {
+            return Ok(streamed);
+        }
+        let tasks = (rows / TASK_ROWS_MIN).min(TARGET_TASKS).max(split_count.into());
+        let window_tasks = tasks.div_ceil(windows).min(window_rows.div_ceil(batch_rows));
+        let window_tasks = window_tasks.clamp(1, WINDOW_TASKS_MAX);
+        Ok(Self { windows: windows as u32, window_tasks: window_tasks as u32, batch_size, seed })
+    }
+
+    /// Returns the number of tasks in an epoch.
+    #[must_use]
+    pub fn tasks(self) -> u32 {
+        self.windows.saturating_mul(self.window_tasks)
+    }
+
+    /// Returns the number of tasks in each window.
+    #[must_use]
+    pub fn window_tasks(self) -> u32 {
+        self.window_tasks
+    }
+
+    /// Returns the size of the batches that tasks consist of, in rows.
+    #[must_use]
+    pub fn batch_size(self) -> u32 {
+        self.batch_size
+    }
+
+    /// Returns the window of the task at `position`.
+    #[must_use]
+    pub fn window(self, position: u32) -> u32 {
+        position / self.window_tasks
+    }
+
+    /// Returns the most rows of a window that are in memory, and thus shuffled, together. A window
+    /// that has several tasks should fit, or else each of them decodes it again.
+    pub(super) fn block_rows(self) -> usize {
+        let rows = if self.window_tasks == 1 { WINDOW_ROWS } else { 2 * WINDOW_ROWS_MAX };
+        rows.next_multiple_of(self.batch_size.into()) as usize
+    }
+
+    /// Returns the rows that the task at `position` has in a block of `block_rows` rows.
+    pub(super) fn rows_of(self, position: u32, block_rows: usize) -> Range<usize> {
+        let batch_size = self.batch_size as usize;
+        let tasks = self.window_tasks as usize;
+        let batches = block_rows.div_ceil(batch_size);
+        let start = |task: usize| ((task * batches).div_ceil(tasks) * batch_size).min(block_rows);
+        let task = position as usize % tasks;
+        start(task)..start(task + 1)
+    }
+
+    /// Returns the seed of an epoch, if the rows are shuffled.
+    pub(super) fn seed_of(self, epoch: u64) -> Option<u64> {
+        self.seed.map(|seed| mix64(mix64(seed).wrapping_add(epoch)))
+    }
+
+    /// Returns the splits of each window.
+    pub(super) fn assign(self, splits: Vec<Split>, epoch: u64) -> Vec<Vec<Split>> {
+        let count = self.windows as usize;
+        let numbers = match self.seed_of(epoch) {
+            // Each window gets one of every `count` neighbors, which is a stratified sample.
+            Some(seed) => {
+                let rounds = (0..).flat_map(|round| permutation(count, seed, round));
+                rounds.take(splits.len()).collect()
+            }
+            None if count == splits.len() => (0..count).collect(),
+            None => consecutive_windows(&splits, count),
+        };
+        let mut windows = vec![Vec::new(); count];
+        for (split, number) in splits.into_iter().zip(numbers) {
+            windows[number].push(split);
+        }
+        windows
+    }
+}
+
+fn estimate_rows(dataset: &dyn Dataset, splits: &[Split]) -> Result<Option<u64>> {
+    let counted = splits.iter().try_fold(0, |sum: u64, split| sum.checked_add(split.rows?));
+    let (None, Some(all_rows)) = (counted, dataset.estimated_rows()) else { return Ok(counted) };
+    let share = splits.len() as f64 / dataset.splits()?.len().max(1) as f64;
+    Ok(Some((all_rows as f64 * share) as u64))
+}
+
+/// Returns the window of each split, for `count` windows of about the same size.
+fn consecutive_windows(splits: &[Split], count: usize) -> Vec<usize> {
+    let size = |split: &Split| {
+        let bytes = match (split.rows, split.part) {
+            (None, Part::Bytes { start, end }) => end.saturating_sub(start),
+            (rows, _) => rows.unwrap_or(WINDOW_ROWS).saturating_mul(LINE_BYTES),
+        };
+        u128::from(bytes.max(1))
+    };
+    let total: u128 = splits.iter().map(size).sum();
+    let mut before = 0;
+    let window = |split| {
+        let middle = before + size(split) / 2;
+        before += size(split);
+        (middle * count as u128 / total) as usize
+    };
+    splits.iter().map(window).collect()
+}
+
+/// Returns `0..count` in a random order, by the Fisher-Yates shuffle. Each `round` of a `seed` has
+/// another order, which is the same on every machine.
+#[must_use]
+pub fn permutation(count: usize, seed: u64, round: u64) -> Vec<usize> {
+    let mut rng = SplitMix64::seed_from_u64(mix64(mix64(seed).wrapping_add(round)));
+    let mut order = Vec::from_iter(0..count);
+    for last in 1..count {
+        // The high half of a 64 × 64-bit product gives a uniform index without a division.
+        let other = (u128::from(rng.next_u64()) * (last as u128 + 1)) >> 64;
+        order.swap(last, other as usize);
+    }
+    order
+}

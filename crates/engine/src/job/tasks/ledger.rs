@@ -1,0 +1,157 @@
+//! Decides which rows of this worker's tasks count as trained (docs/internals/protocol.md 7.10).
+//!
+//! The end of a step does not always mean that its batch is trained. A caller that accumulates
+//! gradients pushes them with a later step, and one that fetches ahead pushes an earlier batch.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use downpour_proto::v1;
+
+/// The place of a batch in its task.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskRows {
+    pub(crate) epoch: u64,
+    pub(crate) position: u32,
+    pub(crate) rows: Range<u64>,
+    pub(crate) ends_task: bool,
+}
+
+/// How a step has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum StepEnd {
+    /// Its push was acknowledged.
+    #[default]
+    Pushed,
+    /// The caller moved on without a push.
+    Skipped,
+}
+
+/// The batches that have been read and are not known to be trained. Each queue is oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The number of batches that the caller has fetched beyond the one that it pushes. `None` if
+    /// the caller pushes each batch with its own step or not at all.
+    look_ahead: Option<usize>,
+    /// Batches whose steps have not ended.
+    in_flight: VecDeque<TaskRows>,
+    /// Batches whose steps have ended, and which wait for a later push.
+    waiting: VecDeque<TaskRows>,
+    /// Earlier batches that wait too, but whose tasks had to be reported done.
+    released: VecDeque<TaskRows>,
+    /// The clock of the latest step that has ended.
+    clock: u64,
+    unfinished: Option<v1::TaskProgress>,
+}
+
+impl Ledger {
+    pub(super) fn set_look_ahead(&mut self, batches: usize) {
+        self.look_ahead = Some(batches);
+    }
+
+    pub(super) fn admit(&mut self, batch: TaskRows) {
+        // Tasks of an earlier epoch cannot be reopened.
+        if self.released.front().is_some_and(|released| released.epoch != batch.epoch) {
+            self.released.clear();
+        }
+        self.in_flight.push_back(batch);
+    }
+
+    /// Records the end of the oldest step in flight. Returns the tasks that are now done.
+    pub(super) fn end_step(&mut self, end: StepEnd, clock: u64) -> Vec<v1::TaskProgress> {
+        self.clock = clock;
+        self.waiting.extend(self.in_flight.pop_front());
+        let untrained = match (self.look_ahead, end) {
+            (None, _) => 0,
+            (Some(batches), StepEnd::Pushed) => batches,
+            (Some(_), StepEnd::Skipped) => return Vec::new(),
+        };
+        let trained = (self.released.len() + self.waiting.len()).saturating_sub(untrained);
+        let reported = trained.min(self.released.len());
+        self.released.drain(..reported);
+        let batches = Vec::from_iter(self.waiting.drain(..trained - reported));
+        self.count(&batches)
+    }
+
+    /// Counts the waiting batches early, if no step is in flight. Returns the tasks that are now
+    /// done. Call this when no batch can follow until these tasks are done.
+    pub(super) fn release(&mut self) -> Vec<v1::TaskProgress> {
+        if !self.in_flight.is_empty() {
+            return Vec::new();
+        }
+        let batches = Vec::from_iter(self.waiting.drain(..));
+        let done = self.count(&batches);
+        self.released.extend(batches);
+        done
+    }
+
+    fn count(&mut self, batches: &[TaskRows]) -> Vec<v1::TaskProgress> {
+        let mut done = Vec::new();
+        for batch in batches {
+            let position = batch.position;
+            let progress = v1::TaskProgress { position, clock: self.clock, rows: batch.rows.end };
+            self.unfinished = (!batch.ends_task).then_some(progress);
+            done.extend(batch.ends_task.then_some(progress));
+        }
+        done
+    }
+
+    /// Returns the task of which only the first rows are trained.
+    pub(super) fn unfinished(&self) -> Option<v1::TaskProgress> {
+        self.unfinished
+    }
+
+    /// Removes the released batches that no push has covered. Returns their epoch and their tasks.
+    pub(super) fn take_released(&mut self) -> Option<(u64, Vec<v1::ReopenedTask>)> {
+        let epoch = self.released.front()?.epoch;
+        let mut tasks: Vec<v1::ReopenedTask> = Vec::new();
+        for TaskRows { position, rows, .. } in self.released.drain(..) {
+            match tasks.last_mut() {
+                Some(task) if task.position == position => task.rows = rows.end,
+                _ => tasks.push(v1::ReopenedTask { position, offset: rows.start, rows: rows.end }),
+            }
+        }
+        Some((epoch, tasks))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::StepEnd::{Pushed, Skipped};
+    use super::*;
+
+    /// Reads a task of three batches of 10 rows. Returns the trained rows after each step.
+    fn train(look_ahead: Option<usize>, ends: [StepEnd; 3]) -> (Ledger, [u64; 3]) {
+        let mut ledger = Ledger { look_ahead, ..Ledger::default() };
+        for end in [10, 20, 30] {
+            let rows = end - 10..end;
+            ledger.admit(TaskRows { epoch: 2, position: 5, rows, ends_task: end == 30 });
+        }
+        let rows = ends.map(|end| {
+            assert!(ledger.release().is_empty(), "a step is in flight");
+            let done = ledger.end_step(end, 0).pop();
+            done.xor(ledger.unfinished()).map_or(0, |progress| progress.rows)
+        });
+        (ledger, rows)
+    }
+
+    #[test]
+    fn batch_counts_once_a_push_covers_it() {
+        assert_eq!(train(None, [Skipped, Pushed, Skipped]).1, [10, 20, 30]);
+        assert_eq!(train(Some(0), [Skipped, Pushed, Skipped]).1, [0, 20, 20]);
+        assert_eq!(train(Some(1), [Skipped, Pushed, Pushed]).1, [0, 10, 20]);
+    }
+
+    #[test]
+    fn released_batches_are_reopened_unless_a_push_follows() {
+        for pushes in [false, true] {
+            let (mut ledger, _) = train(Some(0), [Pushed, Skipped, Skipped]);
+            assert_eq!(ledger.release(), [v1::TaskProgress { position: 5, clock: 0, rows: 30 }]);
+            assert_eq!(ledger.unfinished(), None);
+            ledger.admit(TaskRows { epoch: 2, position: 6, rows: 0..10, ends_task: false });
+            assert!(ledger.end_step(if pushes { Pushed } else { Skipped }, 1).is_empty());
+            let reopened = vec![v1::ReopenedTask { position: 5, offset: 10, rows: 30 }];
+            assert_eq!(ledger.take_released(), (!pushes).then_some((2, reopened)));
+        }
+    }
+}

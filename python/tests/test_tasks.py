@@ -1,0 +1,92 @@
+"""What a loader trains after a worker has left it."""
+
+import contextlib
+import itertools
+
+import pytest
+from support import SCHEMA, Net, loss_of, train, write_clicks
+
+ROWS = list(range(400))
+BATCH = 40
+
+
+@pytest.fixture
+def clicks(tmp_path):
+    return write_clicks(tmp_path / "clicks.parquet", len(ROWS))
+
+
+def rows_of(batch):
+    return [int(row) for row in batch.numbers[:, 0]]
+
+
+def one_ahead(batches):
+    """Fetches batch n + 1 before it yields batch n, as Lightning and Accelerate do."""
+    return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
+
+
+def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1):
+    """Runs a worker that fails before the batch `fail_at`. Returns the rows that it pushed."""
+    pushed = []
+    accumulated = []
+    with contextlib.suppress(MemoryError), cluster.job(job.name, worker=1) as worker:
+        model = Net()
+        optimizer = worker.optimizer(model)
+        # This reference keeps the loop open while the worker leaves the job.
+        batches = wrap(worker.loader(data, SCHEMA, BATCH))
+        for index, batch in enumerate(batches):
+            if index == fail_at:
+                raise MemoryError
+            loss_of(model, batch).backward()
+            accumulated += rows_of(batch)
+            if (index + 1) % accumulate == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+                pushed += accumulated
+                accumulated.clear()
+    return pushed
+
+
+@pytest.mark.parametrize("mode", ["async", "sync", "hybrid"])
+def test_a_stop_inside_a_task_repeats_no_row(cluster, job, clicks, mode):
+    job.consistency = mode
+    rows = run(cluster, job, clicks, wrap=lambda loader: itertools.islice(loader, 1))
+    rows += run(cluster, job, clicks, fail_at=3)
+    assert sorted(rows + run(cluster, job, clicks)) == ROWS
+
+
+def test_accumulated_batches_count_only_with_their_step(cluster, job, clicks):
+    rows = run(cluster, job, clicks, fail_at=7, accumulate=4)
+    assert sorted(rows + run(cluster, job, clicks)) == ROWS
+
+
+def test_batches_without_a_step_count_when_the_loop_ends(cluster, job, clicks):
+    assert len(run(cluster, job, clicks, accumulate=4)) == 8 * BATCH
+    assert run(cluster, job, clicks) == []
+
+
+@pytest.mark.parametrize("fail_at", [2, 9, None])
+def test_fetching_ahead_loses_no_batch(cluster, job, clicks, fail_at):
+    rows = run(cluster, job, clicks, fail_at=fail_at, wrap=one_ahead)
+    assert sorted(rows + run(cluster, job, clicks, wrap=one_ahead)) == ROWS
+
+
+def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog):
+    rows = run(cluster, job, clicks.parent, fail_at=4)
+    write_clicks(clicks.with_name("added.parquet"), 80)
+    assert sorted(rows + run(cluster, job, clicks.parent)) == ROWS
+    assert "not reading 1 new file" in caplog.text
+    assert len(run(cluster, job, clicks.parent)) == len(ROWS) + 80
+
+
+def test_an_epoch_may_end_at_its_known_length(job, clicks, caplog):
+    model = Net()
+    optimizer = job.optimizer(model)
+    loader = job.loader(clicks, SCHEMA, BATCH)
+    for epoch in range(3):
+        rows = []
+        for batch in itertools.islice(loader, len(ROWS) // BATCH):
+            train(model, optimizer, [batch])
+            assert batch.epoch == epoch
+            rows += rows_of(batch)
+        assert sorted(rows) == ROWS
+    assert "yields nothing" not in caplog.text
