@@ -18,7 +18,7 @@ pub(crate) const COORDINATORS: [&str; 3] = ["c1", "c2", "c3"];
 pub(crate) const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 /// Host names of the probe clients. The monitor and [`OTHERS`] are the remaining clients.
 pub(crate) const PROBES: [&str; 2] = ["p0", "p1"];
-pub(crate) const OTHERS: [&str; 3] = ["trainer", "tuner", "zombie"];
+pub(crate) const OTHERS: [&str; 4] = ["trainer", "tuner", "reader", "zombie"];
 pub(crate) const SHARDS: u32 = 4;
 pub(crate) const CHECKPOINTS: &str = "s3://simulated/checkpoints";
 

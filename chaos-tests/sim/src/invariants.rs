@@ -10,3 +10,4 @@ pub(crate) mod min_in_sync;
 pub(crate) mod moves;
 pub(crate) mod reads;
 pub(crate) mod replicas;
+pub(crate) mod tasks;

@@ -16,7 +16,7 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, replicas,
+    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, replicas, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -98,6 +98,7 @@ fn simulate(run: Run) -> Outcome {
     }
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
+    sim.client("reader", tasks::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     sim.client("monitor", monitor::watch(Rc::clone(&shared)));
 
@@ -183,7 +184,8 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
                 (injector.is_over() && enough).then_some(Phase::Recovery)
             }
             Phase::Recovery => {
-                let quiet = full && shared.quiet.get() == clients + 1;
+                // The reader and the zombie do not join before the faults.
+                let quiet = full && shared.quiet.get() == clients + 2;
                 let since = *quiet_since.get_or_insert(now);
                 quiet_since = quiet_since.filter(|_| quiet);
                 (quiet && now - since > IDLE_TIME).then_some(Phase::Verification)
