@@ -11,3 +11,4 @@ pub(crate) mod moves;
 pub(crate) mod ramp;
 pub(crate) mod reads;
 pub(crate) mod replicas;
+pub(crate) mod tasks;

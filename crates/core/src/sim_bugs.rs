@@ -45,6 +45,8 @@ pub enum Bug {
     ForgetRemovals,
     /// A replica that is built from a snapshot starts with empty admission counters.
     ForgetAdmissionCounts,
+    /// The offset of a task that was handed over still applies in the next epoch.
+    KeepTaskOffset,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
     /// A record lacks the pulled weights with which the primary has shortened its steps.
@@ -61,7 +63,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 25] = [
+    pub const ALL: [(&'static str, Bug); 26] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -81,6 +83,7 @@ impl Bug {
         ("skip-rate-change", Bug::SkipRateChange),
         ("forget-removals", Bug::ForgetRemovals),
         ("forget-admission-counts", Bug::ForgetAdmissionCounts),
+        ("keep-task-offset", Bug::KeepTaskOffset),
         ("local-rounding", Bug::LocalRounding),
         ("damp-only-on-primary", Bug::DampOnlyOnPrimary),
         ("forget-ramp", Bug::ForgetRamp),

@@ -1,7 +1,7 @@
 //! Measures the progress through the data, for learning rate schedules that are given in epochs.
 
 use downpour_client::Session;
-use downpour_data::{Dataset, Part, Task};
+use downpour_data::{Dataset, Part, Split};
 
 use crate::job::Tasks;
 
@@ -12,8 +12,8 @@ const FRACTION_MAX: f64 = 0.999;
 pub(crate) struct EpochProgress {
     /// The session of a training loop. An evaluation does not need the progress.
     session: Option<Session>,
-    /// The number of rows and of tasks in the data, once a schedule needs them.
-    size: Option<(f64, f64)>,
+    /// The number of rows in the data, once a schedule needs it.
+    size: Option<f64>,
     epoch: u64,
     rows: u64,
     fraction: f64,
@@ -37,10 +37,10 @@ impl EpochProgress {
         if self.size.is_none() && self.is_needed() {
             self.size = Some(size(dataset)?);
         }
-        if let Some((all_rows, tasks)) = self.size {
+        if let Some(all_rows) = self.size {
             let own = self.rows as f64 / all_rows;
-            let others = shared.map_or(0.0, |shared| shared.trained_by_others(epoch, own * tasks));
-            self.fraction = self.fraction.max(own + others / tasks).min(FRACTION_MAX);
+            let others = shared.map_or(0.0, |shared| shared.trained_by_others(epoch, own));
+            self.fraction = self.fraction.max(own + others).min(FRACTION_MAX);
         }
         self.rows += rows as u64;
         Ok((epoch as f64 + self.fraction) as f32)
@@ -54,23 +54,23 @@ impl EpochProgress {
     }
 }
 
-/// Returns the number of rows and of tasks. Without an estimate, the largest task is read, and the
+/// Returns the number of rows. Without an estimate, the largest split is read, and the
 /// others are assumed to have as many rows per byte.
-fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
-    let tasks = dataset.tasks()?;
+fn size(dataset: &dyn Dataset) -> downpour_data::Result<f64> {
+    let splits = dataset.splits()?;
     if let Some(rows) = dataset.estimated_rows() {
-        return Ok((rows.max(1) as f64, tasks.len().max(1) as f64));
+        return Ok(rows.max(1) as f64);
     }
-    let bytes = |task: &Task| match task.part {
+    let bytes = |split: &Split| match split.part {
         Part::Bytes { start, end } => end.saturating_sub(start).max(1),
-        _ => std::fs::metadata(&task.file).map_or(1, |file| file.len().max(1)),
+        _ => std::fs::metadata(&split.file).map_or(1, |file| file.len().max(1)),
     };
-    let mut rows = tasks.iter().filter_map(|task| task.rows).sum::<u64>() as f64;
-    let uncounted = || tasks.iter().filter(|task| task.rows.is_none());
-    if let Some(largest) = uncounted().max_by_key(|task| bytes(task)) {
+    let mut rows = splits.iter().filter_map(|split| split.rows).sum::<u64>() as f64;
+    let uncounted = || splits.iter().filter(|split| split.rows.is_none());
+    if let Some(largest) = uncounted().max_by_key(|split| bytes(split)) {
         let chunks = dataset.open(largest)?.map(|chunk| chunk.map(|chunk| chunk.batch.num_rows()));
         let counted = chunks.sum::<downpour_data::Result<usize>>()? as f64;
         rows += counted * uncounted().map(bytes).sum::<u64>() as f64 / bytes(largest) as f64;
     }
-    Ok((rows.max(1.0), tasks.len().max(1) as f64))
+    Ok(rows.max(1.0))
 }
