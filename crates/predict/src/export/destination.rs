@@ -196,6 +196,11 @@ async fn upload(
     let text = format!("{}\n{}", old.join("\n"), names.join("\n"));
     store.create(&list, text.len() as u64, io::Cursor::new(text)).await?;
     for name in &old {
+        // An upload that was still running may have completed before it lost its list.
+        if store.exists(FEATURES_FILE).await? {
+            store.delete(&list).await?;
+            return Err(overtaken());
+        }
         store.delete(name).await?;
     }
     let mut sent = 0;
@@ -219,7 +224,9 @@ async fn upload(
     if !store.exists(&list).await? {
         return Err(overtaken());
     }
-    Ok(store.delete(&list).await?)
+    // The export is complete, and a list that remains does no harm.
+    _ = store.delete(&list).await;
+    Ok(())
 }
 
 /// Deletes the files of a failed upload, unless another export has taken its place.
