@@ -190,7 +190,9 @@ impl Running {
                 }
                 drop(running);
                 if trains && state.is_midway() {
-                    shared.passes.lock().interrupt();
+                    if state.has_finished_the_data() {
+                        shared.passes.lock().interrupt();
+                    }
                     state.return_untrained();
                 }
             });

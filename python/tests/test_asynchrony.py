@@ -52,6 +52,7 @@ def in_workers(cluster, job):
         *[(mode, loop) for mode in ["async", "ssp(1)", "sync"] for loop in ["loader", "own"]],
         ("async", "accumulating"),
         ("async", "pipelined"),
+        ("async", "pipelined and accumulating"),
         ("hybrid", "loader"),
     ],
 )
@@ -67,7 +68,7 @@ def test_ramp_limits_the_steps_in_flight(job, in_workers, tmp_path, mode, loop):
         model = Counter(own)
         batches = torch.arange(steps)[own.worker - 1 :: workers, None]
         if loop != "own":
-            depth = 3 if loop == "pipelined" else 1
+            depth = 3 if "pipelined" in loop else 1
             loader = own.loader(tmp_path, SCHEMA, 1, pipeline_depth=depth, progress=False)
             batches = (batch.ids() for batch in loader)
         ready.wait()
@@ -75,7 +76,7 @@ def test_ramp_limits_the_steps_in_flight(job, in_workers, tmp_path, mode, loop):
         for keys in batches:
             (model.unused.sum() - model.table(keys).sum()).backward()
             gauge.compute()
-            is_pending = loop == "accumulating" and not is_pending
+            is_pending = "accumulating" in loop and not is_pending
             if not is_pending:
                 model.optimizer.step()
         if is_pending:

@@ -90,3 +90,11 @@ def test_an_epoch_may_end_at_its_known_length(job, clicks, caplog):
             rows += rows_of(batch)
         assert sorted(rows) == ROWS
     assert "yields nothing" not in caplog.text
+
+
+def test_a_loader_stays_empty_if_others_finished_its_epoch(cluster, job, clicks):
+    model = Net()
+    loader = job.loader(clicks, SCHEMA, BATCH)
+    train(model, job.optimizer(model), itertools.islice(loader, 2))
+    assert len(run(cluster, job, clicks)) == len(ROWS) - 2 * BATCH
+    assert list(loader) == []

@@ -90,6 +90,9 @@ impl Job {
     /// Records the files and the Delta tables of the run that has just been joined.
     pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
         let listed = files.filter(|files| files.summary().files <= RUN_FILES_MAX);
+        if files.is_some() && listed.is_none() {
+            tracing::warn!("the run has over {RUN_FILES_MAX} files, so add none until it ends");
+        }
         let file_ids = listed.map(|files| FileIds(files.file_ids().collect()));
         let recorded = self.labels().update(RUN_FILES, |label| {
             label.clone_from(&file_ids);

@@ -57,7 +57,7 @@ impl Passes {
         self.is_interrupted = false;
     }
 
-    /// Records that the last loop was left after it had trained.
+    /// Records that the last loop was left right after the last batch of the job.
     pub fn interrupt(&mut self) {
         self.is_interrupted = true;
     }

@@ -327,7 +327,8 @@ impl TrainPipeline {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
                         if let Some(OpenStep { number, batch, since, round, slot, .. }) = scheduler.on_skip(clock) {
-                            spare_slot = slot;
+                            // A pull that has begun may be waiting for this very slot.
+                            spare_slot = slot.filter(|_| pulls.is_empty());
                             clocks.finish_step(round.map(|one| one.round.number), true);
                             let batch = Batch { end: StepEnd::Skipped, ..batch };
                             self.progress.complete(number, batch, since.elapsed());

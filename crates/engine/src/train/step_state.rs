@@ -47,6 +47,17 @@ struct Consumer {
     is_complete: bool,
 }
 
+impl Consumer {
+    /// Sets the look-ahead, once. Too high a value repeats batches after a stop, but loses none.
+    fn infer_look_ahead(&mut self) {
+        if self.look_ahead.is_none() {
+            let batches = self.fetched.saturating_sub(1);
+            self.look_ahead = Some(batches);
+            self.tasks.set_look_ahead(batches);
+        }
+    }
+}
+
 /// Serves the lookups and pushes of a model that does not know which loop drives it.
 ///
 /// A loader is a loop that reads the data, and its steps come with their rows. Outside a loader,
@@ -113,6 +124,13 @@ impl StepState {
     pub fn is_midway(&self) -> bool {
         let consumer = self.consumer.as_ref();
         consumer.is_some_and(|consumer| consumer.look_ahead.is_some() && !consumer.is_complete)
+    }
+
+    /// Returns true if the latest training loader has completed the last task of the job.
+    #[must_use]
+    pub fn has_finished_the_data(&self) -> bool {
+        let consumer = self.consumer.as_ref();
+        consumer.is_some_and(|consumer| consumer.tasks.finished_by() == self.job.session().id())
     }
 
     /// Returns the batches that the program will no longer train to the job. Call it after a loader
@@ -213,13 +231,8 @@ impl StepState {
     /// # Errors
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
-        if let Some(consumer) = &mut self.consumer
-            && trains
-            && consumer.look_ahead.is_none()
-        {
-            let batches = consumer.fetched.saturating_sub(1);
-            consumer.look_ahead = Some(batches);
-            consumer.tasks.set_look_ahead(batches);
+        if let Some(consumer) = self.consumer.as_mut().filter(|_| trains) {
+            consumer.infer_look_ahead();
         }
         let mut located = Vec::new();
         for Lookup { table, keys, padding } in groups.iter().flatten() {
@@ -288,7 +301,7 @@ impl StepState {
         if let Some(step) = self.step.take() {
             // A model without tables has no lookup that could show how far it fetches ahead.
             if let Some(consumer) = &mut self.consumer {
-                consumer.look_ahead.get_or_insert(0);
+                consumer.infer_look_ahead();
             }
             return step.push(loss, tables, dense).map(|()| None);
         }
