@@ -200,6 +200,7 @@ mod tests {
     #[test]
     fn bench_accepts_options_in_any_order() {
         let bench = |quick, train, output| Bench {
+            workers: false,
             quick,
             train,
             python: false,
