@@ -234,7 +234,7 @@ fn directory_in_use_is_rejected() {
 
 /// Corrupts one byte of a record.
 fn damage(directory: &Path, key: &[u8]) {
-    let config = sled::Config::new().path(directory.join("log")).segment_size(8 << 20);
+    let config = sled::Config::new().path(directory.join("log")).segment_size(1 << 20);
     // Retry, because sled's threads release its lock shortly after the owner is dropped.
     let db = std::iter::repeat_with(|| config.open()).take(1_000_000).find_map(Result::ok).unwrap();
     let mut value = db.get(key).unwrap().expect("the record exists").to_vec();

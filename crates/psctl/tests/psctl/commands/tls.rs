@@ -206,6 +206,8 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Shard/Scan" ScanRequest
             "Clock/Advance" AdvanceRequest
             "Clock/EndRound" EndRoundRequest
+            "Clock/ReportSlots" ReportSlotsRequest
+            "Coordinator/RecordRestore" RecordRestoreRequest
             "Operator/SetConsistency" SetConsistencyRequest
             "Operator/SetOptimizers" SetOptimizersRequest
             "Coordinator/Watch" WatchRequest
@@ -237,6 +239,8 @@ async fn limited_worker_reaches_only_its_own_jobs() {
     }
     assert!(is_denied(&secured.create_job("ads", "evaluate-1.ads-1").await));
     checked.extend([
+        // This call names no job. `--checkpoint-locations` limits it.
+        "Coordinator/CheckLocation",
         "Coordinator/ScheduleCheckpoints",
         "Coordinator/RestoreJob",
         "Coordinator/GetCluster",
