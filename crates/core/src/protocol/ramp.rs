@@ -21,7 +21,8 @@ const FIRST_LEASE_MIN: Duration = Duration::from_secs(5);
 const LEASE_MAX: Duration = Duration::from_secs(30);
 /// A lease lasts this many times as long as the fastest recent step.
 const LEASE_STEPS: u32 = 6;
-const RECENT_STEPS: usize = 8;
+/// Enough to include one that did not wait, if the workers wait for each other in every step.
+const RECENT_STEPS: usize = 64;
 /// Further sessions are not limited, which bounds the memory.
 const WORKERS_MAX: usize = 16_384;
 
@@ -257,15 +258,19 @@ mod tests {
         let mut steps = 0;
         for round in 0..100 {
             if round == 30 {
+                // A failover loses the order of the queue. Until then, the workers take turns.
+                let turns = job.reports.iter().map(|report| report.released);
+                assert!(turns.clone().max().unwrap() - turns.min().unwrap() <= 1);
                 job.running();
                 job.ramp = Ramp::default();
             }
             let running = job.step();
-            assert_eq!(running, (INITIAL_SLOTS + steps / STEPS_PER_SLOT).min(16));
+            let limit = (INITIAL_SLOTS + steps / STEPS_PER_SLOT).min(16);
+            // The new primary hands out slots before all earlier holders have reported.
+            let most = if round == 30 { 2 * limit } else { limit };
+            assert!((limit..=most).contains(&running), "{running} steps in round {round}");
             steps += running;
         }
-        let turns = job.reports.iter().map(|report| report.released);
-        assert!(turns.clone().max().unwrap() - turns.min().unwrap() <= 3, "{:?}", job.reports);
         job.grow_to(64);
         assert_eq!(job.step(), 17, "a jump starts another ramp");
     }
