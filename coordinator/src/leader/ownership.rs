@@ -22,9 +22,6 @@ use crate::state::command::saving::{LocationChange, UpdateLocation};
 /// The number of times that a writer tries to take the next epoch before others do.
 const ATTEMPTS_MAX: usize = 4;
 
-/// The job ID in a claim that only stops the previous writer.
-const NO_JOB: u64 = 0;
-
 /// Records in the location `uri` that the job will save there.
 ///
 /// # Errors
@@ -51,13 +48,14 @@ pub(crate) async fn record_restore(
 ) -> Result<v1::RecordRestoreResponse, Failure> {
     let catalog = Catalog::new(open(&restore.uri, Access::Write).await?);
     let chosen = CheckpointName::new(restore.checkpoint.as_str()).ok().filter(|_| is_chosen);
+    let may_load_again = !is_chosen && job.checkpoints.is_as_restored;
+    if may_load_again && job.checkpoints.location(&restore.uri).is_none() {
+        // Otherwise the other writer could complete a save between the check and the claim.
+        fence(&catalog, &restore.job, handle.cluster().id).await?;
+    }
     let claimed = claim(handle, &catalog, job, chosen.map_or(Takeover::Save, Takeover::Restore));
     let is_outdated = match claimed.await {
-        Err(Failure::TakenOver { .. }) if !is_chosen && job.checkpoints.is_as_restored => {
-            // A writer that saves faster than this cluster loads would outdate every attempt.
-            fence(&catalog, &restore.job, handle.cluster().id).await?;
-            true
-        }
+        Err(Failure::TakenOver { .. }) if may_load_again => true,
         claimed => claimed.map(|_| false)?,
     };
     Ok(v1::RecordRestoreResponse { is_outdated })
@@ -67,8 +65,7 @@ pub(crate) async fn record_restore(
 async fn fence(catalog: &Catalog, job: &str, cluster: u64) -> Result<(), StoreError> {
     let newest = catalog.newest_claim(job).await?;
     let Some(other) = newest.filter(|claim| claim.writer.cluster != cluster) else { return Ok(()) };
-    let writer = Writer { cluster, job: NO_JOB };
-    match catalog.take_over(job, Some(&other), (writer, &other.life), &Takeover::Save).await {
+    match catalog.fence(job, other, cluster).await {
         Err(StoreError::Exists(_)) => Ok(()),
         taken => taken.map(drop),
     }
@@ -124,8 +121,7 @@ pub(crate) async fn claim(
             }
             previous => previous,
         };
-        let is_foreign =
-            |claim: &Claim| claim.writer.cluster != writer.cluster || claim.writer.job == NO_JOB;
+        let is_foreign = |claim: &Claim| claim.writer.cluster != writer.cluster || claim.is_fence();
         if may_be_outdated
             && known.is_none()
             && previous.as_ref().is_some_and(is_foreign)

@@ -13,6 +13,8 @@ use crate::name::{CheckpointName, claim_epoch, claim_object};
 use crate::{Error, Malformed};
 
 const CLAIM_BYTES_MAX: u64 = 64 << 10;
+/// The job ID in a fence.
+const NO_JOB: u64 = 0;
 
 /// A job in a cluster. A restore or a fresh start creates a job with a higher ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +75,11 @@ pub enum Takeover {
 }
 
 impl Claim {
+    /// Returns true if this claim only stops the previous writer. See [`Catalog::fence`].
+    #[must_use]
+    pub fn is_fence(&self) -> bool {
+        self.writer.job == NO_JOB
+    }
     /// Returns true if `name` is too early for a checkpoint of this epoch.
     #[must_use]
     pub fn starts_after(&self, name: &CheckpointName) -> bool {
@@ -151,6 +158,20 @@ impl Catalog {
             names_from_ms: names_from_ms.max(previous.map_or(0, |previous| previous.names_from_ms)),
             parent,
         };
+        self.create_claim(job, claim).await
+    }
+
+    /// Stops the writer of `previous`, which must be the newest claim, but keeps its history. From
+    /// then on, the current model includes every save that this writer has reported as complete.
+    ///
+    /// # Errors
+    /// See [`Catalog::take_over`].
+    pub async fn fence(&self, job: &str, previous: Claim, cluster: u64) -> Result<Claim, Error> {
+        let writer = Writer { cluster, job: NO_JOB };
+        self.create_claim(job, Claim { epoch: previous.epoch + 1, writer, ..previous }).await
+    }
+
+    async fn create_claim(&self, job: &str, claim: Claim) -> Result<Claim, Error> {
         let json = serde_json::to_vec(&claim).expect("a claim always serializes to JSON");
         let object = self.claim_object(job, claim.epoch)?;
         self.store().create(&object, json.len() as u64, io::Cursor::new(json)).await?;

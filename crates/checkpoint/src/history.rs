@@ -35,7 +35,10 @@ impl<'a> History<'a> {
         claim: Option<Claim>,
     ) -> Result<Self, Error> {
         let names = catalog.names(job).await?;
-        let claim = claim.filter(|_| !planted(Bug::NewestNameWins));
+        let mut claim = claim.filter(|_| !planted(Bug::NewestNameWins));
+        while let Some(fence) = claim.take_if(|claim| claim.is_fence() && claim.epoch > 0) {
+            claim = catalog.claim(job, fence.epoch - 1).await?;
+        }
         Ok(History { catalog, job, names, claim, end: None, has_yielded: false })
     }
 
