@@ -226,9 +226,9 @@ class Job:
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
         Each iteration lists the files and checks them before its first batch. An unfinished run
-        keeps the files that it started with, and a Delta table stays at the version of the first
-        iteration. Each problem of the data or the loss is logged once, to the logger "downpour"
-        (docs/operations/troubleshooting.md).
+        of up to 4,096 files keeps those that it started with, and a Delta table stays at the
+        version of the first iteration. Each problem of the data or the loss is logged once, to the
+        logger "downpour" (docs/operations/troubleshooting.md).
 
         Args:
             data: Files, directories, glob patterns or Delta tables, local or at `s3://`, `gs://` or
