@@ -1,6 +1,7 @@
 //! A job and this process's session in it: variables, task leases, checkpoints and resume.
 
 mod admin;
+mod asynchrony;
 mod best;
 mod cluster;
 mod every;
@@ -39,8 +40,8 @@ use parking_lot::Mutex;
 
 use crate::batch::{Gather, Rows, lookup, pull};
 use crate::spec::{Table, TableHandle};
-use crate::train::Asynchrony;
 use crate::{Error, Result};
+pub(crate) use asynchrony::Asynchrony;
 pub(crate) use best::BestModel;
 pub use cluster::Cluster;
 pub use downpour_model::ModelSpec;

@@ -4,7 +4,6 @@
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 //! [`ManualLoop`] is for callers that read their own data.
 
-mod asynchrony;
 mod checks;
 mod early_stopping;
 mod epoch_progress;
@@ -17,6 +16,7 @@ mod pipeline;
 mod predictor;
 mod prefetch;
 mod progress;
+mod pulled_rows;
 mod reader;
 mod step;
 mod step_state;
@@ -41,7 +41,6 @@ use crate::job::{
 };
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
-pub(crate) use asynchrony::Asynchrony;
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};

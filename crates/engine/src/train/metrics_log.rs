@@ -11,9 +11,8 @@ use downpour_core::model::optimizer::ScheduleTime;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::Asynchrony;
 use super::pipeline::PushStats;
-use crate::job::{Every, Job, LrScales, Optimizers, Tracker, Warnings};
+use crate::job::{Asynchrony, Every, Job, LrScales, Optimizers, Tracker, Warnings};
 use crate::metrics::Mean;
 use crate::{Error, NonFinite, Result};
 
@@ -165,7 +164,7 @@ pub struct Staleness {
 
 impl Staleness {
     /// The number of [`steps`](Self::steps) above which uncorrected staleness often costs quality.
-    pub const HIGH_STEPS: f64 = 4.0;
+    pub const HIGH_STEPS: f64 = Asynchrony::HIGH_STEPS;
 }
 
 /// Running staleness statistics.

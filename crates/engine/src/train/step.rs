@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OnNonFinite;
-use super::asynchrony::{Asynchrony, PulledRows};
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::predictor::UpdatePredictor;
+use super::pulled_rows::PulledRows;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
-use crate::job::{DenseVariable, InFlight, Job, Optimizers};
+use crate::job::{Asynchrony, DenseVariable, InFlight, Job, Optimizers};
 use crate::spec::{Layout, TableHandle};
 use crate::{Error, NonFinite, Result};
 

@@ -1,15 +1,7 @@
-//! Tracks how stale a worker's gradients are, and keeps what the servers need to correct them
+//! Tracks how stale a worker's gradients are, and decides whether the servers correct them
 //! (docs/internals/protocol.md 2.15).
 
-use std::collections::BTreeMap;
-
-use downpour_core::cluster::view::JobView;
-use downpour_core::id::VariableId;
-use foldhash::HashMap;
-
-use super::Staleness;
-use super::pipeline::Push;
-use crate::job::Job;
+use super::Job;
 use crate::metrics::Mean;
 
 /// The missed steps from which gradients are corrected. That doubles the bytes of a row's push,
@@ -19,14 +11,12 @@ const CORRECTED_STEPS_MIN: f64 = 1.5;
 const HIGH_CORRECTED_STEPS: f64 = 12.0;
 /// The number of steps that the recent staleness covers, and that precede a warning.
 const RECENT_STEPS: u32 = 8;
-/// The most pulls of a table that are kept for one push, which bounds a loop that never pushes.
-const PULLS_MAX: usize = 32;
 
 /// What a worker has seen of the other workers' updates, over all its loops.
 #[derive(Debug, Default)]
 pub(crate) struct Asynchrony {
     /// See [`Job::set_lockstep`].
-    pub(super) is_lockstep: bool,
+    pub(crate) is_lockstep: bool,
     /// The steps that each gradient missed.
     missed: Mean,
     /// A moving average of the steps of other workers among these.
@@ -36,14 +26,17 @@ pub(crate) struct Asynchrony {
 }
 
 impl Asynchrony {
+    /// The mean staleness above which uncorrected gradients often cost quality.
+    pub(crate) const HIGH_STEPS: f64 = 4.0;
+
     /// Records a push that missed `steps` steps, of which at least `of_others` were not this
     /// worker's. Returns a warning while the staleness is high.
-    pub(super) fn observe(&mut self, steps: f64, of_others: f64) -> Option<String> {
+    pub(crate) fn observe(&mut self, steps: f64, of_others: f64) -> Option<String> {
         self.missed.add(steps, 1.0);
         self.steps = RECENT_STEPS.min(self.steps + 1);
         self.recent += (of_others - self.recent) / f64::from(self.steps);
         let mean = self.missed.value()?;
-        let is_own = steps - of_others > Staleness::HIGH_STEPS && mean > Staleness::HIGH_STEPS;
+        let is_own = steps - of_others > Self::HIGH_STEPS && mean > Self::HIGH_STEPS;
         (self.steps == RECENT_STEPS && (is_own || mean > HIGH_CORRECTED_STEPS)).then(|| {
             format!(
                 "staleness is high: gradients have missed the updates of {mean:.0} steps on \
@@ -54,7 +47,7 @@ impl Asynchrony {
     }
 
     /// Returns the steps that the next gradient will miss, or 0 if it needs no correction.
-    pub(super) fn missed_steps(&self) -> u32 {
+    pub(crate) fn missed_steps(&self) -> u32 {
         if self.recent < CORRECTED_STEPS_MIN { 0 } else { self.recent.round() as u32 }
     }
 }
@@ -74,61 +67,9 @@ impl Job {
     }
 }
 
-#[derive(Debug)]
-struct Pull {
-    keys: Vec<u64>,
-    values: Vec<f32>,
-}
-
-/// The rows that the model has read since the last push.
-#[derive(Debug, Default)]
-pub(super) struct PulledRows(BTreeMap<VariableId, Vec<Pull>>);
-
-impl PulledRows {
-    pub(super) fn add(&mut self, view: &JobView, table: VariableId, keys: &[u64], values: &[f32]) {
-        let optimizer = view.variable(table).map(|variable| variable.spec.optimizer);
-        if keys.is_empty() || !optimizer.is_some_and(|rule| rule.damps_stale_rows() && !rule.frozen)
-        {
-            return;
-        }
-        let pulls = self.0.entry(table).or_default();
-        if pulls.len() < PULLS_MAX {
-            pulls.push(Pull { keys: keys.to_vec(), values: values.to_vec() });
-        }
-    }
-
-    /// Returns, for each table of `push`, the first pulled values of its keys.
-    pub(super) fn take_for(&mut self, push: &Push) -> BTreeMap<VariableId, Vec<f32>> {
-        let mut tables = std::mem::take(&mut self.0);
-        let rows = push.rows.iter();
-        rows.filter_map(|(id, keys, _)| Some((*id, arrange(tables.remove(id)?, keys)))).collect()
-    }
-}
-
-/// Returns the first row of each key in `pulls`, which is not empty, and NaN for other keys.
-fn arrange(mut pulls: Vec<Pull>, keys: &[u64]) -> Vec<f32> {
-    if pulls[0].keys == keys {
-        return pulls.swap_remove(0).values;
-    }
-    let dim = pulls[0].values.len() / pulls[0].keys.len();
-    let rows = pulls.iter().rev().flat_map(|pull| pull.keys.iter().zip(pull.values.chunks(dim)));
-    let rows: HashMap<_, _> = rows.collect();
-    let unknown = vec![f32::NAN; dim];
-    keys.iter().flat_map(|key| rows.get(key).copied().unwrap_or(&unknown)).copied().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn accumulated_gradient_gets_the_first_pull_of_each_row() {
-        let first = Pull { keys: vec![1, 2], values: vec![10.0, 20.0] };
-        let second = Pull { keys: vec![2, 3], values: vec![21.0, 31.0] };
-        let rows = arrange(vec![first, second], &[3, 2, 4]);
-        assert_eq!(rows[..2], [31.0, 20.0]);
-        assert!(rows[2].is_nan());
-    }
 
     #[test]
     fn only_steps_of_others_are_corrected() {
