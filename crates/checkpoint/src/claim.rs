@@ -80,6 +80,7 @@ impl Claim {
     pub fn is_fence(&self) -> bool {
         self.writer.job == NO_JOB
     }
+
     /// Returns true if `name` is too early for a checkpoint of this epoch.
     #[must_use]
     pub fn starts_after(&self, name: &CheckpointName) -> bool {

@@ -533,7 +533,14 @@ mod tests {
             traceparent in tensor(),
         ) {
             let [request, job, session, incarnation, view_version, clock] = numbers;
-            let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body, lr_scale: (shard % 2 == 0).then_some(0.0), epoch: (shard % 3) as f32, pulled: traceparent.clone(), missed_steps: shard });
+            let updates = updates.into_iter().map(|(variable, body)| v1::Update {
+                variable,
+                body,
+                lr_scale: (shard % 2 == 0).then_some(0.0),
+                epoch: (shard % 3) as f32,
+                pulled: traceparent.clone(),
+                missed_steps: shard,
+            });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
@@ -553,7 +560,9 @@ mod tests {
             let parts = parts.into_iter().map(|(shard, result)| v1::PullPartResponse { shard, result });
             let parts: Vec<_> = parts.collect();
             assert_same_encoding(&v1::PullResponse { crowded: parts.len() % 2 == 1, parts })?;
-            let done = v1::PushOutcome { lsn, repeated: true, rejection: None, stale_clocks: Some(lsn), stale_records: Some(0) };
+            let done = v1::PushOutcome {
+                lsn, repeated: true, rejection: None, stale_clocks: Some(lsn), stale_records: Some(0),
+            };
             let result = Some(push_part_response::Result::Done(done));
             let part = v1::PushPartResponse { shard: 1, sequence: lsn, result };
             assert_same_encoding(&v1::PushResponse { request: lsn, parts: vec![part] })?;
