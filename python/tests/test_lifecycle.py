@@ -38,7 +38,7 @@ def test_a_write_is_kept_whole_or_refused_whole(cluster, job):
     cluster.delete_job(warm.name)
 
 
-def test_an_export_keeps_imported_rows_and_refuses_new_lists(job, tmp_path):
+def test_an_export_keeps_imported_rows_and_refuses_new_lists(cluster, job, tmp_path):
     model = Net()
     optimizer = job.optimizer(model)
     job.table("t").write([1, 9], np.ones((2, DIM)))
@@ -47,6 +47,11 @@ def test_an_export_keeps_imported_rows_and_refuses_new_lists(job, tmp_path):
     assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
     with pytest.raises(downpour.DataError, match="takes one value here"):
         downpour.load(tmp_path / "model").predict(pa.table({"t": [[1, 3]], "row": [0]}))
+    with cluster.job(f"{job.name}-next", shards=2, warm_start=tmp_path / "model") as warm:
+        day = write_day(tmp_path / "next.parquet", [4, 4])
+        train(model, warm.optimizer(model), warm.loader(day, SCHEMA))
+        exported = warm.export(tmp_path / "next", min_count=2)
+        assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
 
 
 EXPIRING = SCHEMA | {"table": [{"expire_after": "1run"}]}

@@ -36,6 +36,8 @@ use crate::{Error, Malformed, blocking};
 
 /// The name of the file that holds all dense variables, each as a tensor with the variable's name.
 pub const DENSE_FILE: &str = "dense.safetensors";
+/// The name of the file that holds the keys of imported rows, as one tensor per table that has any.
+pub const IMPORTED_FILE: &str = "imported.safetensors";
 /// Maximum number of temporary sort files, to stay below the open file limit. With more tables than
 /// this, adjacent tables share a file, whose space is freed once the last of them is written.
 const SORT_FILES_MAX: usize = 64;
@@ -69,8 +71,9 @@ pub struct ExportedTable {
 /// Exports the variables of the last checkpoint in `chain` to an existing directory, which also
 /// holds the temporary files.
 ///
-/// Memory use is bounded by `memory_bytes_max`, plus the dense variables and the keys of the shards
-/// that are being read. Calls `progress` with the bytes done in the current stage and their total.
+/// Memory use is bounded by `memory_bytes_max`, plus the dense variables, the imported keys and the
+/// keys of the shards that are being read. Calls `progress` with the bytes done in the current
+/// stage and their total.
 ///
 /// # Errors
 /// Fails if a checkpoint file cannot be read or an output file cannot be written.
@@ -162,6 +165,9 @@ impl Lane {
             let problem = format!("table {variable} has another dimension in a base checkpoint");
             return Err(Malformed::new("chain", problem).in_object(self.model.checkpoint.as_str()));
         }
+        if rows.imported().next().is_some() {
+            self.model.imported.lock().entry(variable).or_default().extend(rows.imported());
+        }
         let unsorted = self.tables.entry(variable).or_default();
         self.bytes -= unsorted.bytes();
         unsorted.push(rows.floats, rows.keys.into_iter());
@@ -196,6 +202,8 @@ struct Model {
     /// The values read so far, by variable and block. Nothing is preallocated from the sizes in the
     /// manifest.
     dense: Mutex<BTreeMap<u32, BTreeMap<u32, Bytes>>>,
+    /// The keys of the imported rows, by variable.
+    imported: Mutex<BTreeMap<u32, Vec<u64>>>,
 }
 
 impl Model {
@@ -222,6 +230,7 @@ impl Model {
             variables: manifest.variables.clone(),
             tables,
             dense: Mutex::new(dense),
+            imported: Mutex::default(),
         })
     }
 
@@ -232,6 +241,7 @@ impl Model {
 
     fn write(mut self, meter: &Meter) -> Result<Vec<ExportedTable>, Error> {
         self.write_dense()?;
+        self.write_imported()?;
         let mut tables = Vec::new();
         for Variable { id, spec, .. } in &self.variables {
             let Some(runs) = self.tables.remove(&id.0) else { continue };
@@ -243,6 +253,26 @@ impl Model {
             tables.push(ExportedTable { name: spec.name.clone(), file, rows, stored });
         }
         Ok(tables)
+    }
+
+    fn write_imported(&mut self) -> Result<(), Error> {
+        let mut tensors = Vec::new();
+        let mut contents = Vec::new();
+        for Variable { id, spec, .. } in &self.variables {
+            let Some(mut keys) = self.imported.get_mut().remove(&id.0) else { continue };
+            keys.sort_unstable();
+            contents.extend(keys.iter().flat_map(|key| key.to_le_bytes()));
+            let count = keys.len() as u64;
+            tensors.push((spec.name.as_str(), "U64", vec![count], count * KEY_BYTES as u64));
+        }
+        if tensors.is_empty() {
+            return Ok(());
+        }
+        let path = self.dir.join(IMPORTED_FILE);
+        let mut file = File::create_new(&path).map_err(io_error(&path))?;
+        file.write_all(&header(tensors))
+            .and_then(|()| file.write_all(&contents))
+            .map_err(io_error(&path))
     }
 
     fn write_dense(&mut self) -> Result<(), Error> {

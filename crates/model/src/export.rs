@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
@@ -161,6 +161,28 @@ impl Export {
             dense.insert(name, DenseTensor { shape, values: floats(tensor.data()).collect() });
         }
         Ok(dense)
+    }
+
+    /// Reads the keys of the imported rows, in ascending order, for each table that has any.
+    ///
+    /// # Errors
+    /// Fails if their file is damaged.
+    pub fn imported(&self) -> Result<BTreeMap<String, Vec<u64>>> {
+        let files = &self.features.files;
+        let exists = match self.location.directory() {
+            Some(staging) if files.is_empty() => staging.join(IMPORTED_FILE).exists(),
+            _ => files.contains_key(IMPORTED_FILE),
+        };
+        if !exists {
+            return Ok(BTreeMap::new());
+        }
+        let bytes = self.read(IMPORTED_FILE)?;
+        let tensors = SafeTensors::deserialize(&bytes)
+            .map_err(|error| self.damaged(IMPORTED_FILE, &error.to_string()))?;
+        let keys =
+            |bytes: &[u8]| bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        let tensors = tensors.tensors().into_iter();
+        Ok(tensors.map(|(name, tensor)| (name, keys(tensor.data()))).collect())
     }
 
     /// Reads a whole file and verifies its checksum.

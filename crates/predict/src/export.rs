@@ -2,7 +2,6 @@
 
 mod destination;
 mod exporter;
-mod pinned;
 mod sample;
 
 use std::collections::BTreeMap;
@@ -28,7 +27,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
-use self::pinned::Pinned;
 use crate::onnx::proto::TensorProto;
 use crate::table::Table;
 use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx};
@@ -169,11 +167,7 @@ pub async fn write(
         model,
     };
     let summary = Summary { tables: written, ..Summary::default() };
-    let pinned = match options.min_count {
-        0 => BTreeMap::new(),
-        _ => pinned::read(catalog, chain.into()).await?,
-    };
-    let staged = Staged { directory: directory.into(), features, options, summary, pinned };
+    let staged = Staged { directory: directory.into(), features, options, summary };
     blocking(move || staged.finish(trained_on)).await
 }
 
@@ -196,8 +190,6 @@ struct Staged {
     features: Features,
     options: Options,
     summary: Summary,
-    /// The rows that `min_count` does not drop, by table.
-    pinned: BTreeMap<String, Pinned>,
 }
 
 impl Staged {
@@ -289,17 +281,19 @@ impl Staged {
     /// occurrences of each row, by table.
     fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
         let export = self.export()?;
+        let mut imported = export.imported()?;
         let total = self.summary.tables.len() as u64;
         for (done, written) in (0..).zip(&mut self.summary.tables) {
             self.options.advance("converted", done, total, "tables")?;
             let table = Table::open(&export, &written.name)?;
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;
-            let counts = counts.get(&written.name);
-            let pinned = self.pinned.get(&written.name);
+            let is_frozen = self.features.frozen.contains_key(&written.name);
+            let counts = counts.get(&written.name).filter(|_| !is_frozen);
+            let imported = imported.remove(&written.name).unwrap_or_default();
             let keep = |row: usize| {
                 counts.is_none_or(|counts| counts[row] >= self.options.min_count)
-                    || pinned.is_some_and(|pinned| pinned.contains(table.keys()[row]))
+                    || imported.binary_search(&table.keys()[row]).is_ok()
             };
             let rows = table.convert(&path, self.options.rows, keep)?;
             self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;

@@ -73,7 +73,7 @@ pub struct Piece {
     pub values: Vec<f32>,
     /// If `values` has the state of [`SavedVariable::optimizer`], the number of updates behind it.
     pub steps: Option<u64>,
-    /// The keys of the rows that were imported. An export does not record them.
+    /// The keys of the rows that were imported.
     pub imported: Vec<u64>,
 }
 
@@ -291,7 +291,9 @@ fn read_export(
     for (name, tensor) in export.dense()?.into_iter().filter(|(name, _)| wanted(name)) {
         each(&name, Piece { keys: vec![0], values: tensor.values, ..Piece::default() })?;
     }
+    let mut imported = export.imported()?;
     for (name, info) in export.features().tables.iter().filter(|(name, _)| wanted(name)) {
+        let imported = imported.remove(name).unwrap_or_default();
         let table = export.table(name)?;
         table.read_ahead();
         let page_rows = PAGE_FLOATS.div_ceil(info.dim);
@@ -300,7 +302,9 @@ fn read_export(
             for (index, row) in (page * page_rows..).zip(values.chunks_exact_mut(info.dim)) {
                 table.read(index, row);
             }
-            each(name, Piece { keys: keys.into(), values, ..Piece::default() })?;
+            let is_imported = |key: &u64| imported.binary_search(key).is_ok();
+            let imported = keys.iter().copied().filter(is_imported).collect();
+            each(name, Piece { keys: keys.into(), values, steps: None, imported })?;
         }
     }
     Ok(())
