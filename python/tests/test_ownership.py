@@ -6,6 +6,7 @@ import sys
 import urllib.error
 from contextlib import ExitStack
 
+import pandas as pd
 import pytest
 from clusters import (
     JOB,
@@ -43,6 +44,33 @@ def test_servers_outlast_a_coordinator_with_an_empty_disk(tmp_path):
         assert counts(cluster.job(shards=1)) == all_keys(5)
         # The server without a shard is free to change clusters.
         assert sorted(ps.count("dropping all state") > 0 for ps in cluster.servers) == [False, True]
+
+
+def test_best_model_is_restored_after_a_move_to_another_location(tmp_path):
+    data = tmp_path / "data.parquet"
+    pd.DataFrame({"key": KEYS}).to_parquet(data)
+    schema = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+
+    def train(job, last_epoch):
+        model = Counter(job)
+        validation = downpour.Validation(
+            lambda: {"steps": counts(job)[0]}, monitor="steps:min", keep_best=True
+        )
+        for batch in job.loader(data, schema, epochs=3, validation=validation):
+            if batch.epoch > last_epoch:
+                break
+            model.push(batch["key"])
+
+    with Cluster(tmp_path) as old:
+        job = old.job(tmp_path / "first")
+        train(job, last_epoch=1)
+        job.save(tmp_path / "second")
+    with Cluster(tmp_path) as new:
+        with new.job(tmp_path / "second") as job:
+            train(job, last_epoch=2)
+            assert counts(job) == all_keys(1)
+        with new.connection.open(JOB, checkpoint=tmp_path / "second") as saved:
+            assert counts(saved) == all_keys(1)
 
 
 def test_old_cluster_stops_writing_after_a_resume_elsewhere(tmp_path, location):

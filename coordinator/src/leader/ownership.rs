@@ -142,6 +142,19 @@ pub(crate) async fn claim(
     Ok(claim)
 }
 
+/// Returns true if the job `name` has been the writer of a location, and another cluster is now.
+pub(crate) async fn has_lost(
+    handle: &Handle,
+    catalog: &Catalog,
+    name: &str,
+) -> Result<bool, StoreError> {
+    let cluster = handle.cluster();
+    let job = cluster.jobs.values().find(|job| job.view.spec.name == name);
+    let location = job.and_then(|job| job.checkpoints.location(catalog.store().uri()));
+    let was_writer = location.is_some_and(|location| location.writer_epoch > 0);
+    Ok(was_writer && !is_writer(catalog, name, cluster.id).await?)
+}
+
 /// Returns true unless a cluster other than `cluster` is the writer of `job` in a location.
 pub(crate) async fn is_writer(
     catalog: &Catalog,

@@ -58,8 +58,7 @@ pub async fn command(
     let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
     let newest = checkpoint.is_empty();
     let keeps_name = name.is_empty() || name == job;
-    let cluster_id = handle.cluster().id;
-    if keep_task_queue && keeps_name && !ownership::is_writer(&catalog, &job, cluster_id).await? {
+    if keep_task_queue && keeps_name && ownership::has_lost(handle, &catalog, &job).await? {
         return Err(Failure::TakenOver { job, uri });
     }
     // This is read first, so that a checkpoint that completes in between makes the job outdated.

@@ -158,17 +158,12 @@ pub(crate) async fn restore(
                     if !lacks_claim(loaded, name, uri) || !spec(loaded).is_some_and(&will_train) {
                         return Ok(());
                     }
-                    let request = v1::RecordRestoreRequest { job: existing.0, is_chosen: false };
-                    match coordinators.record_restore(request).await {
-                        Ok(recorded) if recorded.is_outdated => {
+                    match claim(coordinators, name, existing).await? {
+                        Claim::Taken => return Ok(()),
+                        Claim::JobReplaced => continue,
+                        Claim::Outdated => {
                             tracing::info!(job = name, uri, "loading a newer checkpoint");
                         }
-                        Err(Error::NotFound { .. })
-                            if was_recreated(coordinators, name, existing).await? =>
-                        {
-                            continue;
-                        }
-                        recorded => return recorded.map(drop),
                     }
                 }
             }
@@ -214,6 +209,27 @@ pub(crate) async fn restore(
                 return Err(abandon(coordinators, failure, &format!("; {error}")).await);
             }
         }
+    }
+}
+
+/// The outcome of [`claim`].
+enum Claim {
+    Taken,
+    /// Another cluster has saved since the job was restored.
+    Outdated,
+    /// Another process has restored the job again.
+    JobReplaced,
+}
+
+/// Makes a loaded job the writer of the location that it came from.
+async fn claim(coordinators: &Coordinators, name: &str, job: JobId) -> Result<Claim, Error> {
+    let request = v1::RecordRestoreRequest { job: job.0, is_chosen: false };
+    match coordinators.record_restore(request).await {
+        Ok(recorded) if recorded.is_outdated => Ok(Claim::Outdated),
+        Err(Error::NotFound { .. }) if was_recreated(coordinators, name, job).await? => {
+            Ok(Claim::JobReplaced)
+        }
+        recorded => recorded.map(|_| Claim::Taken),
     }
 }
 
