@@ -2,7 +2,7 @@
 
 A tensor becomes a stack of *parts* of its own shape. The parts of an integer are its digits in base
 65,536, lowest first, and only the last one has a sign. The parts of a float are a numerator and a
-denominator, which is 0 for an infinity or NaN.
+denominator, which is 0 for an infinity or NaN. A sparse or complex tensor is stored as its bytes.
 """
 
 import torch
@@ -28,3 +28,35 @@ def decode(parts: Tensor, dtype: torch.dtype) -> Tensor:
         return (parts[0] / parts[1]).to(dtype)
     terms = [digit * 2 ** (DIGIT_BITS * index) for index, digit in enumerate(parts.long())]
     return torch.stack(terms).sum(0).to(dtype)
+
+
+def _components(tensor: Tensor) -> list[Tensor]:
+    if tensor.layout == torch.strided:
+        return [tensor.detach().resolve_conj()]
+    entries = tensor.detach().to_sparse_coo().coalesce()
+    return [entries.indices(), entries.values()]
+
+
+def pack(tensor: Tensor) -> Tensor:
+    """Returns the bytes of a sparse or complex tensor, as a flat `int16` tensor on the CPU."""
+    parts = [part.cpu().contiguous().flatten().view(torch.uint8) for part in _components(tensor)]
+    # A variable cannot be empty, as a sparse tensor can.
+    padding = torch.zeros(2 - sum(map(len, parts)) % 2, dtype=torch.uint8)
+    return torch.cat([*parts, padding]).view(torch.int16)
+
+
+def unpack(packed: Tensor, like: Tensor) -> Tensor:
+    """Reverses `pack` for a tensor with the type, shape and number of entries of `like`."""
+    rest = packed.view(torch.uint8)
+    parts = []
+    for part in _components(like):
+        parts.append(rest[: part.nbytes].clone().view(part.dtype).view(part.shape))
+        rest = rest[part.nbytes :]
+    if like.layout == torch.strided:
+        return parts[0].to(like.device)
+    indices, values = parts
+    with torch.sparse.check_sparse_tensor_invariants():
+        entries = torch.sparse_coo_tensor(indices, values, like.shape).coalesce()
+    has_blocks = like.layout in (torch.sparse_bsr, torch.sparse_bsc)
+    blocksize = like.values().shape[1:3] if has_blocks else None
+    return entries.to_sparse(layout=like.layout, blocksize=blocksize).to(like.device)

@@ -1,7 +1,6 @@
 """Mirrors a model's dense weights and buffers in the variables of a job."""
 
 import re
-import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -88,20 +87,52 @@ class ExactBuffer(Variable):
     def __init__(self, variable: Variable) -> None:
         super().__init__(variable.path, variable.module, variable.attribute)
         self.name += _exact.SUFFIX
-        #: The tensor as it was last loaded or stored.
-        self.shared = self.tensor.detach().clone()
+        #: The `values` as they were last loaded or stored.
+        self.shared = self.values().clone()
+
+    def values(self) -> Tensor:
+        return self.tensor.detach()
+
+    def assign(self, values: Tensor) -> None:
+        self.tensor.copy_(values)
 
     def encode(self) -> Tensor:
-        return _exact.encode(self.tensor)
+        return _exact.encode(self.values())
 
     def decode(self, stored: Tensor) -> Tensor:
-        return _exact.decode(stored.view(-1, *self.tensor.shape), self.tensor.dtype)
+        return _exact.decode(stored.view(-1, *self.shared.shape), self.values().dtype)
+
+    def load(self, stored: Tensor) -> None:
+        current = self.values()
+        self.shared = self.decode(stored).to(current)
+        # A constant may be an expanded view, which cannot be written.
+        if not torch.equal(current, self.shared):
+            self.assign(self.shared)
+
+    def has_new_values(self) -> bool:
+        values = self.values()
+        if values.shape != self.shared.shape:
+            raise UsageError(
+                f"buffer {self.path} has changed its size, but the job's copy cannot; keep its "
+                "number of entries, or register it with persistent=False"
+            )
+        return not torch.equal(values, self.shared.to(values.device))
 
     @property
     def is_stored_every_step(self) -> bool:
         # BatchNorm's counter changes no score, so it is not worth a request per step.
-        is_small = self.tensor.numel() <= _COMPARED_ELEMENTS_MAX
+        is_small = self.shared.numel() <= _COMPARED_ELEMENTS_MAX
         return is_small and self.attribute != "num_batches_tracked"
+
+
+class PackedBuffer(ExactBuffer):
+    """A sparse or complex buffer. An exported network has it as a constant."""
+
+    def values(self) -> Tensor:
+        return _exact.pack(self.tensor)
+
+    def assign(self, values: Tensor) -> None:
+        self.tensor.copy_(_exact.unpack(values, self.tensor))
 
 
 class AttachedModel:
@@ -198,8 +229,10 @@ class AttachedModel:
                     if not tensor.is_floating_point():
                         raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
                     self.parameters.append(variable)
-                elif not _is_stored(variable):
+                elif variable.attribute in module._non_persistent_buffers_set:
                     continue
+                elif tensor.layout != torch.strided or tensor.is_complex():
+                    self.exact_buffers.append(PackedBuffer(variable))
                 elif _is_exact(variable, stored):
                     self.exact_buffers.append(ExactBuffer(variable))
                 else:
@@ -249,11 +282,9 @@ class AttachedModel:
         """Overwrites the job's values of the exact buffers that this worker has changed."""
         stores_all = not in_step or self.steps % _STORE_ALL_STEPS == _STORE_ALL_STEPS - 1
         for buffer in self.exact_buffers if self.trains else ():
-            tensor = buffer.tensor
-            is_due = stores_all or buffer.is_stored_every_step
-            if is_due and not torch.equal(tensor, buffer.shared.to(tensor.device)):
+            if (stores_all or buffer.is_stored_every_step) and buffer.has_new_values():
                 self.native.write_dense(buffer.name, floats(buffer.encode()))
-                buffer.shared = tensor.detach().clone()
+                buffer.shared = buffer.values().clone()
                 self.job._is_changed = True
 
     @torch.no_grad()
@@ -262,10 +293,7 @@ class AttachedModel:
             return
         values = self.native.read_dense([buffer.name for buffer in self.exact_buffers])
         for buffer, array in zip(self.exact_buffers, values, strict=True):
-            buffer.shared = buffer.decode(torch.from_numpy(array)).to(buffer.tensor.device)
-            # A constant may be an expanded view, which cannot be written.
-            if not torch.equal(buffer.tensor, buffer.shared):
-                buffer.tensor.copy_(buffer.shared)
+            buffer.load(torch.from_numpy(array))
 
     def _frozen(self) -> dict[str, bool]:
         """Returns for each table and dense parameter whether it has `requires_grad=False`."""
@@ -383,20 +411,6 @@ class AttachedModel:
         # Views of one tensor share a counter, so it is read after all writes.
         for variable in self.parameters:
             variable.version = variable.tensor._version
-
-
-def _is_stored(buffer: Variable) -> bool:
-    """Sparse and complex buffers, and those outside the state dict, stay local."""
-    if buffer.attribute in buffer.module._non_persistent_buffers_set:
-        return False
-    if buffer.tensor.layout == torch.strided and not buffer.tensor.is_complex():
-        return True
-    warnings.warn(
-        f"buffer {buffer.path} is sparse or complex, so checkpoints do not have it; register it "
-        "with persistent=False if your program computes it, or keep its parts in real buffers",
-        stacklevel=2,
-    )
-    return False
 
 
 def _is_exact(buffer: Variable, stored: set[str]) -> bool:

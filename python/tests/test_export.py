@@ -167,6 +167,23 @@ def test_raw_rows_score_like_the_live_model(job, data, tmp_path):
     assert (after - before).abs().max() > 1e-3
 
 
+@pytest.mark.filterwarnings("ignore:Sparse CSR tensor support")
+def test_checkpoints_have_sparse_and_complex_buffers(cluster, job, tmp_path):
+    def new_model(matrix):
+        model = Model(None, item=Embedding("item", 3))
+        model.register_buffer("graph", matrix.to_sparse())
+        model.register_buffer("compressed", matrix.bool().to_sparse_csr())
+        model.register_buffer("phases", matrix.double() * (0.1 + 1j))
+        return model
+
+    job.optimizer(model := new_model(torch.eye(3).roll(1, 0)))
+    model.graph *= 3
+    job.save(tmp_path)
+    with cluster.open(job.name, checkpoint=tmp_path) as saved:
+        saved.attach(restored := new_model(torch.eye(3)))
+    torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
 def test_checkpoints_have_buffers_of_every_type(cluster, job, tmp_path):
     def forward(self, ids):
         weights = self.mask.exp() * self.is_used * (self.steps + 2**60)

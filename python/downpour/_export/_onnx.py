@@ -138,7 +138,8 @@ class Dense(torch.nn.Module):
         model = getattr(attached.module, "_orig_mod", attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
-        variables = [*attached.variables, *attached.exact_buffers]
+        exact = [buffer for buffer in attached.exact_buffers if type(buffer) is ExactBuffer]
+        variables = [*attached.variables, *exact]
         self.variables = {variable.name: variable for variable in variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
