@@ -9,12 +9,15 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use downpour_client::{Job, Session, SessionOptions, TableRows};
 use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
+use downpour_core::protocol::task_queue::Plan;
+use downpour_data::{Dataset as _, Encoded, Schema, TaskLayout, TaskReader};
 use downpour_local::{Interrupt, Process};
 use downpour_proto::v1;
 use rustix::process::Signal;
@@ -103,7 +106,7 @@ pub struct TrainingRun {
     pub more: u64,
     /// Number of tasks in the epoch.
     pub tasks: u64,
-    /// The samples that were trained more than once, in tasks and rounded up.
+    /// Number of tasks with a sample that was trained more than once.
     pub tasks_again: u64,
     /// Number of tasks that the killed workers had started. Tasks that were only leased have not
     /// been trained.
@@ -278,7 +281,8 @@ impl Runner<'_> {
         let status = self.status(job)?.context("the job no longer exists")?;
         let done = tasks_done(&status);
         let plan = status.task_queue.and_then(|queue| queue.plan);
-        let tasks = u64::from(plan.context("the job has no task queue")?.tasks);
+        let plan = Plan::try_from(plan.context("the job has no task queue")?)?;
+        let tasks = u64::from(plan.tasks);
         training.tasks = tasks;
         ensure!(done == tasks, "all workers exited, but only {done} of {tasks} tasks are done");
         let mut evaluation = self.start(job, "evaluate")?;
@@ -286,7 +290,7 @@ impl Runner<'_> {
         training.auc = last_json_line(&evaluation)?["auc"]
             .as_f64()
             .context("the evaluation output has no AUC")?;
-        self.count(job, &mut training)?;
+        self.count(job, &plan, &mut training)?;
         let view = self.cluster.runtime.block_on(self.cluster.coordinators.job(job))?;
         self.cluster.runtime.block_on(self.cluster.coordinators.delete_job(view.job))?;
         Ok(training)
@@ -349,7 +353,7 @@ impl Runner<'_> {
     }
 
     /// Reads how often each sample was trained and records the counts in `training`.
-    fn count(&self, job: &str, training: &mut TrainingRun) -> Result<()> {
+    fn count(&self, job: &str, plan: &Plan, training: &mut TrainingRun) -> Result<()> {
         let counts = self.cluster.runtime.block_on(async {
             let coordinators = &self.cluster.coordinators;
             let view: JobView = coordinators.job(job).await?;
@@ -369,8 +373,25 @@ impl Runner<'_> {
             session.close().await?;
             anyhow::Ok(counts)
         })?;
-        summarize(&counts, self.sizes.task_rows.next_multiple_of(self.sizes.batch), training);
+        summarize(&counts, &self.rows_of_tasks(plan)?, training);
         Ok(())
+    }
+
+    /// Returns the numbers of the samples in each task.
+    fn rows_of_tasks(&self, plan: &Plan) -> Result<Vec<Vec<u64>>> {
+        let schema = Schema::parse("[[key]]\ncolumn = \"row\"\ndim = 1\nraw = true\n")?;
+        let files = self.data.join("train-*.parquet").display().to_string();
+        let dataset = Arc::new(downpour_data::open(&[files], &schema)?);
+        let splits = dataset.splits()?;
+        let mut reader =
+            TaskReader::new(dataset, schema.clone(), splits, TaskLayout::from(plan), 0);
+        let read = |position| {
+            let mut task = Encoded::empty(&schema);
+            reader.seek(position, 0)?;
+            reader.fill(&mut task, usize::MAX, |_| ())?;
+            Ok(task.features.remove(0).keys)
+        };
+        (0..plan.tasks).map(read).collect()
     }
 }
 
@@ -394,13 +415,14 @@ impl KilledWorkers {
     }
 }
 
-/// Summarizes the per-sample `counts` in `training`. A task has at most `task_rows` samples.
-fn summarize(counts: &[f32], task_rows: u64, training: &mut TrainingRun) {
+/// Summarizes the per-sample `counts` in `training`. `tasks` lists the samples of each task.
+fn summarize(counts: &[f32], tasks: &[Vec<u64>], training: &mut TrainingRun) {
     let with = |wanted: fn(&f32) -> bool| counts.iter().filter(|count| wanted(count)).count();
     training.never = with(|count| *count < 1.0) as u64;
     training.more = with(|count| *count > 1.0) as u64;
     training.once = counts.len() as u64 - training.never - training.more;
-    training.tasks_again = training.more.div_ceil(task_rows);
+    let again = tasks.iter().filter(|rows| rows.iter().any(|&row| counts[row as usize] > 1.0));
+    training.tasks_again = again.count() as u64;
 }
 
 fn tasks_done(status: &v1::JobStatus) -> u64 {
@@ -441,13 +463,14 @@ mod tests {
     #[test]
     fn counts_missed_and_retrained_samples_and_tasks() {
         let mut training = TrainingRun { tasks_in_flight: 1, ..TrainingRun::default() };
-        summarize(&[1.0, 1.0, 2.0, 3.0, 1.0, 1.0, 1.0], 2, &mut training);
+        let tasks = [vec![0, 1], vec![2, 3], vec![4, 5, 6]];
+        summarize(&[1.0, 1.0, 2.0, 3.0, 1.0, 1.0, 1.0], &tasks, &mut training);
         let TrainingRun { never, once, more, tasks_again, .. } = training;
         assert_eq!((never, once, more, tasks_again), (0, 5, 2, 1));
         assert!(training.trained_all());
-        summarize(&[1.0, 2.0, 2.0, 2.0], 2, &mut training);
+        summarize(&[1.0, 2.0, 2.0, 1.0], &tasks[..2], &mut training);
         assert!(!training.trained_all(), "only one task was in flight");
-        summarize(&[1.0, 0.0], 2, &mut training);
+        summarize(&[1.0, 0.0], &tasks[..1], &mut training);
         assert!(training.never == 1 && !training.trained_all());
     }
 }
