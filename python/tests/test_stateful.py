@@ -8,7 +8,7 @@ import itertools
 import os
 import shutil
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -37,9 +37,12 @@ from hypothesis.stateful import (
 )
 
 import downpour
+from downpour._export import _graph
 
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
+
+SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
 
 some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
@@ -112,6 +115,25 @@ class Lifecycle(RuleBasedStateMachine):
         self.counter.push(keys)
         if not self.is_frozen:
             self.change({key: self.live.rows.get(key, 0) + 1 for key in keys})
+
+    @rule(keys=some_keys, first_steps=st.integers(0, 3))
+    def train_a_file_in_two_workers(self, keys, first_steps):
+        number = next(self.numbers)
+        path = self.root / f"day-{number}.parquet"
+        pd.DataFrame({"key": keys * 2}).to_parquet(path)
+
+        def work(job, counter, steps):
+            with closing(iter(job.loader(path, SCHEMA, 4, seed=number))) as batches:
+                for batch in itertools.islice(batches, steps):
+                    counter.push(batch["key"])
+
+        with self.cluster.connection.job(JOB, worker=1) as other:
+            counter = Counter(other)
+            counter.table.requires_grad_(not self.is_frozen)
+            work(other, counter, first_steps)
+        work(self.job, self.counter, None)
+        if not self.is_frozen:
+            self.change({key: self.live.rows.get(key, 0) + 2 for key in keys})
 
     @rule(keys=some_keys, value=st.integers(0, 50))
     def write_rows(self, keys, value):
@@ -246,6 +268,20 @@ class Lifecycle(RuleBasedStateMachine):
 
 def scores(path):
     return downpour.load(path).predict(pd.DataFrame({"key": KEYS})).iloc[:, 0].tolist()
+
+
+@pytest.fixture(autouse=True)
+def _convert_the_network_once(monkeypatch):
+    """Every export has the same network, whose conversion would take half of the test's time."""
+    build = _graph.build
+    built = []
+
+    def build_once(*arguments):
+        if not built:
+            built.append(build(*arguments))
+        return built[0]
+
+    monkeypatch.setattr(_graph, "build", build_once)
 
 
 def run(**options):
