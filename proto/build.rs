@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 48] = [
+const IN_CHECKPOINTS: [&str; 49] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -39,6 +39,7 @@ const IN_CHECKPOINTS: [&str; 48] = [
     "TaskQueueHolder",
     "PositionRange",
     "TaskOffset",
+    "UnpushedTask",
     "Validation",
     "ValidationSchedule",
     "BestCheckpoint",

@@ -2,9 +2,12 @@
 
 import contextlib
 import itertools
+import subprocess
+import sys
 
 import pytest
-from support import SCHEMA, Net, loss_of, train, write_clicks
+from clusters import JOB, Cluster
+from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 ROWS = list(range(400))
 BATCH = 40
@@ -24,7 +27,7 @@ def one_ahead(batches):
     return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
 
 
-def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1):
+def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1):
     """Runs a worker that fails before the batch `fail_at`. Returns the rows that it pushed."""
     pushed = []
     accumulated = []
@@ -32,7 +35,7 @@ def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1):
         model = Net()
         optimizer = worker.optimizer(model)
         # This reference keeps the loop open while the worker leaves the job.
-        batches = wrap(worker.loader(data, SCHEMA, BATCH))
+        batches = wrap(worker.loader(data, SCHEMA, BATCH, epochs=epochs))
         for index, batch in enumerate(batches):
             if index == fail_at:
                 raise MemoryError
@@ -68,6 +71,30 @@ def test_batches_without_a_step_count_when_the_loop_ends(cluster, job, clicks):
 def test_fetching_ahead_loses_no_batch(cluster, job, clicks, fail_at):
     rows = run(cluster, job, clicks, fail_at=fail_at, wrap=one_ahead)
     assert sorted(rows + run(cluster, job, clicks, wrap=one_ahead)) == ROWS
+
+
+@pytest.mark.parametrize(("fail_at", "loop"), [(11, {"accumulate": 4}), (9, {"wrap": one_ahead})])
+def test_a_failure_between_epochs_loses_no_batch(cluster, job, clicks, fail_at, loop):
+    rows = run(cluster, job, clicks, epochs=2, fail_at=fail_at, **loop)
+    assert sorted(rows + run(cluster, job, clicks, epochs=2)) == sorted(2 * ROWS)
+
+
+KILLED_BEFORE_ITS_FIRST_STEP = f"""
+import os, sys, downpour
+job = downpour.connect(sys.argv[1]).job({JOB!r})
+job.optimizer(downpour.nn.Embedding("t", {DIM}, init=downpour.init.{INIT!r}))
+for batch in job.loader(sys.argv[2], {SCHEMA!r}, {BATCH}, epochs=2):
+    if batch.epoch == 1:
+        os.kill(os.getpid(), 9)
+"""
+
+
+def test_a_kill_between_epochs_loses_no_batch(clicks, tmp_path):
+    with Cluster(tmp_path, coordinator_flags=["--session-timeout-ms=5000"]) as cluster:
+        job = cluster.job(worker=2)
+        command = [sys.executable, "-c", KILLED_BEFORE_ITS_FIRST_STEP, cluster.address, clicks]
+        assert subprocess.run(command).returncode == -9
+        assert sorted(run(cluster.connection, job, clicks, epochs=2)) == sorted(2 * ROWS)
 
 
 def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog):

@@ -3,8 +3,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
-    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, ReopenedTask, TASKS_MAX, TaskProgress, TaskQueue,
-    TaskQueueParts, Totals, WorkerLeases,
+    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, TaskProgress, TaskQueue, TaskQueueParts, Totals,
+    UNPUSHED_MAX, UnpushedTask, WorkerLeases,
 };
 
 use super::{required, validation};
@@ -40,11 +40,6 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
         check_range("done", request.done.len() as u64, 0, LEASED_MAX.into())?;
         check_range("returned", request.returned.len() as u64, 0, LEASED_MAX.into())?;
         check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)?;
-        check_range("reopened", request.reopened.len() as u64, 0, LEASED_MAX.into())?;
-        let reopened = |task: v1::ReopenedTask| {
-            let v1::ReopenedTask { position, offset, rows } = task;
-            ReopenedTask { position, offset, rows }
-        };
         let progress = |task: v1::TaskProgress| {
             let v1::TaskProgress { position, clock, rows } = task;
             TaskProgress { position, clock, rows }
@@ -60,9 +55,24 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             waiting: request.waiting,
             leave: request.leave,
             unfinished: request.unfinished.map(progress),
-            reopened: request.reopened.into_iter().map(reopened).collect(),
+            unpushed: unpushed_tasks(request.unpushed)?,
             validation: request.validation.unwrap_or_default().try_into()?,
         })
+    }
+}
+
+fn unpushed_tasks(tasks: Vec<v1::UnpushedTask>) -> Result<Vec<UnpushedTask>, Invalid> {
+    check_range("unpushed", tasks.len() as u64, 0, UNPUSHED_MAX as u64)?;
+    let convert = |task| {
+        let v1::UnpushedTask { epoch, position, offset, rows } = task;
+        UnpushedTask { epoch, position, offset, rows }
+    };
+    Ok(tasks.into_iter().map(convert).collect())
+}
+
+impl From<UnpushedTask> for v1::UnpushedTask {
+    fn from(UnpushedTask { epoch, position, offset, rows }: UnpushedTask) -> Self {
+        Self { position, offset, rows, epoch }
     }
 }
 
@@ -128,6 +138,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             ahead: ranges(&holder.ahead),
             done: holder.done,
             validates: holder.validates.map(Into::into),
+            unpushed: holder.unpushed.into_iter().map(Into::into).collect(),
         };
         v1::TaskQueueRecord {
             plan: Some((&plan).into()),
@@ -166,12 +177,14 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
                 ahead,
                 done,
                 validates,
+                unpushed,
             } = holder;
             check_range("holders.done", done, 0, u64::MAX / 2)?;
             let started = positions("started", started)?;
             let ahead = positions("ahead", ahead)?;
             let validates = validates.map(Into::into);
-            let holder = WorkerLeases { turn, step_us, started, ahead, done, validates };
+            let unpushed = unpushed_tasks(unpushed)?;
+            let holder = WorkerLeases { turn, step_us, started, ahead, done, validates, unpushed };
             if holders.insert(SessionId(session), holder).is_some() {
                 return Err(Invalid::new("holders", format!("lists session {session} twice")));
             }
@@ -213,7 +226,7 @@ fn positions(
 ) -> Result<BTreeSet<u32>, Invalid> {
     let mut end = 0;
     for range in &ranges {
-        if range.first < end || range.last < range.first || range.last >= TASKS_MAX {
+        if range.first < end || range.last < range.first || range.last == u32::MAX {
             return Err(Invalid::new(
                 field,
                 "must be valid, non-overlapping ranges in ascending order",

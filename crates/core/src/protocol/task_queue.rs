@@ -3,7 +3,8 @@
 //!
 //! A task is identified by its *position* in the epoch. Workers derive its rows from the [`Plan`].
 //! Tasks are leased in ascending position, so completed tasks need no list: they are all positions
-//! before `next` that are neither leased nor returned.
+//! before `next` that are neither leased nor returned. A position beyond the last one stands for
+//! the rest of a task of an earlier epoch: `position + n * tasks` is from `n` epochs ago.
 //!
 //! Consecutive tasks form a *window*, which a worker must decode completely to train any of them.
 //! The queue therefore leases whole windows, and divides one only when no task is pending.
@@ -25,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
-pub use hand_over::{OFFSETS_MAX, ReopenedTask};
+pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
 pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,
     ValidationSchedule,
@@ -82,6 +83,8 @@ pub struct WorkerLeases {
     pub done: u64,
     /// Set if the session can validate the model.
     pub validates: Option<ValidationSchedule>,
+    /// The tasks that become pending again if the session ends.
+    pub unpushed: Vec<UnpushedTask>,
 }
 
 impl WorkerLeases {
@@ -163,8 +166,8 @@ pub struct Advance {
     pub leave: bool,
     /// With `leave`, the task that the worker has partly trained.
     pub unfinished: Option<TaskProgress>,
-    /// With `leave`, the tasks that the worker has reported done too early.
-    pub reopened: Vec<ReopenedTask>,
+    /// All tasks that the worker has reported done before their last push.
+    pub unpushed: Vec<UnpushedTask>,
     /// The worker's part in validating the model.
     pub validation: ValidationRequest,
 }
@@ -319,7 +322,7 @@ impl TaskQueue {
     #[must_use]
     pub fn done(&self) -> u32 {
         let (leased, pending) = self.leased_and_pending();
-        self.plan.tasks - leased - pending
+        self.plan.tasks.saturating_sub(leased + pending)
     }
 
     /// Returns true if no task has been completed and none is leased.
@@ -343,6 +346,7 @@ impl TaskQueue {
         plan.batch_size != self.plan.batch_size
             && self.leased_and_pending() == (0, self.plan.tasks)
             && self.offsets.is_empty()
+            && self.workers.values().all(|leases| leases.unpushed.is_empty())
     }
 
     /// Adopts the task sizes of `plan`, if [`TaskQueue::can_resize_tasks`] allows it.
@@ -367,6 +371,7 @@ impl TaskQueue {
         self.workers.update(session, |leases| {
             (leases.turn, leases.step_us) = (request.turn, request.step_us);
             leases.validates = request.validation.schedule.filter(|_| !request.leave);
+            leases.unpushed.clone_from(&request.unpushed);
             // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
             // tasks are done.
             if request.epoch == self.epoch {
@@ -423,6 +428,7 @@ impl TaskQueue {
             && (request.leave
                 || reports
                 || (progresses && !self.is_exhausted())
+                || request.unpushed != leases.unpushed
                 || request.validation.schedule != leases.validates
                 || self.would_change_validation(session, &request.validation))
     }
@@ -517,8 +523,9 @@ impl TaskQueue {
     /// Releases the tasks of a session that has ended, so that others can lease them.
     pub fn release(&mut self, session: SessionId) {
         self.validation.forget(session);
-        let WorkerLeases { started, ahead, .. } = self.workers.remove(session);
+        let WorkerLeases { started, ahead, unpushed, .. } = self.workers.remove(session);
         self.returned.extend(started.into_iter().chain(ahead));
+        unpushed.iter().for_each(|task| self.reopen(task));
     }
 
     /// Returns a copy without leases, for checkpoints and restores. Completed tasks stay completed,
@@ -584,13 +591,12 @@ impl TaskQueue {
         let out = workers.values().flat_map(|leases| leases.started.iter().chain(&leases.ahead));
         let mut seen = returned.clone();
         let mut count = returned.len();
-        let mut last = returned.last().copied();
         for &position in out {
             count += 1;
-            last = last.max(Some(position));
             seen.insert(position);
         }
-        if seen.len() != count || last.is_some_and(|last| last >= next) {
+        let is_too_old = seen.last().is_some_and(|last| u64::from(last / plan.tasks) > epoch);
+        if seen.len() != count || is_too_old || seen.range(next..plan.tasks).next().is_some() {
             let problem = "a task is listed twice, or was never leased";
             return Err(InvalidSpec::new("returned", problem));
         }

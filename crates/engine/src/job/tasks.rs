@@ -149,6 +149,15 @@ pub(crate) struct NextTask {
     pub(crate) layout: TaskLayout,
 }
 
+impl NextTask {
+    /// Returns the epoch and the position that define the task's rows. They differ from those of
+    /// the lease if the task is left over from an earlier epoch.
+    pub(crate) fn origin(&self) -> (u64, u32) {
+        let tasks = self.layout.tasks();
+        (self.epoch.saturating_sub((self.position / tasks).into()), self.position % tasks)
+    }
+}
+
 impl Tasks {
     /// Defines or joins the job's task queue and returns the job's position in it. `request_seq`
     /// numbers the session's requests. `check` may refuse the plan before anything changes.
@@ -279,7 +288,8 @@ impl Tasks {
         let state = self.state();
         let window = task.layout.window(task.position);
         let found = state.leases.unread().find(|&position| task.layout.window(position) != window);
-        found.filter(|_| state.leases.epoch() == task.epoch)
+        let is_current = task.origin().0 == state.leases.epoch();
+        found.filter(|&position| is_current && position < task.layout.tasks())
     }
 
     /// Marks a task as done that has no rows after its offset.
@@ -319,13 +329,15 @@ impl Tasks {
     /// Returns the batches that were reported early and never pushed to the queue. The session must
     /// have no running loop.
     pub(crate) fn reopen_untrained(&self, job: &Job) -> Result<()> {
-        let Some((epoch, reopened)) = self.state().ledger.take_released() else { return Ok(()) };
+        let unpushed = self.state().ledger.take_unpushed();
+        if unpushed.is_empty() {
+            return Ok(());
+        }
         let (request, _) = self.request(true);
         let request = v1::AdvanceTaskQueueRequest {
             job: job.session().job().0,
             session: job.session().id().0,
-            epoch,
-            reopened,
+            unpushed,
             validation: None,
             ..request
         };
@@ -486,6 +498,12 @@ impl Tasks {
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
+        request.unpushed = match (leave, state.leases.is_finished()) {
+            (false, _) => state.ledger.unpushed(),
+            (true, false) => state.ledger.take_unpushed(),
+            // The program may still push them, or drop them on purpose.
+            (true, true) => Vec::new(),
+        };
         (request, idle)
     }
 

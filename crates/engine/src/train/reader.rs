@@ -113,11 +113,12 @@ impl Reader {
     /// Reads the tasks that the job's task queue assigns to this worker.
     fn read_shared(&self, shared: &Tasks) -> std::result::Result<(), ReaderExit> {
         let mut next = shared.next();
-        while let Some(NextTask { epoch, layout, .. }) = next {
+        while let Some(first @ NextTask { layout, .. }) = next {
+            let (epoch, _) = first.origin();
             let schema = self.layout.schema.as_ref().clone();
             let splits = self.dataset.splits()?;
             let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch);
-            while let Some(task) = next.filter(|task| reader.reads(task.layout, task.epoch)) {
+            while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
                 self.read_task(&mut reader, task, shared)?;
                 next = shared.try_next();
                 if next.is_none() {
@@ -137,7 +138,7 @@ impl Reader {
         shared: &Tasks,
     ) -> std::result::Result<(), ReaderExit> {
         let NextTask { epoch, position, mut offset, .. } = task;
-        reader.seek(position, offset)?;
+        reader.seek(task.origin().1, offset)?;
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
             let mut has_seen_all = false;

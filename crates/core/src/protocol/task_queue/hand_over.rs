@@ -7,10 +7,15 @@ use crate::sim_bugs::{Bug, planted};
 /// Maximum number of tasks that have an offset. Further tasks are trained from their start.
 pub const OFFSETS_MAX: usize = 4096;
 
-/// A task that was reported done, although its worker then left without training its last rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReopenedTask {
-    /// The task's position in the epoch.
+/// Maximum number of [`UnpushedTask`]s of a session.
+pub const UNPUSHED_MAX: usize = 256;
+
+/// A task that was reported done, although its last rows still wait for their push.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct UnpushedTask {
+    /// The epoch in which the task was leased.
+    pub epoch: u64,
+    /// The task's position in that epoch.
     pub position: u32,
     /// The number of rows that were trained.
     pub offset: u64,
@@ -28,6 +33,7 @@ impl TaskQueue {
     /// Returns the tasks of a session that leaves, and records how far it has trained them.
     pub(super) fn hand_over(&mut self, session: SessionId, request: &Advance) {
         let (started, ahead) = self.workers.update(session, |leases| {
+            leases.unpushed.clear();
             (std::mem::take(&mut leases.started), std::mem::take(&mut leases.ahead))
         });
         if let Some(progress) = &request.unfinished
@@ -40,9 +46,7 @@ impl TaskQueue {
             self.offsets.insert(progress.position, progress.rows);
         }
         self.returned.extend(started.into_iter().chain(ahead));
-        for task in &request.reopened {
-            self.reopen(request.epoch, task);
-        }
+        request.unpushed.iter().for_each(|task| self.reopen(task));
     }
 
     /// Records that a task is done.
@@ -60,22 +64,20 @@ impl TaskQueue {
         self.totals.clock = self.totals.clock.max(progress.clock.saturating_add(1));
     }
 
-    /// Makes a completed task of `epoch` pending again, unless the job has moved on.
-    fn reopen(&mut self, epoch: u64, task: &ReopenedTask) {
-        let ReopenedTask { position, offset, rows } = *task;
+    /// Makes the rest of a completed task pending again, as a part of the current epoch.
+    pub(super) fn reopen(&mut self, task: &UnpushedTask) {
+        let UnpushedTask { offset, rows, .. } = *task;
         let has_room = self.offsets.len() < OFFSETS_MAX
             && self.returned.len() + self.workers.leased() < OUTSTANDING_MAX;
-        if !has_room || position >= self.plan.tasks {
-            return;
-        }
+        let Some(position) = self.current_position(task).filter(|_| has_room) else { return };
         // A run that has chosen its best model must not train any further.
         let has_chosen = self.validation.stopped || self.validation.best.is_some();
-        if self.is_finished() && !has_chosen && self.epoch.checked_sub(1) == Some(epoch) {
-            self.epoch = epoch;
+        if self.is_finished() && !has_chosen {
+            self.epoch -= 1;
             self.next = self.plan.tasks;
             self.finished_by = None;
         }
-        if epoch == self.epoch && !self.is_exhausted() && self.is_done(position) {
+        if !self.is_exhausted() && self.is_done(position) {
             self.returned.insert(position);
             self.offsets.insert(position, offset);
             self.totals.tasks = self.totals.tasks.saturating_sub(1);
@@ -83,11 +85,20 @@ impl TaskQueue {
         }
     }
 
+    /// Returns the position of `task` in the current epoch, or in the last one of a finished queue.
+    fn current_position(&self, task: &UnpushedTask) -> Option<u32> {
+        let epoch = self.epoch.min(self.plan.epochs - 1);
+        let tasks = u64::from(self.plan.tasks);
+        let position = u64::from(task.position) + epoch.checked_sub(task.epoch)? * tasks;
+        let is_valid = position / tasks <= epoch && position < u32::MAX.into();
+        is_valid.then_some(position as u32)
+    }
+
     fn is_done(&self, position: u32) -> bool {
         let holds = |leases: &WorkerLeases| {
             leases.started.contains(&position) || leases.ahead.contains(&position)
         };
-        position < self.next
+        !(self.next..self.plan.tasks).contains(&position)
             && !self.returned.contains(&position)
             && !self.workers.values().any(holds)
     }

@@ -164,17 +164,27 @@ fn offset_lasts_from_the_hand_over_until_the_task_is_done() {
 }
 
 #[test]
-fn task_is_reopened_once_unless_a_later_epoch_follows() {
-    for (epochs, expected) in [(1, (0, 7, 17)), (2, (1, 0, 20))] {
+fn unpushed_rows_return_when_their_session_ends() {
+    for (epochs, position) in [(1, 1), (2, 3)] {
         let mut queue = TaskQueue::new(plan(2, epochs), 1);
+        let unpushed = vec![UnpushedTask { epoch: 0, position: 1, offset: 7, rows: 10 }];
+        let report = Advance { unpushed, ..wants(0, 0) };
         advance(&mut queue, 1, wants(2, 0));
-        advance(&mut queue, 1, Advance { done: done([0, 1]), ..wants(0, 0) });
-        for turn in [3, 4] {
-            let reopened = vec![ReopenedTask { position: 1, offset: 7, rows: 10 }];
-            queue.advance(session(1), &Advance { turn, leave: true, reopened, ..wants(0, 0) });
-            assert_eq!((queue.epoch(), queue.offset(1), queue.totals().samples), expected);
+        advance(&mut queue, 1, Advance { done: done([0, 1]), ..report.clone() });
+        let mut left = queue.clone();
+        for _ in 0..2 {
+            advance(&mut left, 1, Advance { leave: true, ..report.clone() });
         }
-        assert_eq!(TaskQueue::from_parts(queue.to_parts()), Ok(queue));
+        for mut queue in [left, queue.without_leases(1)] {
+            assert_eq!((queue.offset(position), queue.totals().samples), (7, 17));
+            assert_eq!(TaskQueue::from_parts(queue.to_parts()).as_ref(), Ok(&queue));
+            let started = advance(&mut queue, 2, wants(3, 0)).started;
+            advance(&mut queue, 2, Advance { done: done(started), ..wants(0, 0) });
+            assert!(queue.is_finished());
+            assert_eq!((queue.totals().tasks, queue.totals().samples), (2 * epochs, 20 * epochs));
+        }
+        advance(&mut queue, 1, wants(0, 0));
+        assert_eq!(queue.without_leases(1).totals().samples, 20, "the rows have been pushed");
     }
 }
 
@@ -444,7 +454,12 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
         leave: below(30) == 0,
         waiting: below(3) == 0,
         unfinished: Some(TaskProgress { position: below(6) as u32, clock: 1, rows: below(9) }),
-        reopened: vec![ReopenedTask { position: below(12) as u32, offset: 3, rows: 10 }],
+        unpushed: Vec::from_iter((below(4) == 0).then(|| UnpushedTask {
+            epoch: below(3),
+            position: below(12) as u32,
+            offset: 3,
+            rows: 10,
+        })),
         validation,
         ..request
     }

@@ -204,7 +204,7 @@ impl TaskQueue {
             self.offsets.clear();
             self.totals.clock = self.totals.clock.max(self.validation.clock);
             let without_tasks = |(session, leases): (SessionId, &WorkerLeases)| {
-                (session, WorkerLeases { started: [].into(), ahead: [].into(), ..*leases })
+                (session, WorkerLeases { started: [].into(), ahead: [].into(), ..leases.clone() })
             };
             self.workers = self.workers.iter().map(without_tasks).collect();
         }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use downpour_core::protocol::task_queue::UNPUSHED_MAX;
 use downpour_proto::v1;
 
 /// The place of a batch in its task.
@@ -50,10 +51,6 @@ impl Ledger {
     }
 
     pub(super) fn admit(&mut self, batch: TaskRows) {
-        // Tasks of an earlier epoch cannot be reopened.
-        if self.released.front().is_some_and(|released| released.epoch != batch.epoch) {
-            self.released.clear();
-        }
         self.in_flight.push_back(batch);
     }
 
@@ -82,6 +79,8 @@ impl Ledger {
         let batches = Vec::from_iter(self.waiting.drain(..));
         let done = self.count(&batches);
         self.released.extend(batches);
+        // A program that only looks at its batches never pushes.
+        self.released.drain(..self.released.len().saturating_sub(UNPUSHED_MAX));
         done
     }
 
@@ -101,17 +100,30 @@ impl Ledger {
         self.unfinished
     }
 
-    /// Removes the released batches that no push has covered. Returns their epoch and their tasks.
-    pub(super) fn take_released(&mut self) -> Option<(u64, Vec<v1::ReopenedTask>)> {
-        let epoch = self.released.front()?.epoch;
-        let mut tasks: Vec<v1::ReopenedTask> = Vec::new();
-        for TaskRows { position, rows, .. } in self.released.drain(..) {
+    /// Returns the tasks of the released batches that no push has covered.
+    pub(super) fn unpushed(&self) -> Vec<v1::UnpushedTask> {
+        let mut tasks: Vec<v1::UnpushedTask> = Vec::new();
+        for &TaskRows { epoch, position, ref rows, .. } in &self.released {
             match tasks.last_mut() {
-                Some(task) if task.position == position => task.rows = rows.end,
-                _ => tasks.push(v1::ReopenedTask { position, offset: rows.start, rows: rows.end }),
+                Some(task) if (task.epoch, task.position) == (epoch, position) => {
+                    task.rows = rows.end;
+                }
+                _ => tasks.push(v1::UnpushedTask {
+                    epoch,
+                    position,
+                    offset: rows.start,
+                    rows: rows.end,
+                }),
             }
         }
-        Some((epoch, tasks))
+        tasks
+    }
+
+    /// Like [`Ledger::unpushed`], for a worker that gives these tasks up.
+    pub(super) fn take_unpushed(&mut self) -> Vec<v1::UnpushedTask> {
+        let tasks = self.unpushed();
+        self.released.clear();
+        tasks
     }
 }
 
@@ -148,10 +160,10 @@ mod tests {
             let (mut ledger, _) = train(Some(0), [Pushed, Skipped, Skipped]);
             assert_eq!(ledger.release(), [v1::TaskProgress { position: 5, clock: 0, rows: 30 }]);
             assert_eq!(ledger.unfinished(), None);
-            ledger.admit(TaskRows { epoch: 2, position: 6, rows: 0..10, ends_task: false });
+            ledger.admit(TaskRows { epoch: 3, position: 6, rows: 0..10, ends_task: false });
             assert!(ledger.end_step(if pushes { Pushed } else { Skipped }, 1).is_empty());
-            let reopened = vec![v1::ReopenedTask { position: 5, offset: 10, rows: 30 }];
-            assert_eq!(ledger.take_released(), (!pushes).then_some((2, reopened)));
+            let task = v1::UnpushedTask { epoch: 2, position: 5, offset: 10, rows: 30 };
+            assert_eq!(ledger.take_unpushed(), (!pushes).then_some(task).as_slice());
         }
     }
 }
