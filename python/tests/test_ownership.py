@@ -126,6 +126,23 @@ def test_refused_resume_leaves_the_location_to_its_writer(tmp_path, location):
             old.stop(*old.servers)
 
 
+def test_restore_from_elsewhere_is_saved_before_training_resumes(tmp_path):
+    own = tmp_path / "own"
+    other = tmp_path / "other"
+    with Cluster(tmp_path) as cluster, cluster.job(own) as job:
+        counter = Counter(job)
+        counter.push()
+        chosen = job.save(other)
+        counter.push()
+    rejected = current(own)
+    with Cluster(tmp_path) as cluster:
+        assert counts(cluster.job(own)) == all_keys(2)
+        cluster.restore(other, chosen)
+        wait_until(lambda: current(own) != rejected)
+    with Cluster(tmp_path) as cluster:
+        assert counts(cluster.job(own)) == all_keys(1)
+
+
 def test_failed_restore_does_not_change_the_current_model(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster:

@@ -134,6 +134,8 @@ class Lifecycle(RuleBasedStateMachine):
         work(self.job, self.counter, None)
         if not self.is_frozen:
             self.change({key: self.live.rows.get(key, 0) + 2 for key in keys})
+        # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
+        self.record("own", self.job.save())
 
     @rule(keys=some_keys, value=st.integers(0, 50))
     def write_rows(self, keys, value):

@@ -291,9 +291,9 @@ fn due(
             false => late.then_some(Action::Abort),
         };
     }
-    let schedule = checkpoints.schedule.as_ref().filter(|schedule| schedule.is_enabled())?;
+    let schedule = checkpoints.schedule.as_ref()?;
     let location = checkpoints.scheduled();
-    if location.taken_over {
+    if location.taken_over || (schedule.by_operator && !schedule.is_enabled()) {
         return None;
     }
     // A resume would otherwise undo a restore from another location.
@@ -301,7 +301,7 @@ fn due(
     let due = is_due(&location, schedule, (now_ms, known.complete), clock)
         || (lacks_restore && !failed_recently(&location, now_ms))
         || is_epoch_checkpoint_due(job, task_queue, schedule.every_epochs, now_ms)
-        || is_final_checkpoint_due(job, task_queue, now_ms);
+        || (schedule.is_enabled() && is_final_checkpoint_due(job, task_queue, now_ms));
     let begin = Action::Start { incremental: schedule.full_every > 1 };
     (due && !job.view.variables.is_empty()).then_some(begin)
 }

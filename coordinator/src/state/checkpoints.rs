@@ -173,7 +173,7 @@ impl State {
         if !self.job(id)?.accepts_schedule(schedule.as_ref()) {
             return Ok(Reply::Done);
         }
-        let is_meaningful = |one: &v1::CheckpointSchedule| one.is_enabled() || one.by_operator;
+        let is_meaningful = |one: &v1::CheckpointSchedule| !one.uri.is_empty() || one.by_operator;
         self.job_mut(id).checkpoints.schedule = schedule.filter(is_meaningful);
         Ok(Reply::Done)
     }
@@ -306,10 +306,12 @@ impl Job {
         )))
     }
 
-    /// Every worker sends its schedule at startup, which must not override an operator's.
+    /// Every worker sends its schedule at startup, which must not override an operator's. One
+    /// without an interval only names the job's location, and overrides none.
     pub(super) fn accepts_schedule(&self, wanted: Option<&v1::CheckpointSchedule>) -> bool {
-        wanted.is_none_or(|wanted| wanted.by_operator)
-            || self.checkpoints.schedule.as_ref().is_none_or(|known| !known.by_operator)
+        wanted.zip(self.checkpoints.schedule.as_ref()).is_none_or(|(wanted, known)| {
+            wanted.by_operator || (wanted.is_enabled() && !known.by_operator)
+        })
     }
 
     /// Ends the open checkpoint, if any, and returns it. It is complete if `error` is empty and

@@ -811,7 +811,7 @@ fn check_schedule(schedule: &v1::CheckpointSchedule) -> Result<(), Invalid> {
     if schedule.every_ms > 0 {
         check_range("schedule.every_ms", schedule.every_ms, 1000, u64::MAX)?;
     }
-    if schedule.is_enabled() {
+    if schedule.is_enabled() || !schedule.uri.is_empty() {
         check_uri(&schedule.uri)?;
         check_range("schedule.full_every", schedule.full_every.into(), 0, CHAIN_MAX as u64)?;
     }

@@ -158,7 +158,7 @@ pub(crate) async fn restore(
                     if !lacks_claim(loaded, name, uri) || !spec(loaded).is_some_and(&will_train) {
                         return Ok(());
                     }
-                    match claim(coordinators, name, existing).await? {
+                    match claim(coordinators, name, existing, uri).await? {
                         Claim::Taken => return Ok(()),
                         Claim::JobReplaced => continue,
                         Claim::Outdated => {
@@ -222,14 +222,27 @@ enum Claim {
 }
 
 /// Makes a loaded job the writer of the location that it came from.
-async fn claim(coordinators: &Coordinators, name: &str, job: JobId) -> Result<Claim, Error> {
-    let request = v1::RecordRestoreRequest { job: job.0, is_chosen: false };
-    match coordinators.record_restore(request).await {
-        Ok(recorded) if recorded.is_outdated => Ok(Claim::Outdated),
+async fn claim(
+    coordinators: &Coordinators,
+    name: &str,
+    job: JobId,
+    uri: &str,
+) -> Result<Claim, Error> {
+    let claiming = async {
+        let request = v1::RecordRestoreRequest { job: job.0, is_chosen: false };
+        if coordinators.record_restore(request).await?.is_outdated {
+            return Ok(Claim::Outdated);
+        }
+        // A restore from elsewhere must be saved here, even before training sets an interval.
+        let schedule = v1::CheckpointSchedule { uri: uri.into(), ..Default::default() };
+        coordinators.schedule_checkpoints(job, schedule).await?;
+        Ok(Claim::Taken)
+    };
+    match claiming.await {
         Err(Error::NotFound { .. }) if was_recreated(coordinators, name, job).await? => {
             Ok(Claim::JobReplaced)
         }
-        recorded => recorded.map(|_| Claim::Taken),
+        claimed => claimed,
     }
 }
 
