@@ -671,7 +671,7 @@ impl Shard {
         if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {
             self.check = Some(DigestCheck { lsn, digest: self.state.sample_digest() });
         }
-        if !matches!(record.body, Body::Push(_) | Body::EndRound(_) | Body::Define(_)) {
+        if !matches!(record.body, Body::Push(_) | Body::EndRound(_)) {
             self.bookkeeping.truncate(BOOKKEEPING_RECORDS_MAX - 1);
             self.bookkeeping.push_front(lsn);
         }
