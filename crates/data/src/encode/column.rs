@@ -269,7 +269,8 @@ impl<'a> Column<'a> {
                 Ok(self.rules.text(text.get(i), &mut scratch.text)?.map(|text| salt.key(text)))
             }),
             (Values::Signed(values), Some(salt)) if self.rules.missing.numbers.is_empty() => {
-                self.fill(out, |i| Ok(Some(salt.key(scratch.digits.format(values[i]).as_bytes()))))
+                let keys = salt.integer_keys(values);
+                self.fill(out, |i| Ok(Some(keys[i])))
             }
             _ => self.fill(out, |i| self.key(i, salt, &mut scratch)),
         }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::source::discover::{Finder, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
-use crate::source::parquet::{self, Footer, Parked};
+use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Expected, Survey};
 use crate::source::{csv, libfm, split};
@@ -48,6 +48,7 @@ pub struct Files {
     /// Maximum split size as (Parquet rows, text bytes).
     split_max: (u64, u64),
     splits: Arc<OnceLock<Vec<Split>>>,
+    order: Arc<ReadOrder>,
 }
 
 struct Listing {
@@ -63,7 +64,6 @@ struct Listing {
     summary: Summary,
     /// Recently used Parquet footers, by the index of the file.
     footers: Mutex<LruCache<usize, Arc<Footer>>>,
-    parked: Parked,
 }
 
 /// The name and value of a partition column.
@@ -197,17 +197,7 @@ impl Listing {
         summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let spec = spec.clone();
         let footers = LruCache::new(CACHED_FOOTERS).into();
-        Ok(Self {
-            paths,
-            spec,
-            storage,
-            files,
-            positions,
-            versions,
-            summary,
-            footers,
-            parked: Parked::default(),
-        })
+        Ok(Self { paths, spec, storage, files, positions, versions, summary, footers })
     }
 
     fn index(&self, path: &str) -> Result<usize> {
@@ -288,8 +278,8 @@ impl Files {
         }
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_SPLITS).clamp(min, max);
         let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
-        let (structs, splits) = Default::default();
-        Self { listing: Arc::new(listing), wanted, structs, split_max, splits }
+        let (structs, splits, order) = Default::default();
+        Self { listing: Arc::new(listing), wanted, structs, split_max, splits, order }
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table
@@ -498,7 +488,7 @@ impl Dataset for Files {
             Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
                 &file.found,
                 handle,
-                self.listing.parked.clone(),
+                self.order.clone(),
             )?,
             Content::Delimited { layout, .. } => {
                 let range = byte_range(split, file)?;
@@ -519,6 +509,10 @@ impl Dataset for Files {
     fn prefetch(&self, split: &Split) {
         // Opening the split reports the same error.
         _ = downpour_store::BucketPath::split(&split.file).map(|_| self.start_prefetch(split));
+    }
+
+    fn planned(&self, splits: &[Split]) -> Option<Arc<dyn Dataset>> {
+        Some(Arc::new(Self { order: ReadOrder::planned(splits).into(), ..self.clone() }))
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

@@ -1,7 +1,7 @@
 //! Streaming Parquet reader. Reads row groups of any size in small chunks, and only the columns in
 //! use.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io::{BufReader, Chain, Read as _};
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
-    ParquetRecordBatchReaderBuilder,
+    ParquetRecordBatchReaderBuilder, RowSelection,
 };
 use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask, parquet_to_arrow_schema};
 use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
@@ -312,23 +312,20 @@ impl Scan {
             .for_each(|range| handle.prefetch(range));
     }
 
-    pub(crate) fn open(self, file: &Found, handle: Handle, parked: Parked) -> Result<BatchReader> {
+    pub(crate) fn open(
+        self,
+        file: &Found,
+        handle: Handle,
+        order: Arc<ReadOrder>,
+    ) -> Result<BatchReader> {
         if matches!(handle, Handle::Remote(_)) {
             self.prefetch(&handle);
         }
         let path = file.object.path.clone();
         let mut rows = self.rows.clone();
         let leaves = Vec::from_iter(self.leaves());
-        let before = parked.lock().take_if(|paused| {
-            (&paused.file, paused.row, &paused.leaves) == (&path, rows.start, &leaves)
-        });
-        let in_order = before.is_some();
-        let continued = before.and_then(|paused| paused.decoder);
-        let mut decoder =
-            Some(continued.map_or_else(|| self.decoder(&path, handle, in_order), Ok)?);
+        let mut decoder = Some(self.continue_or_start(&path, handle, &order)?);
         let deleted = within(&file.deleted, rows.clone()).to_vec();
-        let ends_group =
-            self.part.as_ref().is_none_or(|part| part.1.end == self.footer.groups[part.0]);
         Ok(split::reader(move || {
             while let Some(decoder) = decoder.as_mut().filter(|_| !rows.is_empty()) {
                 let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
@@ -346,15 +343,66 @@ impl Scan {
             }
             let file = path.clone();
             let leaves = leaves.clone();
-            let decoder = decoder.take().filter(|_| in_order);
-            *parked.lock() =
-                (!ends_group).then_some(SplitEnd { file, row: rows.end, leaves, decoder });
+            let decoder = decoder.take().filter(|decoder| !decoder.unread.is_empty());
+            *order.last.lock() = Some(SplitEnd { file, row: rows.end, leaves, decoder });
             Ok(None)
         }))
     }
 
-    /// Creates a decoder for the split's rows, or with `continues` for the rest of its row group.
-    fn decoder(&self, path: &str, handle: Handle, continues: bool) -> Result<Decoder> {
+    /// Returns the previous split's decoder if its next rows are this split's. Otherwise creates
+    /// one that also covers the rows of the group that will probably be read next.
+    fn continue_or_start(&self, path: &str, handle: Handle, order: &ReadOrder) -> Result<Decoder> {
+        let is_same = |last: &mut SplitEnd| {
+            last.file == path && self.leaves().eq(last.leaves.iter().copied())
+        };
+        let last = order.last.lock().take_if(is_same);
+        let is_consecutive = last.as_ref().is_some_and(|last| last.row == self.rows.start);
+        let continues = |decoder: &Decoder| {
+            decoder
+                .unread
+                .front()
+                .is_some_and(|next| next.start == self.rows.start && next.end >= self.rows.end)
+        };
+        let mut decoder = match last.and_then(|last| last.decoder).filter(continues) {
+            Some(decoder) => decoder,
+            None => self.decoder(path, handle, self.expected_rows(path, order, is_consecutive))?,
+        };
+        let rest = decoder.unread.pop_front().map(|range| self.rows.end..range.end);
+        if let Some(rest) = rest.filter(|rest| !rest.is_empty()) {
+            decoder.unread.push_front(rest);
+        }
+        Ok(decoder)
+    }
+
+    /// Returns the split's rows and those that follow in `order`, counted from the start of the file.
+    fn expected_rows(
+        &self,
+        path: &str,
+        order: &ReadOrder,
+        is_consecutive: bool,
+    ) -> VecDeque<Range<u64>> {
+        let mut ranges = VecDeque::from([self.rows.clone()]);
+        let Some((own_group, own_rows)) = &self.part else { return ranges };
+        let first = self.rows.start - own_rows.start;
+        let group_rows = self.footer.groups[*own_group];
+        if order.plan.is_empty() && is_consecutive {
+            ranges[0].end = first + group_rows;
+        }
+        let mut read = own_rows.end;
+        for split in order.plan.iter().filter(|split| split.file == path) {
+            if let Part::Rows { group, start, end } = split.part
+                && group as usize == *own_group
+                && [read, start, end, group_rows].is_sorted()
+            {
+                ranges.push_back(first + start..first + end);
+                read = end;
+            }
+        }
+        ranges
+    }
+
+    /// Creates a decoder for some rows of the split's row group, counted from the start of the file.
+    fn decoder(&self, path: &str, handle: Handle, unread: VecDeque<Range<u64>>) -> Result<Decoder> {
         let metadata = &self.footer.metadata;
         let chunks =
             metadata.metadata().row_groups().first().map_or(&[][..], |group| group.columns());
@@ -369,14 +417,14 @@ impl Scan {
                 .with_batch_size(CHUNK_ROWS_MAX)
                 .with_projection(ProjectionMask::leaves(metadata.parquet_schema(), self.leaves()));
         if let Some((group, rows)) = &self.part {
-            let end = if continues { self.footer.groups[*group] } else { rows.end };
-            builder = builder
-                .with_row_groups(vec![*group])
-                .with_offset(rows.start as usize)
-                .with_limit((end - rows.start) as usize);
+            let in_group = |row| (row - self.rows.start + rows.start) as usize;
+            let ranges = unread.iter().map(|range| in_group(range.start)..in_group(range.end));
+            let selection =
+                RowSelection::from_consecutive_ranges(ranges, self.footer.groups[*group] as usize);
+            builder = builder.with_row_groups(vec![*group]).with_row_selection(selection);
         }
         let batches = builder.build().map_err(|error| unreadable(path, error))?;
-        Ok(Decoder { batches, rest: None })
+        Ok(Decoder { batches, rest: None, unread })
     }
 
     /// Returns the wanted columns of a batch that has the file's own names and nesting.
@@ -399,15 +447,26 @@ impl Scan {
     }
 }
 
-/// The end of the latest split that stopped inside a row group. If splits are read in order, each
-/// continues the decoder of the previous one, instead of decoding the same dictionaries again.
-pub(crate) type Parked = Arc<Mutex<Option<SplitEnd>>>;
+/// What is known of the order of reading. With it, a split continues the decoder of an earlier one
+/// in its row group, instead of decoding the same dictionaries again.
+#[derive(Default)]
+pub(crate) struct ReadOrder {
+    /// The splits that will be read. Without any, two consecutive splits announce the others.
+    plan: Vec<Split>,
+    last: Mutex<Option<SplitEnd>>,
+}
 
-pub(crate) struct SplitEnd {
+impl ReadOrder {
+    pub(crate) fn planned(splits: &[Split]) -> Self {
+        Self { plan: splits.into(), ..Self::default() }
+    }
+}
+
+struct SplitEnd {
     file: String,
     row: u64,
     leaves: Vec<usize>,
-    /// `None` if the split did not follow another, so that its decoder ended with it.
+    /// `None` if the decoder ended with the split.
     decoder: Option<Decoder>,
 }
 
@@ -415,6 +474,8 @@ struct Decoder {
     batches: ParquetRecordBatchReader,
     /// Decoded rows that belong to the next split.
     rest: Option<RecordBatch>,
+    /// The rows that no split has claimed yet, counted from the start of the file.
+    unread: VecDeque<Range<u64>>,
 }
 
 impl Decoder {

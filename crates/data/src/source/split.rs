@@ -33,6 +33,12 @@ pub trait Dataset: Send + Sync {
     /// not block. The default implementation does nothing.
     fn prefetch(&self, _split: &Split) {}
 
+    /// Returns the same data in a form that is faster if `splits` are opened in this order. Default:
+    /// `None`, because there is none.
+    fn planned(&self, _splits: &[Split]) -> Option<Arc<dyn Dataset>> {
+        None
+    }
+
     /// Returns the names of all columns of one file, without reading its rows. The default
     /// implementation returns none, which means that they are unknown.
     fn present(&self, _file: &str) -> Result<Vec<String>> {

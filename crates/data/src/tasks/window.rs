@@ -26,13 +26,14 @@ impl Window {
             return Err(Error::file("the dataset", format!("an epoch has no window {number}")));
         };
         let file = splits.first().map(|split| split.file.clone()).unwrap_or_default();
+        let dataset = reader.dataset.planned(splits).unwrap_or_else(|| reader.dataset.clone());
         let wanted = Arc::new(());
         let interest = Arc::downgrade(&wanted);
         let splits = prefetching(reader.dataset.clone(), splits.clone())
             .take_while(move |_| interest.strong_count() > 0);
         let encoder = Encoder::new(reader.schema.clone());
         let block_rows = reader.layout.block_rows();
-        let blocks = Batches::new(reader.dataset.clone(), encoder, splits, block_rows);
+        let blocks = Batches::new(dataset, encoder, splits, block_rows);
         // The epoch's own seed deals the splits.
         let seed = reader.layout.seed_of(reader.epoch).map(|seed| seed ^ (u64::from(number) + 1));
         let (sender, receiver) = sync_channel(0);
