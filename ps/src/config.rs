@@ -84,6 +84,10 @@ pub struct Config {
     /// Number of threads that serve pulls and pushes on framed connections. 0 means one per core
     #[arg(long, value_name = "COUNT")]
     pub data_threads: usize,
+    /// Amount by which those threads raise their nice value, so that a worker on the same cores
+    /// goes first
+    #[arg(long, value_name = "AMOUNT")]
+    pub data_nice: u8,
     /// Limit on resident memory, in bytes. Near the limit, new keys are rejected and existing rows
     /// keep training. 0 means unlimited
     #[arg(long, value_name = "BYTES")]
@@ -122,6 +126,7 @@ impl Default for Config {
             transfer_bytes_per_s: 0,
             push_requests_max: 64,
             data_threads: 0,
+            data_nice: 0,
             memory_limit: 0,
             capacity_bytes: 0,
             tls_dir: None,

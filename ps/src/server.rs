@@ -80,6 +80,7 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
     let memory = Memory::new(config.memory_limit, config.data_threads())?;
     let pacer = Pacer::new(config.transfer_bytes_per_s, metrics.clone());
     let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_TIMEOUT)?;
+    threads.lower_priority(config.data_nice);
     let process = Process { config, coordinators, metrics, memory, pacer, threads, shutdown };
     let process = Arc::new(process);
     let watched = Arc::clone(&process);

@@ -3,18 +3,19 @@
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, SupportsFloat
 
 import torch
 
-from downpour import _check, _evaluate, _export, _native
+from downpour import _check, _device, _evaluate, _export, _native
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs
 from downpour._table import Table
 from downpour.data._batch import Batch
 from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
+from downpour.data._prefetch import OwnBatch, prefetch
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam, Rule
@@ -198,7 +199,7 @@ class Job:
         not wait for this one. Do not call it between a forward pass and its backward pass.
         """
         model = self._attached()
-        model.native.forget_rows()
+        model.forget_rows()
         model.refresh()
 
     def loader(
@@ -212,7 +213,8 @@ class Job:
         shuffle: bool = True,
         drop_last: bool = False,
         seed: int = 0,
-        pipeline_depth: int = 1,
+        device: torch.device | str | int | None = None,
+        pipeline_depth: int | None = None,
         validation: Validation | None = None,
         check_schema: bool = True,
         allow_unlearnable: bool = False,
@@ -243,8 +245,11 @@ class Job:
             drop_last: Whether to skip batches that are smaller than `batch_size`. A leftover single
                 sample is always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
-            pipeline_depth: The most steps in flight. With 1, a step waits for the previous update.
-                Above 1, communication overlaps with computation, which pays off on a slow network.
+            device: Where to deliver the numbers, labels and weights, in one transfer with the rows.
+                IDs stay on the CPU, where lookups need them (docs/guides/gpus.md).
+            pipeline_depth: The number of steps in flight. Above 1, communication overlaps with
+                computation, and a step still sees all earlier updates of this worker. Default: as
+                many as hide the round trips, and at most 12 for all workers together.
             validation: When and how to validate, keep the best model and stop early.
             check_schema: Whether the schema must match the one that the job was trained with. Pass
                 `False` to predict rows that have no label column.
@@ -276,12 +281,55 @@ class Job:
             "epochs": _check.integer("epochs", epochs, 1),
             "shuffle": bool(shuffle),
             "seed": _check.integer("seed", seed, 0, 2**64 - 1),
-            "pipeline_depth": _check.integer("pipeline_depth", pipeline_depth, 1, 1024),
+            # An empty tensor shows which GPU "cuda" stands for, and that it exists.
+            "device": None
+            if device is None
+            else torch.empty(0, device=_device.parse(device)).device,
+            "pipeline_depth": _checked_depth(pipeline_depth),
             "check_schema": bool(check_schema),
             "log_dir": None if log_dir is None else _check.path("log_dir", log_dir),
             "validation": None if validation is None else validation._options(),
         }
         return Loader(self, resolved, options, validation, progress)
+
+    def prefetch(
+        self,
+        batches: Iterable[OwnBatch],
+        ids: Callable[[OwnBatch], Any],
+        *,
+        pipeline_depth: int | None = None,
+    ) -> Iterator[OwnBatch]:
+        """Yields your own batches for one pass of training, and pulls their rows in advance.
+
+        Pulls and pushes then overlap with computation, as with `loader`. The iterator reads a few
+        batches ahead, so they must not share their memory. Call `optimizer.step()` at most once
+        per batch.
+
+        Args:
+            batches: Any iterable, such as a `DataLoader`.
+            ids: Returns the IDs that the model will look up for a batch: a dictionary by table
+                name, or the input of an `EmbeddingBagCollection`. Other IDs cost a round trip.
+            pipeline_depth: As for `loader`.
+
+        Raises:
+            UsageError: `optimizer` was not called first, or the model has no table.
+
+        Examples:
+            >>> job, items = cluster.job("prefetched"), downpour.nn.Embedding("item", 4)
+            >>> optimizer = job.optimizer(items)
+            >>> data = torch.utils.data.DataLoader(range(100), batch_size=10)
+            >>> for batch in job.prefetch(data, lambda batch: {"item": batch}):
+            ...     items(batch).square().sum().backward()
+            ...     optimizer.step()
+        """
+        model = self._attached()
+        if not model.trains or not model.tables:
+            raise UsageError("job.prefetch needs a model with tables; call job.optimizer() first")
+        if not callable(ids):
+            raise TypeError("ids must be a function that returns the IDs of a batch")
+        if isinstance(batches, Loader):
+            raise TypeError("batches is a job.loader, which prefetches already; iterate over it")
+        return prefetch(model, batches, ids, _checked_depth(pipeline_depth))
 
     def evaluate(
         self,
@@ -298,6 +346,8 @@ class Job:
         Args:
             predict: Returns logits or probabilities for binary labels and predictions otherwise, in
                 the shape of `batch.labels`. Default: the attached model, called with the batch.
+                The batch is on the model's device. Its IDs stay on the CPU if the last training
+                loader had a `device`.
             outputs: Whether the results for binary labels are "logits" or "probabilities", or a
                 dictionary that says so for each label. Default: as for `export`.
 
@@ -508,7 +558,12 @@ class Job:
             raise UsageError("the job has no model yet; call job.optimizer() or job.attach() first")
         return self._model
 
+    def _forget_batch_rows(self) -> None:
+        if self._model is not None:
+            self._model.batch_rows = None
+
     def _close_loop(self) -> None:
+        self._forget_batch_rows()
         loop, self._loop = self._loop, None
         if loop is not None:
             loop.close()
@@ -527,6 +582,10 @@ class Job:
 
     def __repr__(self) -> str:
         return f"<downpour.Job {self.name!r}, worker {self.worker}{', closed' * self.closed}>"
+
+
+def _checked_depth(depth: int | None) -> int | None:
+    return None if depth is None else _check.integer("pipeline_depth", depth, 1, 1024)
 
 
 def is_failure(error: BaseException | None) -> bool:

@@ -2,36 +2,31 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.profiler import record_function
 
 from downpour import _check, _exact, _native, _outputs
+from downpour._device import Floats, Upload, download, floats
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn._batch_rows import BatchRows
 from downpour.nn._rows import EmbeddingModule, TableRows
 
 if TYPE_CHECKING:
     from downpour._job import Job
 
-Floats = NDArray[np.float32]
 Definition = tuple[str, dict[str, float]]
 
 #: Comparing a larger buffer with its stored values would slow down every step.
 _COMPARED_ELEMENTS_MAX = 1 << 16
 #: The interval at which the buffers that a step does not compare are stored.
 _STORE_ALL_STEPS = 100
-
-
-def floats(tensor: Tensor) -> Floats:
-    """Returns the elements of a tensor on any device, as a flat array."""
-    tensor = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
-    return tensor.to("cpu", torch.float32).numpy().ravel()
 
 
 class Variable:
@@ -46,7 +41,7 @@ class Variable:
         self.version = 0
         #: For a buffer, the weight of a new observation.
         self.momentum: float | None = None
-        #: The values of the last write.
+        #: The values of the last write, before they were rounded to the tensor's type.
         self.written: Floats | None = None
 
     @property
@@ -62,17 +57,29 @@ class Variable:
     def decode(self, stored: Tensor) -> Tensor:
         return stored
 
-    def is_changed(self, by_value: bool) -> bool:
+    def write(self, values: Floats, upload: Upload) -> None:
+        if self.attribute == "running_var":
+            # Steps of several forward passes can overshoot when workers overlap.
+            values = values.clip(min=0)
         tensor = self.tensor
-        if tensor._version != self.version:
-            return True
-        if not by_value or self.written is None:
-            return False
-        return not torch.equal(torch.from_numpy(self.written).to(tensor), tensor.detach().flatten())
+        upload.add(torch.from_numpy(values).view(tensor.shape), tensor.device, tensor.copy_)
+        self.written = values
 
-    def observed(self) -> Floats | None:
+    def _expected(self) -> Floats | None:
+        """Returns the values that the tensor had after the last write."""
+        written = self.written
+        return None if written is None else floats(torch.from_numpy(written).to(self.tensor.dtype))
+
+    def is_changed(self, current: Floats | None) -> bool:
+        if self.tensor._version != self.version:
+            return True
+        if current is None or (expected := self._expected()) is None:
+            return False
+        return not np.array_equal(expected, current)
+
+    def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
-        before, after = self.written, floats(self.tensor)
+        before = self._expected()
         if before is None or self.momentum is None or np.array_equal(before, after):
             return None
         if not np.isfinite(after).all():
@@ -154,6 +161,12 @@ class AttachedModel:
         self.steps = 0
         #: A batch of the last training loader.
         self.batch: Batch | None = None
+        #: The rows that came with the current batch, until they may have changed.
+        self.batch_rows: BatchRows | None = None
+        #: Whether the current training loop has yet to push. It learns from the lookups until then.
+        self.is_first_step = False
+        #: Whether the last training loader has kept the IDs on the CPU and moved all else.
+        self.takes_host_ids = False
         #: For each label that a loader has read, whether all its values were 0 or 1.
         self.is_binary: dict[str, bool] = {}
         #: The `example`, `predict` and `outputs` of the last export that had any.
@@ -190,6 +203,12 @@ class AttachedModel:
                 "with torch.nn.ModuleList"
             )
         return self.job._native
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the first dense parameter, or else of the first table."""
+        parameters = self.module.parameters()
+        return min(parameters, key=lambda parameter: id(parameter) in self.table_of).device
 
     def _find_tables(self) -> None:
         for module in self.embeddings:
@@ -275,7 +294,7 @@ class AttachedModel:
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
-        self._write(values)
+        self._write(values, False, Upload())
         self._load_exact_buffers()
 
     def store_exact_buffers(self, in_step: bool = False) -> None:
@@ -304,13 +323,14 @@ class AttachedModel:
                 frozen[table.name] = frozen.get(table.name, True) and is_frozen
         return frozen
 
-    def declare_frozen(self) -> None:
+    def start_loop(self) -> None:
         """Tells the job what is frozen, so that the servers keep the rows of those tables."""
+        self.is_first_step = True
         self._frozen_by_steps.clear()
         self.native.declare_frozen(self._frozen())
 
     def declare_newly_frozen(self) -> None:
-        """Like `declare_frozen`, for a step. Its push unfreezes the variables with a gradient.
+        """Like `start_loop`, for a step. Its push unfreezes the variables with a gradient.
 
         Each variable is reported once, because a program may freeze parts in turn at every step.
         """
@@ -346,7 +366,36 @@ class AttachedModel:
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self.samples[id(module)] += samples
 
+    def start_batch(
+        self, arrays: Mapping[str, Any], trains: bool, move: Callable[[Upload], None] | None = None
+    ) -> None:
+        """Loads the rows and dense weights of a loop's step. `move` adds to the same transfer."""
+        with record_function("downpour::upload"):
+            upload = Upload()
+            rows = BatchRows(arrays, {name: own.table.dim for name, own in self.tables.items()})
+            if self.embeddings and (device := self.embeddings[0]._device).type != "cpu":
+                lengths = arrays.get("lengths", np.empty(0)).reshape(-1, arrays.get("size", 1))
+                rows.move(device, lengths, upload)
+            if move is not None:
+                move(upload)
+            # Gradients that accumulate over several batches refer to the same dense weights.
+            if not trains or self.is_behind or not self.in_step:
+                self.load(arrays["dense"], upload=upload)
+            upload.send()
+            self.batch_rows = rows
+
+    def end_loop(self, is_restored: bool = False) -> None:
+        """Loads the final dense weights of a training loop."""
+        # The statistics of accumulated batches belong to a step that may follow the loop.
+        is_finite = (buffer.tensor.isfinite().all() for buffer in self.buffers)
+        self.refresh(keep_buffers=self.has_gradients and not is_restored and all(is_finite))
+
+    def forget_rows(self) -> None:
+        self.batch_rows = None
+        self.native.forget_rows()
+
     def end_step(self) -> None:
+        self.batch_rows = None
         self.in_step = False
         self.samples.clear()
         for rows in self.tables.values():
@@ -367,19 +416,19 @@ class AttachedModel:
             self.refresh()
 
     def refresh(self, keep_buffers: bool = False) -> None:
-        self.check_unchanged(by_value=True)
+        self.check_unchanged(download({variable: variable.tensor for variable in self.parameters}))
         values = self.native.refresh()
         self.load(values, keep_buffers)
         self.store_exact_buffers()
         if values is not None:
             self._load_exact_buffers()
 
-    def check_unchanged(self, by_value: bool = False) -> None:
+    def check_unchanged(self, values: Mapping[Any, Floats]) -> None:
         """Fails if a parameter was changed locally, because the next load would undo that.
 
-        Only the values reveal a change through `.data`, but comparing them takes time.
+        Only the `values` reveal a change through `.data`, but comparing them takes time.
         """
-        changed = [parameter for parameter in self.parameters if parameter.is_changed(by_value)]
+        changed = [one for one in self.parameters if one.is_changed(values.get(one))]
         for variable in changed:
             variable.version, variable.written = variable.tensor._version, None
         if changed:
@@ -389,25 +438,25 @@ class AttachedModel:
                 "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
             )
 
-    def load(self, values: Sequence[Floats] | None, keep_buffers: bool = False) -> None:
+    def load(
+        self,
+        values: Sequence[Floats] | None,
+        keep_buffers: bool = False,
+        upload: Upload | None = None,
+    ) -> None:
         if values is not None:
-            self.check_unchanged()
-            self._write(values, keep_buffers)
+            self.check_unchanged({})
+            self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:
                 # A forward pass after the step, such as for a metric, does not begin another.
                 self.is_behind, self.in_step = False, self.has_gradients
 
     @torch.no_grad()
-    def _write(self, values: Sequence[Floats], keep_buffers: bool = False) -> None:
+    def _write(self, values: Sequence[Floats], keep_buffers: bool, upload: Upload) -> None:
         for variable, array in zip(self.variables, values, strict=True):
-            if keep_buffers and variable.momentum:
-                continue
-            if variable.attribute == "running_var":
-                # Steps of several forward passes can overshoot when workers overlap.
-                array = array.clip(min=0)
-            tensor = variable.tensor
-            tensor.copy_(torch.from_numpy(array).view(tensor.shape))
-            variable.written = floats(tensor).copy() if variable.momentum else array
+            if not (keep_buffers and variable.momentum):
+                variable.write(array, upload)
+        upload.send()
         # Views of one tensor share a counter, so it is read after all writes.
         for variable in self.parameters:
             variable.version = variable.tensor._version

@@ -81,6 +81,7 @@ class Table:
         if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
             raise ValueError("ids has a repeated or missing value")
         self._job._mark_changed()
+        self._job._forget_batch_rows()
         self._job._native.write_rows(self.name, keys, rows.ravel())
 
     def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:

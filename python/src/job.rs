@@ -190,6 +190,14 @@ impl Job {
         Ok(dense_arrays(py, values))
     }
 
+    /// Records that the model trains on the keys of the loader's latest batch.
+    fn train_latest_batch(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| {
+            state.train_latest_batch();
+            Ok(())
+        })
+    }
+
     /// Forgets the rows of the step, so that the next lookup pulls them again.
     fn forget_rows(&self, py: Python<'_>) -> PyResult<()> {
         self.with_state(py, |_, state| {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use downpour_engine::{
-    CheckOptions, DenseValues, Error, Evaluation, Event, Features, Paths, Plateau, Result, Step,
-    StepState, Steps, Validation,
+    BatchRows, CheckOptions, DenseValues, Error, Evaluation, Event, Features, Feed, Paths, Plateau,
+    Result, Step, StepState, Steps, Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use serde_json::json;
 
-use crate::arrays::{FloatsIn, to_vec};
+use crate::arrays::{FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::{Columns, Schema};
 use crate::error::usage;
 use crate::job::{Job, Shared, dense_arrays};
@@ -32,7 +32,7 @@ struct Options {
     epochs: u64,
     shuffle: bool,
     seed: u64,
-    pipeline_depth: usize,
+    pipeline_depth: Option<usize>,
     check_schema: bool,
     log_dir: Option<PathBuf>,
     validation: Option<ValidationOptions>,
@@ -71,6 +71,8 @@ impl ValidationOptions {
 
 enum Running {
     Training(Box<Steps>),
+    /// A loop on the program's own batches, and its feed until they have ended.
+    Fed(Box<Steps>, Option<Feed>),
     /// The current step of an evaluation, which must be dropped first, and the evaluation.
     Evaluating(Box<(Option<Step>, Evaluation)>),
     /// The job has moved on from this data.
@@ -80,14 +82,32 @@ enum Running {
 
 /// What Python must do next.
 enum Next {
-    Batch { columns: Box<Columns>, dense: Option<DenseValues>, samples: Option<(u64, Option<u64>)> },
+    Batch(Box<Loaded>),
     Validate,
     End,
 }
 
-fn load(step: &mut Step, state: &mut StepState, samples: Option<(u64, Option<u64>)>) -> Next {
-    let dense = state.load(step);
-    Next::Batch { columns: Box::new(Columns::new(step.batch(), step.epoch())), dense, samples }
+/// A step, as Python gets it.
+struct Loaded {
+    /// `None` if the program has read the batch itself.
+    columns: Option<Columns>,
+    number: u64,
+    rows: BatchRows,
+    dense: Option<DenseValues>,
+    /// The job's samples so far and in all, if the loop trains.
+    samples: Option<(u64, Option<u64>)>,
+    depth: Option<usize>,
+}
+
+fn load(step: &mut Step, state: &mut StepState, steps: Option<&Steps>) -> Next {
+    Next::Batch(Box::new(Loaded {
+        columns: (step.batch().rows() > 0).then(|| Columns::new(step.batch(), step.epoch())),
+        number: step.number(),
+        rows: BatchRows::new(step),
+        dense: state.load(step),
+        samples: steps.map(Steps::job_samples),
+        depth: steps.map(Steps::depth),
+    }))
 }
 
 impl Running {
@@ -125,8 +145,10 @@ impl Running {
             .batch_size(options.batch_size)
             .shuffle(options.shuffle)
             .seed(options.seed)
-            .pipeline_depth(options.pipeline_depth)
             .on_nonfinite(state.on_nonfinite());
+        if let Some(depth) = options.pipeline_depth {
+            builder = builder.pipeline_depth(depth);
+        }
         if let Some(dir) = options.log_dir {
             builder = builder.out(dir);
         }
@@ -143,12 +165,13 @@ impl Running {
     fn next(&mut self, shared: &Shared) -> Result<Next> {
         let mut state = shared.state.lock();
         state.forget_rows();
+        let is_pass = matches!(self, Self::Training(_));
         match self {
-            Self::Training(steps) => {
+            Self::Training(steps) | Self::Fed(steps, _) => {
                 state.set_step(None);
                 Ok(match steps.next_event()? {
                     Some(Event::Step(mut step)) => {
-                        let next = load(&mut step, &mut state, Some(steps.job_samples()));
+                        let next = load(&mut step, &mut state, Some(steps));
                         state.set_step(Some(step));
                         next
                     }
@@ -157,7 +180,9 @@ impl Running {
                     None => {
                         steps.finish()?;
                         state.complete_loader();
-                        shared.passes.lock().complete();
+                        if is_pass {
+                            shared.passes.lock().complete();
+                        }
                         Next::End
                     }
                 })
@@ -184,7 +209,7 @@ impl Running {
                 drop(locked);
                 state.forget_rows();
                 // A loop that is dropped with its step leaves that batch for another worker.
-                let trains = matches!(running, Self::Training(_));
+                let trains = matches!(running, Self::Training(_) | Self::Fed(..));
                 if trains {
                     state.end_loader();
                 }
@@ -246,11 +271,52 @@ impl Loop {
         })
     }
 
+    /// Starts a training loop whose batches [`Loop::feed`] announces.
+    #[staticmethod]
+    fn fed(py: Python<'_>, job: &Job, tables: Vec<String>, depth: Option<usize>) -> PyResult<Self> {
+        let shared = job.0.get(py)?.clone();
+        wait(py, move || {
+            let mut state = shared.state.lock();
+            let tables = tables.iter().map(|name| shared.job.existing_table(name));
+            let tables = tables.collect::<Result<Vec<_>>>()?;
+            let started = state
+                .end_manual()
+                .and_then(|()| shared.job.fed_loop(&tables, depth, state.on_nonfinite()));
+            let (feed, steps) = shared.explain(started)?;
+            state.begin_loader(&steps);
+            drop(state);
+            let running = Running::Fed(Box::new(steps), Some(feed)).into();
+            Ok(Self(Local::new(Owned { shared, running })))
+        })
+    }
+
+    /// Announces the keys of a batch for each table, or with `None` the end of the batches.
+    fn feed(&self, py: Python<'_>, keys: Option<Vec<KeysIn<'_>>>) -> PyResult<()> {
+        let keys = keys.map(|keys| keys.iter().map(to_keys).collect());
+        self.with(py, |running, _| {
+            match (running, keys) {
+                (Running::Fed(_, Some(feed)), Some(keys)) => feed.send(keys),
+                (Running::Fed(_, feed), None) => *feed = None,
+                _ => {}
+            }
+            Ok(())
+        })
+    }
+
     /// Returns a batch, an empty dictionary if a validation is due, or `None` at the end.
     fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         Ok(match self.with(py, Running::next)? {
-            Next::Batch { columns, dense, samples } => {
-                let batch = columns.into_dict(py)?;
+            Next::Batch(loaded) => {
+                let Loaded { columns, number, rows, dense, samples, depth } = *loaded;
+                let batch =
+                    columns.map_or_else(|| Ok(PyDict::new(py)), |columns| columns.into_dict(py))?;
+                batch.set_item("number", number)?;
+                batch.set_item("depth", depth)?;
+                batch.set_item("tables", rows.tables)?;
+                batch.set_item("keys", key_array(py, rows.selection.keys))?;
+                batch.set_item("rows", array(py, rows.selection.values))?;
+                batch.set_item("ids", key_array(py, rows.ids))?;
+                batch.set_item("positions", array(py, rows.positions))?;
                 batch.set_item("dense", dense_arrays(py, dense))?;
                 batch.set_item("samples", samples)?;
                 Some(batch)
@@ -305,7 +371,19 @@ impl Loop {
                 Running::Training(steps) => {
                     let start = steps.start_position();
                     let summary = steps.validation_summary();
+                    let timing = steps.timing();
+                    let [reading, waiting, computing] = timing.shares();
+                    let (bottleneck, remedy) = timing.bottleneck();
                     json!({
+                        "timing": {
+                            "reading": reading,
+                            "waiting": waiting,
+                            "computing": computing,
+                            "bottleneck": bottleneck,
+                            "remedy": remedy,
+                            "pipeline_depth": steps.staleness().depth,
+                        },
+                        "timing_text": timing.to_string(),
                         "already_done": start.done, "epochs": start.epochs,
                         "finished_the_job": steps.finished_the_job(),
                         "best": summary.best, "stopped_early": summary.stopped_early,
@@ -313,7 +391,7 @@ impl Loop {
                 }
                 Running::Evaluating(evaluating) => json!(evaluating.1.report()?),
                 Running::Skipped => json!({"skipped": true}),
-                Running::Closed => json!({}),
+                Running::Fed(..) | Running::Closed => json!({}),
             };
             Ok(report.to_string())
         })

@@ -29,6 +29,11 @@ from downpour.optim import SGD
 IDS, DIM = 40, 4
 INIT = downpour.init.Normal(std=0.5)
 
+#: The device of `Net`.
+if os.environ.get("DOWNPOUR_TEST_DEVICE") == "fake":
+    import fake_device  # noqa: F401
+DEVICE = torch.device(os.environ.get("DOWNPOUR_TEST_DEVICE", "cpu"))
+
 #: The test build of the programs, which has `downpour-worker` too.
 PROGRAMS = (
     Path(__file__).resolve().parents[2] / os.environ.get("CARGO_TARGET_DIR", "target") / "debug"
@@ -51,6 +56,7 @@ class Net(nn.Module):
         self.bag = downpour.nn.EmbeddingBag("t", DIM, mode="sum", init=INIT)
         middle = nn.BatchNorm1d(8) if norm else nn.Identity()
         self.mlp = nn.Sequential(nn.Linear(DIM, 8), middle, nn.Tanh(), nn.Linear(8, 1))
+        self.to(DEVICE)
 
     def forward(self, *inputs: Any) -> Tensor:
         if isinstance(inputs[0], downpour.Batch):
@@ -69,7 +75,8 @@ def batches(count: int, seed: int = 0) -> Iterator[tuple[Tensor, Tensor, Tensor]
 
 def loss_of(model: Callable[..., Tensor], batch: Any) -> Tensor:
     *inputs, labels = (batch, batch.labels) if isinstance(batch, downpour.Batch) else batch
-    return F.binary_cross_entropy_with_logits(model(*inputs).float(), labels)
+    logits = model(*inputs).float()
+    return F.binary_cross_entropy_with_logits(logits, labels.to(logits.device))
 
 
 def train(model: Any, optimizer: Any, data: Any = None) -> None:
@@ -82,7 +89,7 @@ def train(model: Any, optimizer: Any, data: Any = None) -> None:
 
 def twin(job: downpour.Job, model: nn.Module, sparse: bool = False) -> nn.Module:
     """Returns a copy of an attached model in plain PyTorch, with the current rows."""
-    copied, weights = copy.deepcopy(model), {}
+    copied, weights = copy.deepcopy(model).cpu(), {}
     for name, module in copied.named_children():
         if isinstance(module, downpour.nn.Embedding | downpour.nn.EmbeddingBag):
             is_bag = isinstance(module, downpour.nn.EmbeddingBag)

@@ -28,10 +28,10 @@ from torch.utils.checkpoint import checkpoint
 import downpour
 from downpour import optim
 
-pytestmark = pytest.mark.filterwarnings("error:the rows of")
+pytestmark = [pytest.mark.filterwarnings("error:the rows of"), pytest.mark.device]
 
 
-@pytest.fixture(params=["own batches", "loader"])
+@pytest.fixture(params=["own batches", "prefetched", "loader"])
 def data(request, job, tmp_path):
     """Returns a function of a count. Its first call reads batches, and later ones repeat them."""
     seen = []
@@ -43,7 +43,9 @@ def data(request, job, tmp_path):
         source = batches(count)
         if request.param == "loader":
             path = write_clicks(tmp_path / "train.parquet", 16 * count)
-            source = job.loader(path, SCHEMA, 16, pipeline_depth=1)
+            source = job.loader(path, SCHEMA, 16)
+        elif request.param == "prefetched":
+            source = job.prefetch(source, lambda batch: {"t": batch[0]}, pipeline_depth=3)
         for batch in source:
             seen.append(batch)
             yield batch
@@ -187,7 +189,7 @@ def test_accumulation_and_clipping(job, data, norm):
         optimizer.step()
 
     assert_follows(job, loop, Net(norm))
-    torch.testing.assert_close(norms[:3], norms[3:])
+    torch.testing.assert_close(norms[:3], norms[3:], check_device=False)
     assert min(norms) > 0.1
 
 
@@ -199,7 +201,7 @@ def test_batch_norm_trains_and_predicts_as_in_pytorch(job, data):
         outputs.append(model.eval()(torch.arange(8).view(4, 2)))
 
     assert_follows(job, loop, Net(norm=True))
-    torch.testing.assert_close(*outputs)
+    torch.testing.assert_close(*outputs, check_device=False)
 
 
 def test_the_push_is_in_step_and_two_backward_passes_add_up(job):
@@ -221,7 +223,7 @@ def test_activation_checkpointing(job, data, reentrant):
     def loop(model, optimizer):
         def forward(*inputs):
             # The reentrant kind runs backward only if an input requires a gradient.
-            one = torch.ones(1, requires_grad=True)
+            one = torch.ones((), requires_grad=True)
             return checkpoint(lambda one: model(*inputs) * one, one, use_reentrant=reentrant)
 
         train(forward, optimizer, data(4))
@@ -241,6 +243,7 @@ def test_a_step_says_which_rows_got_no_gradient(job):
         optimizer.step()
 
 
+@pytest.mark.cpu
 def test_autocast_and_grad_scaler_push_only_unscaled_finite_gradients(job, data):
     """An infinity that is only in the rows' gradients skips the whole step."""
     scales = []
@@ -262,7 +265,7 @@ def test_autocast_and_grad_scaler_push_only_unscaled_finite_gradients(job, data)
     assert scales == [512, 512]
 
 
-@pytest.mark.parametrize("policy", ["raise", "skip", "scaler"])
+@pytest.mark.parametrize("policy", ["raise", "skip", pytest.param("scaler", marks=pytest.mark.cpu)])
 def test_training_continues_after_a_step_that_is_not_finite(job, data, policy, caplog):
     model, errors = Net(norm=True), 0
     action = "skip" if policy == "skip" else "raise"
@@ -283,7 +286,7 @@ def test_training_continues_after_a_step_that_is_not_finite(job, data, policy, c
     first, _, *rest = data(4)
     train(reference, torch.optim.SGD(reference.parameters(), 0.5), [first, *rest])
     for name, value in reference.mlp.named_parameters():
-        torch.testing.assert_close(model.mlp.get_parameter(name), value)
+        torch.testing.assert_close(model.mlp.get_parameter(name).cpu(), value)
     assert model.mlp[1].running_var.isfinite().all()
 
 
@@ -317,6 +320,7 @@ def test_dense_weights_can_stay_with_the_users_optimizer(job, data):
     assert difference(job, model, reference) < 1e-5
 
 
+@pytest.mark.cpu
 def test_changes_that_would_be_lost_are_refused(job):
     model = Net()
     optimizer = job.optimizer(model)

@@ -97,6 +97,11 @@ def test_a_kill_between_epochs_loses_no_batch(clicks, tmp_path):
         assert sorted(run(cluster.connection, job, clicks, epochs=2)) == sorted(2 * ROWS)
 
 
+def test_skipping_the_first_batches_is_not_fetching_ahead(cluster, job, clicks):
+    run(cluster, job, clicks, fail_at=3, wrap=lambda loader: itertools.islice(loader, 2, None))
+    assert len(run(cluster, job, clicks)) == len(ROWS) - 5 * BATCH
+
+
 def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog):
     rows = run(cluster, job, clicks.parent, fail_at=4)
     write_clicks(clicks.with_name("added.parquet"), 80)

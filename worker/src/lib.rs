@@ -76,7 +76,7 @@ pub use downpour_engine::{
     LabelUse, Length, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec,
     Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad,
     Schedule, Schema, Sgd, Source, Staleness, StartPosition, Storage, Table, TableHandle, Targets,
-    Transport, Validation, ValidationSummary, WarmStart,
+    Timing, Transport, Validation, ValidationSummary, WarmStart,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};

@@ -17,7 +17,7 @@ use crate::{
 /// # use downpour::{Features, Job, Parquet, Result, Step};
 /// # fn train(job: &Job, features: Features, loss: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
 /// let data = Parquet::glob("train/*.parquet");
-/// let mut steps = job.train(data, features).batch_size(512).epochs(3).pipeline_depth(2).start()?;
+/// let mut steps = job.train(data, features).batch_size(512).epochs(3).start()?;
 /// while let Some(step) = steps.next()? {
 ///     let loss = loss(&step);
 ///     step.backward(&loss)?.push()?;
@@ -96,6 +96,7 @@ forward!(Steps {
         fn waited() -> Duration;
         fn validation_summary() -> ValidationSummary;
         fn staleness() -> Staleness;
+        fn timing() -> crate::Timing;
     }
 });
 

@@ -1,13 +1,14 @@
 //! Pulls table rows and dense blocks from servers.
 
 mod plan;
+pub(crate) mod state;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, VariableId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
@@ -25,6 +26,7 @@ use crate::layout::dense::DenseCache;
 use crate::push::context::PullPosition;
 use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
+use state::OptimizerState;
 
 /// A request for rows of one table, with the buffer that receives them.
 #[derive(Debug)]
@@ -49,6 +51,7 @@ const ATTEMPTS_BEFORE_REFRESH: u32 = 4;
 /// The state shared by all pulls of one session.
 pub(crate) struct Puller {
     pub(crate) job: JobId,
+    pub(crate) session: SessionId,
     pub(crate) watched: JobWatch,
     pub(crate) servers: Servers,
     pub(crate) ended: watch::Sender<Option<Error>>,
@@ -68,6 +71,7 @@ impl Puller {
         &self,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
+        mut optimizer_state: Option<&mut OptimizerState>,
         traceparent: Bytes,
     ) -> Result<PullPosition, Error> {
         let mut changes = self.watched.subscribe();
@@ -99,6 +103,12 @@ impl Puller {
             {
                 let mut request = plan.request(self.job, &message, tables, dense.as_deref());
                 request.traceparent = traceparent.clone();
+                if let Some(wanted) = &optimizer_state {
+                    for (wire, part) in request.parts.iter_mut().zip(&message.parts) {
+                        let marks = plan.marks(part, dense.as_deref(), wanted).into();
+                        wire.state = Some(v1::PullState { session: self.session.0, marks });
+                    }
+                }
                 in_flight.push(self.send(message, request));
             }
             if in_flight.is_empty() && work.is_empty() {
@@ -108,8 +118,8 @@ impl Puller {
                 Some((message, response)) = in_flight.next() => {
                     let failed = match response {
                         Ok(reply) => {
-                            let dense = dense.as_deref_mut();
-                            self.apply_response(&plan, message, reply, tables, dense, &mut pulled)?
+                            let buffers = (dense.as_deref_mut(), optimizer_state.as_deref_mut());
+                            self.apply_response(&plan, message, reply, tables, buffers, &mut pulled)?
                         }
                         Err(AttemptError::Moved) => Some((message.into_work(), "a shard changed its primary".into())),
                         Err(AttemptError::Status(status)) => {
@@ -190,7 +200,7 @@ impl Puller {
         message: Message,
         reply: v1::PullResponse,
         tables: &mut [TableRows<'_>],
-        mut dense: Option<&mut DenseCache>,
+        (mut dense, mut optimizer_state): (Option<&mut DenseCache>, Option<&mut OptimizerState>),
         pulled: &mut PullPosition,
     ) -> Result<Option<(Vec<Work>, String)>, Error> {
         let server = message.server;
@@ -221,6 +231,14 @@ impl Puller {
                     *lsn = (*lsn).min(Lsn(values.lsn));
                     let clock = pulled.clocks.entry(shard).or_insert(values.clock);
                     *clock = (*clock).min(values.clock);
+                    if let Some(v1::PulledState { sequence, .. }) = values.state {
+                        let lowest = pulled.sequences.entry(shard).or_insert(sequence);
+                        *lowest = sequence.min(*lowest);
+                    }
+                    if let Some(wanted) = &mut optimizer_state {
+                        wanted.is_incomplete |=
+                            plan.apply_state(&part, &values, dense.as_deref(), wanted).is_none();
+                    }
                     continue;
                 }
                 Some(PartResult::Redirect(redirect)) => {
@@ -278,6 +296,7 @@ mod tests {
         state.view.variables.push(Variable { id: TABLE, spec, history: Default::default() });
         Puller {
             job: JobId(1),
+            session: SessionId(1),
             watched: JobWatch::new(state),
             servers: Servers::new(SessionId(1), Transport::Grpc, 1),
             ended: watch::Sender::new(None),
@@ -316,7 +335,7 @@ mod tests {
                 message,
                 reply,
                 &mut tables,
-                None,
+                (None, None),
                 &mut PullPosition::default(),
             );
             left += taken.expect("a valid response").map_or(0, |(work, _)| work.len());

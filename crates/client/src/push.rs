@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::Error;
 use assignment::Assignment;
-use context::{PullPosition, StepRound};
+use context::{PullPosition, PushSequences, StepRound};
 use floats::Floats;
 
 /// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
@@ -78,6 +78,8 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
+    /// If set, receives the sequence numbers of the push.
+    pub sequences: Option<PushSequences>,
     /// For some tables, the weights that the gradients were computed from, in the same order. The
     /// servers shorten the steps of rows that others have moved since. NaN stands for unknown.
     pub pulled: BTreeMap<VariableId, &'a [f32]>,

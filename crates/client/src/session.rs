@@ -27,6 +27,7 @@ use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::layout::dense::{DenseCache, Layouts};
 use crate::layout::partition::Arrangement;
+use crate::pull::state::OptimizerState;
 use crate::pull::{Puller, TableRows};
 use crate::push::buffers::BufferPool;
 use crate::push::context::PullPosition;
@@ -254,6 +255,7 @@ impl Session {
             id,
             puller: Puller {
                 job,
+                session: id,
                 watched: watched.clone(),
                 servers: Servers::new(id, options.transport, lanes),
                 ended: ended.clone(),
@@ -542,21 +544,22 @@ impl Session {
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
     ) -> Result<PullPosition, Error> {
-        self.pull_traced(tables, dense, Bytes::new()).await
+        self.pull_with(tables, dense, None, Bytes::new()).await
     }
 
-    /// Like [`Session::pull`]. The servers record their spans under the W3C `traceparent`, unless
-    /// it is empty.
+    /// Like [`Session::pull`], but also reads the optimizer `state` that is asked for. The servers
+    /// record their spans under the W3C `traceparent`, unless it is empty.
     ///
     /// # Errors
     /// See [`Session::pull`].
-    pub async fn pull_traced(
+    pub async fn pull_with(
         &self,
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
+        state: Option<&mut OptimizerState>,
         traceparent: Bytes,
     ) -> Result<PullPosition, Error> {
-        self.0.puller.pull(tables, dense, traceparent).await
+        self.0.puller.pull(tables, dense, state, traceparent).await
     }
 
     /// Queues a batch of gradients and returns a ticket for the outcome. Waits while
@@ -596,8 +599,17 @@ impl Session {
             let permit = Arc::clone(&permit);
             let read = batch.read.clone();
             let traceparent = batch.traceparent.clone();
-            let accepted =
-                Accepted { clock, view_version, read, traceparent, parts, lanes, outcome, permit };
+            let accepted = Accepted {
+                clock,
+                view_version,
+                read,
+                sequences: batch.sequences.clone(),
+                traceparent,
+                parts,
+                lanes,
+                outcome,
+                permit,
+            };
             let closed = inner.pusher.send(Input::Push(accepted)).await.is_err();
             if closed && outcomes.is_empty() {
                 return Err(self.ended().unwrap_or(Error::SessionClosed(inner.id)));

@@ -14,5 +14,5 @@ pub use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 pub use gradient::TableGradient;
 pub use keys::{UniqueKeys, unique};
 pub use lookup::Rows;
-pub(crate) use lookup::{lookup, pull};
+pub(crate) use lookup::{lookup, pull, pull_with_state};
 pub(crate) use prepare::PreparedBatch;

@@ -8,13 +8,14 @@ mod checks;
 mod early_stopping;
 mod epoch_progress;
 mod evaluate;
+mod feed;
 mod loss_check;
 mod manual;
 mod metrics_log;
+mod overlap;
 mod passes;
 mod pipeline;
 mod predictor;
-mod prefetch;
 mod progress;
 mod pulled_rows;
 mod reader;
@@ -35,28 +36,31 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
+use crate::batch::pull;
 use crate::job::{
     BestModel, Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
-    ValidationPlan, data_id,
+    ValidationPlan, data_id, with_session_error,
 };
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
+pub use feed::Feed;
 use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
+pub use overlap::Timing;
+use overlap::{Overlap, STEPS_MAX};
 pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
-use predictor::UpdatePredictor;
-use prefetch::Prefetch;
 pub use progress::Position;
 use progress::Progress;
+use reader::ReaderEvent;
 use step::Context;
 pub use step::{DenseWeights, Step};
-pub use step_state::{DenseValues, Found, Lookup, StepState};
+pub use step_state::{BatchRows, DenseValues, Found, Lookup, StepState};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
 
@@ -68,14 +72,29 @@ pub struct TrainBuilder {
     source: Box<dyn Source>,
     checks: CheckOptions,
     read_options: ReadOptions,
-    pipeline_depth: usize,
+    options: LoopOptions,
+    log_every: Every,
+    dynamic_sharding: bool,
+    restart_schedule: bool,
+}
+
+/// The options of a loop that do not depend on where its batches come from.
+#[derive(Default)]
+struct LoopOptions {
+    /// `None` if the loop chooses its depth.
+    depth: Option<usize>,
     in_order: bool,
     on_nonfinite: OnNonFinite,
     out: Option<PathBuf>,
-    log_every: Every,
-    dynamic_sharding: bool,
     validation: Option<Validation>,
-    restart_schedule: bool,
+}
+
+/// The batches of a loop.
+struct Input {
+    prepared: mpsc::Receiver<Result<ReaderEvent>>,
+    /// `None` if the caller reads the data.
+    data: Option<(Arc<DataCheck>, LossCheck)>,
+    tasks: Option<Arc<Tasks>>,
 }
 
 /// The action to take when a loss or gradient is NaN or infinite. In both cases, the first 10 such
@@ -105,13 +124,9 @@ impl Job {
             source: Box::new(source),
             checks: CheckOptions::TRAINING,
             read_options,
-            pipeline_depth: 1,
-            in_order: false,
-            on_nonfinite: OnNonFinite::Stop,
-            out: None,
+            options: LoopOptions::default(),
             log_every: Every::Steps(100),
             dynamic_sharding: false,
-            validation: None,
             restart_schedule: false,
         }
     }
@@ -130,27 +145,25 @@ impl TrainBuilder {
         self
     }
 
-    /// Sets the maximum number of steps in flight. Default: 1.
+    /// Sets the number of steps in flight, from their pull until their push is acknowledged.
     ///
-    /// Step t sees at least this worker's pushes up to step t − `depth`. With 1, each step sees the
-    /// previous step's update. With 2, communication overlaps with computation. Jobs that train in
-    /// rounds (`sync` and `hybrid`) allow only one open step at any depth.
+    /// By default, a loop in an asynchronous job chooses the depth that hides its round trips, as
+    /// long as all workers together have at most 12 steps in flight. The caller may then have one
+    /// open step. Jobs that train in rounds (`sync` and `hybrid`) allow only one at any depth.
     ///
-    /// Above 1, the loop pulls only as far ahead as the measured latency requires. It also adds the
-    /// predicted effect of this worker's later pushes to the pulled rows and dense weights, so that
-    /// a single worker trains almost as it does at depth 1.
+    /// Each step sees all earlier pushes of this worker, because the loop applies those that a pull
+    /// has missed to its values. A higher depth misses more updates of other workers.
     pub fn pipeline_depth(mut self, depth: usize) -> Self {
-        self.pipeline_depth = depth;
+        self.options.depth = Some(depth);
         self
     }
 
     /// Serializes pulls and pushes. Default: false.
     ///
-    /// Step t then sees exactly this worker's pushes up to step t − depth, so a seeded
-    /// single-worker run is reproducible at any pipeline depth. At depth 1 it always is. Each step
-    /// costs two round trips that do not overlap with any other.
+    /// Step t then sees exactly this worker's pushes up to step t − depth, which shows what
+    /// staleness does to a model. Each step costs two round trips that overlap with no other.
     pub fn in_order(mut self, in_order: bool) -> Self {
-        self.in_order = in_order;
+        self.options.in_order = in_order;
         self
     }
 
@@ -168,14 +181,14 @@ impl TrainBuilder {
 
     /// Sets the action for a non-finite loss or gradient. Default: [`OnNonFinite::Stop`].
     pub fn on_nonfinite(mut self, on_nonfinite: OnNonFinite) -> Self {
-        self.on_nonfinite = on_nonfinite;
+        self.options.on_nonfinite = on_nonfinite;
         self
     }
 
     /// Sets the output directory for `metrics.jsonl` and dumps of non-finite batches. By default
     /// nothing is written.
     pub fn out(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.out = Some(dir.into());
+        self.options.out = Some(dir.into());
         self
     }
 
@@ -271,10 +284,11 @@ impl TrainBuilder {
     pub fn start(mut self) -> Result<Steps> {
         let validation = self.validation_plan()?;
         let (layout, mut data) = self.check_data()?;
-        let best_location = match self.validation.as_ref().is_some_and(Validation::keeps_best) {
-            true => BestModel::default_location(&self.job, self.out.as_deref())?,
-            false => None,
-        };
+        let best_location =
+            match self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
+                true => BestModel::default_location(&self.job, self.options.out.as_deref())?,
+                false => None,
+            };
         let optimizers = self.job.optimizers().clone();
         let restart_schedule = self.restart_schedule;
         let joined = match self.join(validation) {
@@ -333,17 +347,17 @@ impl TrainBuilder {
         let appends = if self.dynamic_sharding {
             start_position.clock > 0
         } else {
-            self.job.progress().out == self.out
+            self.job.progress().out == self.options.out
         };
         let ReadOptions { batch_size, epochs, shuffle, seed } = self.read_options;
         let params = serde_json::json!({
             "batch_size": batch_size, "epochs": epochs, "shuffle": shuffle, "seed": seed,
-            "pipeline_depth": self.pipeline_depth,
+            "pipeline_depth": self.options.depth.map_or_else(|| "auto".into(), |depth| depth.to_string()),
             "data": self.source.paths().map(|paths| paths.texts().join(", ")),
         });
         self.job.tracker().start_loop(&self.job, clock, params);
         let metrics = MetricsLogger::new(
-            (self.out.as_deref(), appends),
+            (self.options.out.as_deref(), appends),
             self.log_every,
             &self.job,
             (clock, start_position.samples),
@@ -407,7 +421,8 @@ impl OnNonFinite {
 /// A running training loop. Call [`Steps::next`] to get each step.
 pub struct Steps {
     job: Job,
-    data: Arc<DataCheck>,
+    /// `None` if the caller reads the data.
+    data: Option<Arc<DataCheck>>,
     ready: mpsc::Receiver<LoadedBatch>,
     /// `None` once the pipeline is shutting down.
     commands: Option<mpsc::Sender<Command>>,
@@ -424,12 +439,14 @@ pub struct Steps {
     start_position: StartPosition,
     blocker: watch::Receiver<Blocker>,
     context: Arc<Context>,
-    depth: usize,
-    prefetch: Prefetch,
-    /// Tells the pipeline how many steps to have pulled, including those that the caller has.
-    window: watch::Sender<usize>,
-    /// The time at which the caller got its last step, and the latency of that step's pull.
-    last_step: Option<(Instant, Duration)>,
+    /// The most steps that the caller may have.
+    open_max: usize,
+    /// Set if the loop chooses its depth.
+    overlap: Option<Overlap>,
+    depth: watch::Sender<usize>,
+    /// The time at which the caller got its last step, and what it had waited for.
+    last_step: Option<(Instant, Timing)>,
+    timing: Timing,
     clock: u64,
     out: Option<PathBuf>,
     waited: Duration,
@@ -444,50 +461,62 @@ impl Steps {
         start_position: StartPosition,
         tasks: Option<Arc<Tasks>>,
     ) -> Result<Self> {
-        let TrainBuilder {
-            job,
-            read_options,
-            pipeline_depth: depth,
-            in_order,
-            on_nonfinite,
-            out,
-            validation,
-            ..
-        } = builder;
-        if read_options.batch_size == 0 || depth == 0 {
-            let batch = read_options.batch_size;
-            let problem =
-                format!("batch size ({batch}) and pipeline depth ({depth}) must be positive");
-            return Err(Error::usage(problem));
+        let TrainBuilder { job, read_options, options, .. } = builder;
+        if read_options.batch_size == 0 {
+            return Err(Error::usage("the batch size must be positive"));
         }
-        let adapts = metrics.is_some() && depth > 1 && !in_order;
+        let progress = EpochProgress::new(metrics.is_some().then(|| job.session().clone()));
+        let checked = (data.clone(), job.warning_log().clone());
+        let losses = LossCheck::new(layout.schema.labels(), data.options().labels);
+        let ahead = options.depth.unwrap_or(1) + 1;
+        let prepared =
+            reader::start(checked, layout, read_options, tasks.clone(), ahead, progress)?;
+        let input = Input { prepared, data: Some((data, losses)), tasks: tasks.clone() };
+        let started = Self::run(job, options, input, metrics, start_position);
+        // The reader would wait for a task forever.
+        started.inspect_err(|_| tasks.iter().for_each(|tasks| tasks.close()))
+    }
+
+    /// Starts the pipeline.
+    fn run(
+        job: Job,
+        options: LoopOptions,
+        Input { prepared, data, tasks }: Input,
+        metrics: Option<MetricsLogger>,
+        start_position: StartPosition,
+    ) -> Result<Self> {
+        let LoopOptions { depth, in_order, on_nonfinite, out, validation } = options;
+        if depth == Some(0) {
+            return Err(Error::usage("the pipeline depth must be positive"));
+        }
+        let predicts = metrics.is_some() && !in_order;
+        let overlap = (predicts && depth.is_none()).then(Overlap::default);
+        let open_max = depth.unwrap_or(1);
+        let depth_max = depth.unwrap_or(STEPS_MAX);
+        let (data, losses) = data.unzip();
         let context = Arc::new(Context {
-            predictor: adapts.then(|| Mutex::new(UpdatePredictor::new(layout.tables.len()))),
-            losses: Mutex::new(LossCheck::new(layout.schema.labels(), data.options().labels)),
+            predictor: predicts.then(Mutex::default),
+            losses: Mutex::new(losses.unwrap_or_default()),
             ..Context::new(&job, metrics, on_nonfinite)
         });
         let log = (out.as_deref(), start_position.clock > 0);
         let validator = tasks.clone().map(|tasks| Validator::new(&job, validation, tasks, log));
         let validator = validator.transpose()?;
-        let progress = EpochProgress::new(context.trains.then(|| job.session().clone()));
-        let checked = (data.clone(), job.warning_log().clone());
-        let prepared =
-            reader::start(checked, layout, read_options, tasks.clone(), depth + 1, progress)?;
-        let (ready_send, ready) = mpsc::channel(depth);
+        let (ready_send, ready) = mpsc::channel(depth_max);
         // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
         // most one.
-        let (commands, commands_receive) = mpsc::channel(depth + 1);
+        let (commands, commands_receive) = mpsc::channel(depth_max + 1);
         let (caches, caches_receive) = mpsc::unbounded_channel();
         let (position_tx, position_rx) = watch::channel(Position::default());
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
-        let (window, window_rx) = watch::channel(depth);
+        let (depth, depth_rx) = watch::channel(open_max);
         let pipeline = TrainPipeline {
-            window: window_rx,
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
             takes_slots: context.trains && !job.asynchrony().lock().is_lockstep,
-            depth,
+            depth: depth_rx,
+            own_pushes: predicts.then(|| job.in_flight().clone()),
             in_order,
             prepared,
             ready: Some(ready_send),
@@ -522,9 +551,10 @@ impl Steps {
             validator,
             blocker,
             context,
+            open_max,
+            overlap,
             depth,
-            prefetch: Prefetch::default(),
-            window,
+            timing: Timing::default(),
             last_step: None,
             clock: start_position.clock,
             start_position,
@@ -536,12 +566,12 @@ impl Steps {
     /// Waits for the next step. Returns [`Event::Validate`] for any change of the job's validation
     /// state.
     fn wait_for_event(&mut self) -> Result<Option<Event>> {
-        if self.open() >= self.depth {
+        if self.open() >= self.open_max {
             return Err(Error::usage(format!(
                 "{} steps are open and the pipeline depth is {}; push or drop a step before \
                  requesting the next",
                 self.open(),
-                self.depth
+                self.open_max
             )));
         }
         if self.commands.is_none() {
@@ -561,7 +591,7 @@ impl Steps {
         }
         self.context.metrics.lock().write_due(self.job.session(), false)?;
         self.check_training_loss(false);
-        self.resize_window();
+        self.observe_last_step();
         let open = self.open() > 0;
         let ready = &mut self.ready;
         let stop = self.job.cluster().stop();
@@ -589,7 +619,7 @@ impl Steps {
         let ended = if loaded.is_none() { self.shut_down() } else { Ok(()) };
         self.waited += wait_start.elapsed();
         ended?;
-        let (Some(loaded), Some(commands)) = (loaded, self.commands.clone()) else {
+        let (Some(mut loaded), Some(commands)) = (loaded, self.commands.clone()) else {
             return self.check_unseen_data().map(|()| None);
         };
         if loaded.clock != self.clock {
@@ -598,6 +628,11 @@ impl Steps {
             self.context.metrics.lock().set_start_clock(loaded.clock);
         }
         self.context.metrics.lock().acknowledged(&loaded.finished);
+        if let Some(overlap) = &mut self.overlap {
+            for push in &loaded.finished {
+                overlap.observe_staleness(push.staleness - push.predicted.unwrap_or(0.0));
+            }
+        }
         self.context.metrics.lock().start_step(self.job.session(), loaded.prepared.epoch)?;
         if self.context.trains {
             self.context.metrics.lock().warn_if_idle(
@@ -606,25 +641,76 @@ impl Steps {
                 loaded.prepared.progress,
             );
         }
-        let depth = if self.is_in_rounds() { 1 } else { *self.window.borrow() };
-        self.context.metrics.lock().started(depth);
+        self.context.metrics.lock().started(self.depth());
+        let mut wait = wait_start.elapsed();
+        let predicted = self.context.predict(&mut loaded);
+        if predicted.is_none() {
+            match self.pull_again(&mut loaded) {
+                Err(Error::Stopped) => {
+                    drop(commands);
+                    return self.shut_down().map(|()| None);
+                }
+                pulled => pulled?,
+            }
+            wait = wait_start.elapsed();
+        }
         self.clock += 1;
-        self.last_step = Some((Instant::now(), loaded.latency));
-        Ok(Some(Event::Step(Step::new(loaded, &self.caches, commands, self.context.clone()))))
+        let reading = loaded.read_delay.min(wait);
+        self.last_step = Some((
+            wait_start + wait,
+            Timing { reading, waiting: wait - reading, ..Timing::default() },
+        ));
+        let dense = predicted.unwrap_or_default();
+        Ok(Some(Event::Step(Step::new(
+            loaded,
+            dense,
+            &self.caches,
+            commands,
+            self.context.clone(),
+        ))))
     }
 
-    /// Limits the pipeline to the steps that the caller has, the one that it is requesting, and as
-    /// many more as hide the latency of a pull.
-    fn resize_window(&mut self) {
-        if self.context.predictor.is_none() {
-            return;
+    /// Replaces the values of a step once the pushes that could not be predicted are applied.
+    fn pull_again(&mut self, loaded: &mut LoadedBatch) -> Result<()> {
+        self.overlap.iter_mut().for_each(Overlap::pause);
+        let session = self.job.session();
+        let tables = loaded.prepared.tables();
+        (loaded.rows, _) = self.job.cluster().block_on_interruptible(async {
+            self.job.in_flight().wait_idle().await;
+            let pulled = pull(session, &tables, loaded.dense.as_mut(), &loaded.traceparent).await;
+            with_session_error(session, pulled).await
+        })?;
+        Ok(())
+    }
+
+    /// Records the times of the step that the caller has finished, and revises the depth.
+    fn observe_last_step(&mut self) {
+        let Some((since, mut step)) = self.last_step.take() else { return };
+        let lookups = std::mem::take(&mut *self.context.lookup_time.lock());
+        step.computing = since.elapsed();
+        if let Some(overlap) = &mut self.overlap {
+            let view = &self.job.session().state().view;
+            // Overlap would exceed a bound on the staleness.
+            let steps_max = if view.consistency.has_clocks() { 1 } else { STEPS_MAX };
+            overlap.observe(step, steps_max);
+            let depth = overlap.depth();
+            self.depth.send_if_modified(|current| std::mem::replace(current, depth) != depth);
         }
-        if let Some((since, latency)) = self.last_step.take() {
-            self.prefetch.observe(latency, since.elapsed());
-        }
-        let ahead = self.prefetch.batches().unwrap_or(self.depth);
-        let window = ahead.saturating_add(self.open() + 1).min(self.depth);
-        self.window.send_if_modified(|current| std::mem::replace(current, window) != window);
+        step.computing = step.computing.saturating_sub(lookups);
+        step.waiting += lookups;
+        self.timing = self.timing + step;
+    }
+
+    /// Returns the current pipeline depth.
+    #[must_use]
+    pub fn depth(&self) -> usize {
+        if self.is_in_rounds() { 1 } else { *self.depth.borrow() }
+    }
+
+    /// Returns where the caller has spent its time so far, apart from validations.
+    #[must_use]
+    pub fn timing(&self) -> Timing {
+        self.timing
     }
 
     /// Returns the number of steps that are neither pushed nor dropped.

@@ -148,6 +148,14 @@ pub fn pull_request(request: &v1::PullRequest) -> Result<(), Invalid> {
     Ok(())
 }
 
+impl v1::PullDense {
+    /// Returns the numbers of the requested blocks.
+    #[must_use]
+    pub fn blocks(&self) -> std::ops::Range<u32> {
+        self.first_block..if self.end_block == 0 { u32::MAX } else { self.end_block }
+    }
+}
+
 fn blocks(field: &'static str, dense: &v1::DenseBlocks) -> Result<(), Invalid> {
     increasing(field, dense.blocks.iter().copied())?;
     elements(field, dense.values.len(), FLOAT_BYTES, dense.blocks.len())

@@ -177,8 +177,8 @@ impl Segments {
         }
     }
 
-    /// Appends a packed `repeated uint32` field.
-    fn packed(&mut self, tag: u32, numbers: &[u32]) {
+    /// Appends a packed field of unsigned integers.
+    fn packed(&mut self, tag: u32, numbers: &[impl Copy + Into<u64>]) {
         if !numbers.is_empty() {
             self.head(tag, numbers.iter().map(|&n| encoded_len_varint(n.into())).sum());
             numbers.iter().for_each(|&number| self.varint(number.into()));
@@ -239,6 +239,7 @@ impl Gather for v1::PullPart {
         out.uint(2, self.epoch);
         self.rows.iter().for_each(|rows| out.message(3, rows));
         self.dense.iter().for_each(|dense| out.small(4, dense));
+        out.optional(5, self.state.as_ref());
     }
 }
 
@@ -273,7 +274,16 @@ impl Gather for v1::PulledPart {
         out.uint(1, self.lsn);
         self.rows.iter().for_each(|rows| out.element(2, rows));
         self.dense.iter().for_each(|dense| out.message(3, dense));
+        self.state.iter().for_each(|state| out.message(4, state));
         out.uint(110, self.clock);
+    }
+}
+
+impl Gather for v1::PulledState {
+    fn gather(&self, out: &mut Segments) {
+        out.uint(1, self.sequence);
+        out.packed(2, &self.steps);
+        out.bytes(3, &self.floats);
     }
 }
 
@@ -488,7 +498,18 @@ mod tests {
             }),
             (any::<u64>(), lists).prop_map(|(lsn, (rows, dense))| {
                 let clock = lsn.rotate_left(9);
-                Some(pull_part_response::Result::Pulled(v1::PulledPart { lsn, rows, dense, clock }))
+                let state = rows.first().cloned().map(|floats| v1::PulledState {
+                    sequence: lsn,
+                    steps: vec![0, clock],
+                    floats,
+                });
+                Some(pull_part_response::Result::Pulled(v1::PulledPart {
+                    lsn,
+                    rows,
+                    dense,
+                    state,
+                    clock,
+                }))
             }),
         ]
     }
@@ -548,7 +569,8 @@ mod tests {
             })?;
             let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys });
             let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard }; 2];
-            let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense };
+            let state = Some(v1::PullState { session, marks: traceparent.clone() });
+            let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense, state };
             let parts = vec![part, v1::PullPart::default()];
             assert_same_encoding(&v1::PullRequest { job, incarnation, parts, traceparent })?;
         }

@@ -97,6 +97,13 @@ impl DataThreads {
         Ok(DataThreads { handles, assignments, next_thread, shutdown: shutdown.clone() })
     }
 
+    /// Raises the nice value of the threads by `amount`.
+    pub(crate) fn lower_priority(&self, amount: u8) {
+        for handle in self.handles.iter().filter(|_| amount > 0) {
+            handle.spawn(async move { _ = rustix::process::nice(amount.into()) });
+        }
+    }
+
     /// Returns true if every thread serves some session's first lane, so none is free for a second
     /// lane.
     pub(crate) fn crowded(&self) -> bool {

@@ -71,6 +71,7 @@ fn a_pull() -> v1::PullRequest {
         job: 1,
         incarnation: server(1).incarnation.0,
         parts: vec![v1::PullPart {
+            state: None,
             shard: 0,
             epoch: 1,
             rows: vec![v1::PullRows { variable: COUNTS.0, keys }],

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
-use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ShardId, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_node::trace::Span;
 use downpour_proto::convert::validate;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
@@ -12,6 +12,7 @@ use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::{Invalid, v1};
 use prost::Message as _;
+use prost::encoding::message;
 use tonic::Status;
 
 use crate::host::hosted::ShardKey;
@@ -26,7 +27,7 @@ use crate::throttle::Throttle;
 const KEYS_PER_LOCK: usize = 2048;
 /// Bytes reserved up front for a response's values. This covers a client's usual message, except
 /// for large parts.
-const TYPICAL_BYTES: usize = 512 << 10;
+const TYPICAL_BYTES: usize = 768 << 10;
 /// Maximum encoded size of a block index, in bytes.
 const NUMBER_BYTES_MAX: usize = 5;
 /// Maximum encoded size of a part, excluding its tables and dense variables.
@@ -158,24 +159,40 @@ async fn pull_part(
     let mut pulled = v1::PulledPart::default();
     let mut rows = Rows::new(&part.rows);
     let remaining_before = *remaining;
+    let mut sequence = None;
+    let pull_some = |state: &ShardState,
+                     rows: &mut Rows,
+                     pulled: &mut v1::PulledPart,
+                     out: &mut BytesMut,
+                     remaining| {
+        let done = rows.pull_some(state, out)?;
+        if done {
+            pulled.rows = rows.finish(out);
+            pulled.state = state.pull_state(&part, remaining, out);
+        }
+        Ok(done)
+    };
     // A part of typical size is read with a single acquisition of the lock.
     let mut done = read(&mut |state| {
         state.prefetch(part.rows.iter().map(|rows| VariableId(rows.variable)));
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
+        sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
         for wanted in &part.dense {
             pulled.dense.push(pull_dense(state, wanted, remaining)?);
         }
         rows.reserve(state, out, remaining)?;
-        rows.pull_some(state, out)
+        pull_some(state, &mut rows, &mut pulled, out, *remaining)
     })?;
     let named: usize = part.rows.iter().map(|rows| rows.keys.len() / KEY_BYTES).sum();
     hosted.pulled_rows.fetch_add(named as u64, Ordering::Relaxed);
     hosted.pulled_bytes.fetch_add((remaining_before - *remaining) as u64, Ordering::Relaxed);
     while !done {
         throttle.maybe_yield().await;
-        done = read(&mut |state| rows.pull_some(state, out))?;
+        done = read(&mut |state| pull_some(state, &mut rows, &mut pulled, out, *remaining))?;
     }
-    pulled.rows = rows.finish(out);
+    // A push between two acquisitions is in only some of the rows.
+    pulled.state.take_if(|state| Some(state.sequence) != sequence);
+    *remaining -= pulled.state.as_ref().map_or(0, |state| message::encoded_len(4, state));
     Ok(pulled)
 }
 
@@ -186,8 +203,7 @@ fn pull_dense(
 ) -> Result<v1::PulledDense, PartError> {
     let id = VariableId(wanted.variable);
     let have = Lsn(wanted.have_lsn);
-    let end = if wanted.end_block == 0 { u32::MAX } else { wanted.end_block };
-    let among = wanted.first_block..end;
+    let among = wanted.blocks();
     let (bytes, blocks) = state.dense_size(id, have, &among)?;
     take_capacity("parts.dense", remaining, bytes + blocks * NUMBER_BYTES_MAX)?;
     Ok(state.pull_dense(id, have, &among)?)
@@ -245,7 +261,7 @@ impl<'a> Rows<'a> {
         Ok(self.next == self.wanted.len())
     }
 
-    fn finish(self, out: &mut BytesMut) -> Vec<Bytes> {
+    fn finish(&self, out: &mut BytesMut) -> Vec<Bytes> {
         let values = out.split().freeze();
         let starts = std::iter::once(0).chain(self.ends.iter().copied());
         starts.zip(&self.ends).map(|(start, &end)| values.slice(start..end)).collect()
@@ -290,7 +306,7 @@ mod tests {
             let keys: Vec<u8> =
                 (0u64..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
             let rows = vec![v1::PullRows { variable: COUNTS.0, keys: keys.into() }];
-            v1::PullPart { shard, epoch: 1, rows, dense: Vec::new() }
+            v1::PullPart { shard, epoch: 1, rows, dense: Vec::new(), state: None }
         };
         let request = v1::PullRequest {
             job: 2,

@@ -6,6 +6,7 @@
 mod assignment;
 mod digest;
 mod eviction;
+mod optimizer_state;
 mod redefine;
 mod resolve;
 mod rounds;

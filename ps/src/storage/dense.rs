@@ -290,6 +290,11 @@ impl Dense {
         v1::PulledDense { blocks, values, uninitialized: self.uninitialized(range) }
     }
 
+    /// Returns the optimizer slots of the blocks in `range`.
+    pub(crate) fn slots(&self, range: Range<u32>) -> impl Iterator<Item = &[f32]> {
+        self.blocks.range(range).map(|(_, block)| &*block.slots)
+    }
+
     fn newer(&self, have: Lsn, range: &Range<u32>) -> impl Iterator<Item = (u32, &Block)> {
         let blocks = self.blocks.range(range.clone());
         blocks.filter(move |(_, block)| block.lsn > have).map(|(n, block)| (*n, block))

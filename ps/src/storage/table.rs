@@ -246,6 +246,25 @@ impl Table {
         }
     }
 
+    /// Returns the stored form of the row of `key`, if it has one.
+    pub(crate) fn words(&self, key: u64) -> Option<&[f32]> {
+        let row = self.index.find(hash(key, self.salt), |row| self.arena.key(row) == key)?;
+        Some(self.arena.floats(row))
+    }
+
+    /// Appends the optimizer slots of a row from [`Table::words`], or those of a new row.
+    pub(crate) fn put_slots(&self, words: Option<&[f32]>, out: &mut BytesMut) {
+        if let Some(words) = words.filter(|_| !self.layout.is_packed()) {
+            return put_floats(out, &words[self.dim..self.width()]);
+        }
+        let mut values = vec![0.0; self.layout.values()];
+        match words {
+            Some(words) => self.layout.decode(words, &mut values),
+            None => self.optimizer.init_state(&mut values),
+        }
+        put_floats(out, &values[self.dim..self.width()]);
+    }
+
     /// Precomputes the samples for the initial values of the keys without a row.
     #[inline(never)]
     fn presample(&self, keys: Keys<'_>, rows: &[u32]) -> NormalSamples {

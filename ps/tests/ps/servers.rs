@@ -153,6 +153,7 @@ impl Client<'_> {
 
     async fn pull(&self) -> Result<Vec<PullResult>, tonic::Status> {
         let part = |shard| v1::PullPart {
+            state: None,
             shard,
             epoch: self.epoch(),
             rows: vec![v1::PullRows {

@@ -3,12 +3,14 @@
 import copy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from downpour import _native
+from downpour._device import Upload
 from downpour.data._schema import Schema
 
 
@@ -47,7 +49,7 @@ class SparseFeatures:
 
 
 class Batch:
-    """A batch of samples as CPU tensors. `len(batch)` is the number of samples.
+    """A batch of samples as tensors. `len(batch)` is the number of samples.
 
     Sparse features hold `int64` keys, which the schema has already hashed. Pass them to the
     modules of `downpour.nn`: `batch[name]` and `batch.ids()` to an `Embedding`, `*batch.bags(name)`
@@ -165,13 +167,24 @@ class Batch:
         return Bags(self.sparse.values()[span], lengths.cumsum(0) - lengths, weights)
 
     def to(self, device: torch.device | str | int, non_blocking: bool = False) -> "Batch":
-        """Returns a copy whose tensors are on `device`."""
+        """Returns a copy whose tensors are all on `device`, including the keys.
+
+        A lookup then has to copy the keys back, so `job.loader(device=...)` is faster.
+        """
         device = torch.device(device)
         return self._map(lambda tensor: tensor.to(device, non_blocking=non_blocking))
 
     def pin_memory(self) -> "Batch":
         """Returns a copy in page-locked memory. A `DataLoader` calls this for `pin_memory=True`."""
         return self._map(Tensor.pin_memory)
+
+    def _move(self, device: torch.device, upload: Upload) -> None:
+        """Moves the floats of this batch to `device`. The IDs stay where lookups need them."""
+        self.sparse = copy.copy(self.sparse)
+        for owner in (self, self.sparse):
+            for name, value in vars(owner).items():
+                if isinstance(value, Tensor) and value.is_floating_point():
+                    upload.add(value, device, partial(setattr, owner, name))
 
     def _map(self, change: Callable[[Tensor], Tensor]) -> "Batch":
         batch = copy.copy(self)

@@ -103,6 +103,16 @@ def to_keys(ids: Ids, table: str, argument: str) -> Keys:
     return unsigned.view(np.int64).reshape(array.shape)
 
 
+def is_transposed(keys: Keys) -> bool:
+    """Returns True for a matrix such as `Batch.ids()`, which is stored column by column."""
+    return keys.ndim == 2 and keys.flags.f_contiguous
+
+
+def flatten(keys: Keys) -> Keys:
+    """Returns the keys in the order in which a batch's rows expect them."""
+    return (keys.T if is_transposed(keys) else keys).ravel()
+
+
 def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tensor:
     """Hashes IDs to the keys of a table, as a schema does for a column without `raw = true`.
 

@@ -4,13 +4,16 @@ import copy
 import json
 import logging
 import math
+import sys
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.profiler import record_function
 from tqdm.auto import tqdm
 
 from downpour import _check, _environment, _native
@@ -102,6 +105,9 @@ class Loader:
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
+        timing: After training, where the time went. `reading`, `waiting` (for servers and other
+            workers) and `computing` are shares from 0 to 1, `bottleneck` names one of them, and
+            `remedy` says what helps. `pipeline_depth` is the mean depth. Otherwise `None`.
 
     Examples:
         >>> job = cluster.job("epochs")
@@ -132,6 +138,7 @@ class Loader:
         self.schema = schema
         self.best: dict[str, Any] | None = None
         self.stopped_early = False
+        self.timing: dict[str, Any] | None = None
 
     def __reduce__(self) -> Any:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
@@ -158,7 +165,7 @@ class Loader:
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
             job._close_loop()
-            model.declare_frozen()
+            model.start_loop()
         paths = _native.Paths(options["paths"], self._versions)
         if job._validation_data is not None:
             paths = job._validation_data.setdefault(options["paths"], paths)
@@ -168,6 +175,7 @@ class Loader:
         if options["train"]:
             job._loop = loop
             job._last_loss = None
+            model.takes_host_ids = options["device"] is not None
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
@@ -190,22 +198,22 @@ class Loader:
             disable=hidden if self._progress is None else not self._progress,
         )
         is_waiting = False
+        has_bar = not bar.disable
         longest = 1
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.is_continuation()
             while True:
+                model.batch_rows = None
                 is_waiting = True
-                arrays = loop.next()
+                with record_function("downpour::wait"):
+                    arrays = loop.next()
                 is_waiting = False
                 if arrays is None:
                     break
                 if not arrays:
                     self._validate(loop, model)
                     continue
-                # Gradients that accumulate over several batches refer to the same dense weights.
-                if not trains or model.is_behind or not model.in_step:
-                    model.load(arrays["dense"])
                 if not bar.disable:
                     _advance(bar, arrays, job._last_loss if trains else None)
                 if arrays["size"] < smallest:
@@ -219,6 +227,8 @@ class Loader:
                     # The training loop may replace the attributes of the batch that it gets.
                     model.batch = copy.copy(batch)
                     longest = arrays["size"]
+                device = self._options["device"]
+                model.start_batch(arrays, trains, device and partial(batch._move, device))
                 yield batch
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
@@ -231,6 +241,7 @@ class Loader:
             raise
         finally:
             bar.close()
+            model.batch_rows = None
             if self._loop is not None and job._is_usable():
                 loop.close()
             del loop
@@ -238,6 +249,11 @@ class Loader:
             yield from self
         elif trains:
             self._finish(model)
+            if self.timing:
+                summary = f"job {job.name!r}: {self._report['timing_text']}"
+                _log.info("%s", summary)
+                if has_bar:
+                    tqdm.write(summary, sys.stderr)
 
     def _validate(self, loop: _native.Loop, model: AttachedModel) -> None:
         assert self._validation is not None
@@ -256,6 +272,7 @@ class Loader:
         job = self._job
         report = self._report
         self.best = report.get("best")
+        self.timing = None if report.get("already_done") else report.get("timing")
         self.stopped_early = report.get("stopped_early", False)
         if report.get("skipped") or report["already_done"]:
             if report.get("skipped"):
@@ -277,10 +294,7 @@ class Loader:
             job._saved_by_others = True
         else:
             job._mark_changed()
-        # The statistics of accumulated batches belong to a step that may follow the loop.
-        is_finite = all(buffer.tensor.isfinite().all() for buffer in model.buffers)
-        is_pending = model.has_gradients and is_finite
-        model.refresh(keep_buffers=is_pending and self.best is None)
+        model.end_loop(is_restored=self.best is not None)
 
     def _score(self, results: torch.Tensor, probabilities: list[bool]) -> None:
         assert self._loop is not None

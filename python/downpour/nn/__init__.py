@@ -5,8 +5,8 @@ the same bits, and so is any string. `downpour.PADDING`, `None` among strings an
 embed to zeros. Modules with the same table name share their rows.
 
 A row is created by the first push that has a gradient for it, so `model.eval()` and
-`torch.no_grad()` create none. Results are on the device of the IDs, or for strings on the device of
-the module. `torch.compile` leaves these modules out of its graphs, so it needs `fullgraph=False`.
+`torch.no_grad()` create none. Results are on the module's device, and IDs are best left on the
+CPU. `torch.compile` leaves these modules out of its graphs, so it needs `fullgraph=False`.
 
 The modules work once the model has been passed to `Job.optimizer` or `Job.attach`.
 """
@@ -24,12 +24,13 @@ from torch import Tensor
 from downpour import _check
 from downpour._storage import Storage
 from downpour.data._batch import SparseFeatures
-from downpour.data._keys import Ids, to_keys
+from downpour.data._keys import Ids, flatten, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
+from downpour.nn._batch_rows import Request
 from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
-from downpour.nn._rows import EmbeddingModule, Found, Request, TableDefinition
+from downpour.nn._rows import EmbeddingModule, Found, TableDefinition
 
 __all__ = [
     "Embedding",
@@ -69,13 +70,10 @@ class _SingleTable(EmbeddingModule):
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
-        # `Batch.ids()` is a transposed matrix, whose order in memory the loader already knows.
-        is_transposed = keys.ndim == 2 and keys.flags.f_contiguous
-        keys = keys.T if is_transposed else keys
-        request = Request(self.name, keys.ravel(), self._padding)
-        [found] = self._lookup([[request]], self._device_of(input), "input")
-        positions = found.positions.view(keys.shape)
-        return found._replace(positions=positions.t() if is_transposed else positions)
+        [found] = self._lookup([[Request(self.name, flatten(keys), self._padding)]], "input")
+        if is_transposed(keys):
+            return found._replace(positions=found.positions.view(keys.T.shape).t())
+        return found._replace(positions=found.positions.view(keys.shape))
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx!r}"
@@ -199,7 +197,6 @@ class EmbeddingBag(_SingleTable):
     def forward(
         self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
     ) -> Tensor:
-        device = self._device_of(input)
         has_last = self.include_last_offset
         is_nested = isinstance(input, list | tuple) and all(
             isinstance(bag, list | tuple) for bag in input
@@ -216,14 +213,15 @@ class EmbeddingBag(_SingleTable):
         if offsets is None:
             offsets = np.arange(len(keys)) * keys.shape[1]
             has_last = False
-        starts = check_offsets(offsets, keys.size, has_last, device)
+        lengths = self._lengths(check_offsets(offsets, keys.size, has_last)[None])
+        starts = lengths.cumsum(0) - lengths
         weights = per_sample_weights
         if weights is not None:
-            check_weights("per_sample_weights", weights, keys.shape, device)
+            check_weights("per_sample_weights", weights, keys.shape)
             if self.mode != "sum":
                 raise ValueError(f"per_sample_weights requires mode='sum', not {self.mode!r}")
         request = Request(self.name, keys.ravel(), self._padding)
-        [found] = self._lookup([[request]], device, "input")
+        [found] = self._lookup([[request]], "input")
         self._count_samples(len(starts))
         return pool(found, starts, self.mode, None if weights is None else weights.flatten())
 
@@ -387,6 +385,16 @@ class EmbeddingBagCollection(EmbeddingModule):
         """Returns whether the input has one weight per ID."""
         return self._is_weighted
 
+    def _requests(self, jagged: Jagged) -> list[list[Request]]:
+        """Returns the keys of each table, in groups of one dimension."""
+        return [
+            [
+                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
+                for table, uses in group.items()
+            ]
+            for group in self._groups.values()
+        ]
+
     @torch.compiler.disable
     def forward(self, features: Any) -> KeyedTensor:
         # A batch in which all maps are empty has no weights.
@@ -394,26 +402,19 @@ class EmbeddingBagCollection(EmbeddingModule):
             self._is_weighted and isinstance(features, SparseFeatures)
         )
         jagged = Jagged(features, None if is_optional else self._is_weighted)
-        device = self._device_of(jagged.values)
-        requests = [
-            [
-                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
-                for table, uses in group.items()
-            ]
-            for group in self._groups.values()
-        ]
-        results = self._lookup(requests, device, "features")
+        results = self._lookup(self._requests(jagged), "features")
         self._count_samples(jagged.batch_size)
         parts: dict[int, Tensor] = {}
         for (dim, group), found in zip(self._groups.items(), results, strict=True):
             indices, names, poolings = zip(*(use for uses in group.values() for use in uses))  # noqa: B905
             lengths = jagged.lengths(names)
-            weights = jagged.coefficients(names, poolings, found)
-            if weights is None and (lengths == 1).all():
+            if jagged.is_one_hot(names):
                 positions = found.positions.view(lengths.shape).t()
                 pooled = pool(found._replace(positions=positions))
             else:
-                starts = torch.from_numpy(lengths.cumsum() - lengths.ravel()).to(device)
+                sizes = self._lengths(lengths)
+                weights = jagged.coefficients(names, poolings, found, sizes)
+                starts = sizes.cumsum(0) - sizes
                 pooled = pool(found, starts, "sum", weights).view(*lengths.shape, dim)
                 pooled = pooled.transpose(0, 1)
             pooled = pooled.reshape(jagged.batch_size, len(names) * dim)

@@ -55,10 +55,10 @@ class KeyedTensor:
         return self._values.narrow(1, sum(self._lengths[:index]), self._lengths[index])
 
 
-def _integers(name: str, values: Any, device: torch.device | None = None) -> NDArray[np.int64]:
+def _integers(name: str, values: Any) -> NDArray[np.int64]:
     if isinstance(values, Tensor):
-        if values.is_meta or device not in (None, values.device):
-            raise ValueError(f"{name} is on device {values.device}, but the IDs are on {device}")
+        if values.is_meta:
+            raise ValueError(f"{name} is on the meta device and has no values")
         if values.is_floating_point():
             raise TypeError(f"{name} must hold integers, got dtype {values.dtype}")
         values = values.cpu()
@@ -70,12 +70,12 @@ def _integers(name: str, values: Any, device: torch.device | None = None) -> NDA
         raise TypeError(f"{name} must hold integers, got dtype {array.dtype}")
     if array.ndim != 1:
         raise ValueError(f"{name} must have 1 dimension, got shape {list(array.shape)}")
-    return array.astype(np.int64)
+    return np.require(array, np.int64, ["A", "C", "W"])
 
 
-def check_offsets(offsets: Any, count: int, has_last: bool, device: torch.device) -> Tensor:
-    """Returns the start of each bag among `count` IDs."""
-    starts = _integers("offsets", offsets, device)
+def check_offsets(offsets: Any, count: int, has_last: bool) -> NDArray[np.int64]:
+    """Returns the length of each bag among `count` IDs."""
+    starts = _integers("offsets", offsets)
     if has_last:
         if len(starts) == 0 or starts[-1] != count:
             raise ValueError(f"offsets must end with the number of IDs, {count}")
@@ -84,17 +84,17 @@ def check_offsets(offsets: Any, count: int, has_last: bool, device: torch.device
         raise ValueError("offsets must start with 0")
     if (starts > np.append(starts[1:], count)).any():
         raise ValueError(f"offsets must not decrease, nor exceed the number of IDs, {count}")
-    return torch.from_numpy(starts).to(device)
+    return np.diff(starts, append=count)
 
 
-def check_weights(name: str, weights: Any, shape: Sequence[int], device: torch.device) -> None:
+def check_weights(name: str, weights: Any, shape: Sequence[int]) -> None:
     if not isinstance(weights, Tensor) or not weights.is_floating_point():
         got = getattr(weights, "dtype", type(weights).__name__)
         raise TypeError(f"{name} must be a floating-point tensor, got {got}")
     if weights.shape != tuple(shape):
         raise ValueError(f"{name} must have shape {list(shape)}, got {list(weights.shape)}")
-    if weights.device != device:
-        raise ValueError(f"{name} is on device {weights.device}, but the IDs are on {device}")
+    if weights.is_meta:
+        raise ValueError(f"{name} is on the meta device and has no values")
 
 
 def _field(features: Any, name: str) -> Any:
@@ -156,22 +156,33 @@ class Jagged:
 
     def keys(self, table: str, names: Sequence[str]) -> Keys:
         """Returns the keys of these features, one feature after the other."""
-        parts = [to_keys(self._ids[span], table, "features.values") for span in self._spans(names)]
+        parts: list[Keys] = [self._ids[span] for span in self._spans(names)]
+        if not isinstance(self.values, Tensor):
+            parts = [to_keys(part, table, "features.values") for part in parts]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def lengths(self, names: Sequence[str]) -> NDArray[np.int64]:
         """Returns the number of IDs in each bag, with shape `[features, batch]`."""
+        if list(names) == list(self._index):
+            return self._lengths
         return self._lengths[[self._position(name) for name in names]]
 
+    def is_one_hot(self, names: Sequence[str]) -> bool:
+        """Returns whether every bag of these features has one ID, without a weight."""
+        return self._weights is None and bool((self.lengths(names) == 1).all())
+
     def coefficients(
-        self, names: Sequence[str], poolings: Sequence[str], found: Found
+        self, names: Sequence[str], poolings: Sequence[str], found: Found, sizes: Tensor
     ) -> Tensor | None:
-        """Returns the factor of each key in the sum of its bag, or `None` if all are 1."""
+        """Returns the factor of each key in the sum of its bag, or `None` if all are 1.
+
+        `sizes` has the flattened `lengths` on the device of the rows.
+        """
         lengths = self.lengths(names)
         device = found.rows.device
         if self._weights is not None:
-            check_weights("features.weights", self._weights, [self._starts[-1]], device)
-            weights = torch.cat([self._weights[span] for span in self._spans(names)])
+            check_weights("features.weights", self._weights, [self._starts[-1]])
+            weights = torch.cat([self._weights[span] for span in self._spans(names)]).to(device)
         elif set(poolings) == {"sum"} or lengths.max(initial=0) <= 1:
             return None
         else:
@@ -180,15 +191,15 @@ class Jagged:
             return weights
         if found.padding is not None:
             weights = weights * (found.positions != found.padding)
-        bags = torch.from_numpy(np.repeat(np.arange(lengths.size), lengths.ravel())).to(device)
+        # Without the size of the result, this would wait for the device.
+        bags = torch.repeat_interleave(sizes, output_size=len(weights))
 
         def per_bag(values: Tensor) -> Tensor:
             return values.new_zeros(lengths.size).index_add(0, bags, values)
 
         def uses(pooling: str) -> Tensor:
-            return torch.from_numpy(np.repeat(np.array(poolings) == pooling, self.batch_size)).to(
-                device
-            )
+            shape = [self.batch_size]
+            return torch.cat([torch.full(shape, own == pooling, device=device) for own in poolings])
 
         norms = per_bag(weights.square()).clamp(min=torch.finfo(weights.dtype).tiny).sqrt()
         divisors = torch.where(uses("mean"), per_bag(weights), norms)

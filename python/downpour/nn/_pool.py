@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -34,17 +35,19 @@ def pool(
 ) -> Tensor:
     """Returns one row per bag. Without `starts`, each of the flattened positions is a bag."""
     rows = found.rows
-    positions = found.positions.contiguous().flatten()
-    weights = None if weights is None else weights.to(rows.dtype)
+    weights = None if weights is None else weights.to(rows)
     is_fixed_sum = mode == "sum" and not (weights is not None and weights.requires_grad)
     if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:
         arrays: Any = [
             tensor if tensor is None else tensor.contiguous().numpy()
             for tensor in (starts, weights)
         ]
-        pooling = _native.Pooling((len(rows), rows.shape[1]), positions.numpy(), *arrays)
+        # NumPy transposes and narrows in one pass.
+        flat = np.ascontiguousarray(found.positions.numpy(), np.uint32).ravel()
+        pooling = _native.Pooling((len(rows), rows.shape[1]), flat, *arrays)
         sums: Tensor = _Sum.apply(rows, pooling)
         return sums
+    positions = found.positions.flatten()
     if starts is None:
         return rows.index_select(0, positions)
     if len(positions) == 0:

@@ -10,13 +10,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.profiler import record_function
 
-from downpour import _check, _native
+from downpour import _check, _device, _native
 from downpour._storage import Storage
 from downpour.data._keys import Keys
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
+from downpour.nn._batch_rows import Request, Selection
 
 if TYPE_CHECKING:
     from downpour._model import AttachedModel
@@ -67,9 +70,10 @@ class TableRows:
             else:
                 both = np.concatenate([self.keys, keys])
                 keys, first, inverse = np.unique(both, return_index=True, return_inverse=True)
-                values = torch.cat([parameter.data.to(values), values])[torch.from_numpy(first)]
+                indices = torch.from_numpy(np.concatenate([first, inverse]))
+                kept, index = _device.upload(indices, values.device).tensor_split([len(first)])
+                values = torch.cat([parameter.data.to(values), values])[kept]
                 parts = torch.cat([parameter.grad.to(gradient), gradient])
-                index = torch.from_numpy(inverse).to(values.device)
                 gradient = torch.zeros_like(values).index_add_(0, index, parts)
             parameter.grad = None
         self.keys = keys
@@ -82,14 +86,6 @@ class TableRows:
         if self._empty is not None:
             self.parameter.data = self._empty
             self._empty = None
-
-
-class Request(NamedTuple):
-    """The keys to look up in one table, and a key that stands for padding."""
-
-    table: str
-    keys: Keys
-    padding: int | None = None
 
 
 class Found(NamedTuple):
@@ -119,11 +115,8 @@ class EmbeddingModule(nn.Module):
         super().__init__()
         if dtype is not None and not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
             raise TypeError(f"dtype must be a floating-point torch.dtype, got {dtype!r}")
-        try:
-            # TorchRec models are built on the meta device, but no rows are allocated here anyway.
-            device = None if device is None or torch.device(device).type == "meta" else device
-        except (RuntimeError, TypeError):
-            raise ValueError(f"device must be a torch.device or its name, got {device!r}") from None
+        # TorchRec models are built on the meta device, but no rows are allocated here anyway.
+        device = None if device is None or _device.parse(device).type == "meta" else device
         names = ["rows"] if len(tables) == 1 else [f"rows_{n}" for n in range(len(tables))]
         #: The tables, by the name of their parameter.
         self._tables = dict(zip(names, tables, strict=True))
@@ -132,12 +125,43 @@ class EmbeddingModule(nn.Module):
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
             self.register_parameter(name, nn.Parameter(empty))
 
-    def _device_of(self, ids: Any) -> torch.device:
-        return ids.device if isinstance(ids, Tensor) else next(self.parameters()).device
+    @property
+    def _device(self) -> torch.device:
+        return next(self.parameters()).device
 
-    def _lookup(
-        self, groups: Sequence[Sequence[Request]], device: torch.device, argument: str
-    ) -> list[Found]:
+    def _lengths(self, lengths: NDArray[np.int64]) -> Tensor:
+        """Returns the `[features, batch]` lengths of bags on the module's device, flattened."""
+        device = self._device
+        rows = None if self._model is None or device.type == "cpu" else self._model.batch_rows
+        if rows is not None and (found := rows.find_lengths(lengths)) is not None:
+            return found.to(device)
+        return _device.upload(torch.from_numpy(lengths.ravel()), device)
+
+    def _select(
+        self, model: "AttachedModel", groups: Sequence[Sequence[Request]], trains: bool
+    ) -> list[Selection]:
+        """Takes the rows from those of the batch, or else from the engine."""
+        native = model.native
+        if model.batch_rows is not None:
+            selections = list(filter(None, map(model.batch_rows.select, groups)))
+            if len(selections) == len(groups):
+                if trains and model.is_first_step:
+                    native.train_latest_batch()
+                return selections
+        results = native.lookup(groups, trains)
+        values: list[Tensor] = []
+        positions: list[Tensor] = []
+        upload = _device.Upload()
+        for _, _, own_values, own_positions in results:
+            upload.add(torch.from_numpy(own_values), self._device, values.append)
+            upload.add(torch.from_numpy(own_positions), self._device, positions.append)
+        upload.send()
+        return [
+            Selection(*result[:2], *moved)
+            for result, *moved in zip(results, values, positions, strict=True)
+        ]
+
+    def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
         """Fetches the rows of all groups in one round trip. A table may appear only once."""
         model = self._model
         if model is None:
@@ -146,14 +170,14 @@ class EmbeddingModule(nn.Module):
                 "job.attach() first. A copy is not attached, and has no rows of its own: to keep "
                 "a version of the model, use job.save()"
             )
-        native = model.native
         for group in groups:
             for table, keys, padding in group:
                 model.job._key_kinds.check(table, keys, argument, padding)
         in_training = self.training and model.trains
         records = in_training and torch.is_grad_enabled()
         trains = records or (in_training and _is_checkpointing())
-        results = native.lookup(groups, trains)
+        with record_function("downpour::lookup"):
+            results = self._select(model, groups, trains)
         model.in_step |= trains
         if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
             for attribute, definition in self._tables.items():
@@ -165,8 +189,7 @@ class EmbeddingModule(nn.Module):
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [model.tables[request.table] for request in group]
-            dtype = next(self.parameters()).dtype
-            rows = torch.from_numpy(values.reshape(-1, tables[0].table.dim)).to(device, dtype)
+            rows = values.view(-1, tables[0].table.dim).to(next(self.parameters())).detach()
             if records and any(table.parameter.requires_grad for table in tables):
                 _track(rows, tables, keys, counts)
                 if not model.shares_dense:
@@ -178,7 +201,7 @@ class EmbeddingModule(nn.Module):
                     ]
                     rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
             padding = len(keys) if len(rows) > len(keys) else None
-            found.append(Found(rows, torch.from_numpy(positions).to(device), padding))
+            found.append(Found(rows, positions.to(rows.device), padding))
         return found
 
     def _count_samples(self, samples: int) -> None:
@@ -234,14 +257,16 @@ def _track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int])
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
-        values = leaf.detach()
-        gradient = leaf.grad.detach()
+        sizes = [*counts, len(leaf) - len(keys)]
+        parts = zip(
+            tables, leaf.detach().split(sizes), leaf.grad.detach().split(sizes), strict=False
+        )
         leaf.grad = None
-        end = 0
-        for table, count in zip(tables, counts, strict=True):
-            own = slice(end, end + count)
-            end = end + count
+        start = 0
+        for table, values, gradient in parts:
+            end = start + values.shape[0]
             if table.parameter.requires_grad:
-                table.accumulate(keys[own], values[own], gradient[own])
+                table.accumulate(keys[start:end], values, gradient)
+            start = end
 
     rows.requires_grad_().register_post_accumulate_grad_hook(move_gradient)

@@ -9,9 +9,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.profiler import record_function
 
 from downpour import _check
-from downpour._model import AttachedModel, Definition, Variable, floats
+from downpour._device import Floats, download
+from downpour._model import AttachedModel, Definition, Variable
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
 from downpour.optim import Rule
@@ -204,14 +206,14 @@ class Optimizer(torch.optim.Optimizer):
 
     def _abandon_step(self) -> None:
         self._model.end_step()
-        self._model.native.forget_rows()
+        self._model.forget_rows()
 
     @torch.compiler.disable
     def step(self, closure: Callable[[], Any] | None = None, *, loss: Any = None) -> Any:
         """Pushes the gradients. The servers apply them exactly once.
 
-        With `Job.loader`, the push continues in the background, and the next batch brings the new
-        dense weights. Otherwise the call waits for the update and then loads them.
+        With `Job.loader` and `Job.prefetch`, the push continues in the background, and the next
+        batch brings the new dense weights. Otherwise the call waits for the update and loads them.
 
         Args:
             closure: A function that computes the gradients and returns the loss.
@@ -233,7 +235,7 @@ class Optimizer(torch.optim.Optimizer):
         if isinstance(loss, Tensor):
             if loss.numel() != 1:
                 raise ValueError(f"loss must have one element, got shape {list(loss.shape)}")
-            loss = loss.item()
+            loss = loss.item() if loss.is_cpu else loss
         elif loss is not None and not isinstance(loss, float):
             loss = _check.number("loss", loss)
         model = self._model
@@ -243,33 +245,54 @@ class Optimizer(torch.optim.Optimizer):
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
-                scaled.div_(scale.item())
-        model.check_unchanged(by_value=model.steps < 2 or model.steps % 100 == 0)
+                scaled.div_(scale.to(scaled.device))
+        arrays = self._download(loss)
+        loss = float(arrays["loss"][0]) if "loss" in arrays else loss
+        model.check_unchanged(arrays)
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model)
         self._warn_of_missing_gradients()
         model.declare_newly_frozen()
         model.store_exact_buffers(in_step=True)
         tables = [
-            (name, rows.keys, floats(rows.parameter.grad))
-            for name, rows in model.tables.items()
-            if rows.parameter.grad is not None and len(rows.keys)
+            (name, rows.keys, arrays[rows]) for name, rows in model.tables.items() if rows in arrays
         ]
         dense = []
         for index, variable in enumerate(model.variables):
-            gradient = None if variable.momentum else variable.tensor.grad
-            values = variable.observed() if gradient is None else floats(gradient)
+            values = variable.observed(arrays[variable]) if variable.momentum else arrays.get(index)
             if values is not None:
                 dense.append((index, values))
         samples = min(model.samples.values(), default=1)
         model.end_step()
         model.job._last_loss = loss
         model.job._mark_changed()
-        weights = native.push(tables, dense, samples, loss)
+        with record_function("downpour::push"):
+            weights = native.push(tables, dense, samples, loss)
+        model.is_first_step = False
         model.steps = model.steps + 1
         model.is_behind = True
         model.load(weights)
         return result
+
+    def _download(self, loss: Any) -> dict[Any, Floats]:
+        """Copies all that a step needs to the host at once.
+
+        Returns the gradients by `TableRows` or by the variable's index, the values of buffers and
+        at times of parameters by `Variable`, and a loss that is a tensor as "loss".
+        """
+        model = self._model
+        tensors: dict[Any, Tensor] = {"loss": loss} if isinstance(loss, Tensor) else {}
+        for rows in model.tables.values():
+            if rows.parameter.grad is not None and len(rows.keys):
+                tensors[rows] = rows.parameter.grad
+        checks_parameters = model.steps < 2 or model.steps % 100 == 0
+        for index, variable in enumerate(model.variables):
+            if variable.momentum or checks_parameters:
+                tensors[variable] = variable.tensor
+            if not variable.momentum and variable.tensor.grad is not None:
+                tensors[index] = variable.tensor.grad
+        with record_function("downpour::download"):
+            return download(tensors)
 
     def _warn_of_missing_gradients(self) -> None:
         trainable = [rows for rows in self._model.tables.values() if rows.parameter.requires_grad]

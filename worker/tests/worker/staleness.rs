@@ -1,15 +1,11 @@
 //! Tests that prefetching does not change what a single worker computes its gradients from, and
 //! that the remaining staleness is reported.
 
-use std::time::{Duration, Instant};
-
 use downpour::{Adagrad, Adam, Features, Paths, Staleness, Table};
 use tch::nn::{self, Module, VarStore};
 use tch::{Device, Kind};
 
 use crate::support::{TestCluster, floats};
-
-const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Trains 60 steps on 7 keys. Returns the predictions of all steps, and the staleness.
 fn train(cluster: &TestCluster, depth: usize, in_order: bool) -> (Vec<f32>, Staleness) {
@@ -26,18 +22,11 @@ fn train(cluster: &TestCluster, depth: usize, in_order: bool) -> (Vec<f32>, Stal
     let train = job.train(Paths::new([data]), features).batch_size(4);
     let mut steps = train.pipeline_depth(depth).in_order(in_order).start().unwrap();
     let mut predictions = Vec::new();
-    let started = Instant::now();
     while let Some(step) = steps.next().unwrap() {
-        let clock = step.clock();
         let predicted = net.forward(&step.embedding("a")).squeeze_dim(1);
         predictions.extend(floats(&predicted.detach()));
         let loss = (predicted - step.labels()).square().mean(Kind::Float);
         step.backward(&loss).unwrap().push().unwrap();
-        // Once a push is acknowledged, the worker knows exactly which pulls missed it.
-        while !in_order && steps.position().batches <= clock {
-            assert!(started.elapsed() < DEADLINE, "push {clock} was not acknowledged");
-            std::thread::yield_now();
-        }
     }
     let staleness = steps.staleness();
     job.finish().unwrap();
@@ -55,7 +44,7 @@ fn prefetched_steps_see_the_same_parameters_as_at_depth_1() {
 
     let (refreshed, staleness) = train(&cluster, 8, false);
     assert!(staleness.predicted > 0.0 && staleness.steps < 0.5, "{staleness:?}");
-    assert!(error(&refreshed) < 1e-3, "{}", error(&refreshed));
+    assert_eq!(refreshed, exact);
 
     let (stale, staleness) = train(&cluster, 8, true);
     assert!(staleness.steps > Staleness::HIGH_STEPS && staleness.depth == 8.0, "{staleness:?}");

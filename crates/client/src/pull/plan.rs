@@ -2,15 +2,17 @@
 //! destination.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId, VariableId};
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
-use downpour_proto::tensor::get_rows;
+use downpour_proto::tensor::{RowSelection, get_rows};
 use downpour_proto::v1;
 
 use super::TableRows;
+use super::state::{OptimizerState, StatePiece};
 use crate::Error;
 use crate::control::state::Route;
 use crate::layout::dense::DenseCache;
@@ -95,11 +97,22 @@ pub(crate) struct Plan {
 struct Table {
     /// The table's index in the caller's list.
     index: usize,
+    variable: VariableId,
     dim: usize,
     format: RowFormat,
     /// Maximum number of rows per message.
     rows_max: usize,
     partition: Partition,
+}
+
+impl Table {
+    /// Returns the positions of some of a shard's keys, if the keys are arranged.
+    fn positions(&self, shard: ShardId, part: Range<usize>) -> Option<Range<usize>> {
+        match self.partition.on(shard).part(part) {
+            RowSelection::Range(positions) => Some(positions),
+            RowSelection::At(_) => None,
+        }
+    }
 }
 
 impl Plan {
@@ -125,7 +138,14 @@ impl Plan {
             check_floats("values", values.len(), keys.len() * dim)?;
             let partition = Partition::new(keys, arrangement)?;
             let rows_max = (message_bytes / format.row_bytes(dim)).max(1);
-            plan.tables.push(Table { index, dim, format, rows_max, partition });
+            plan.tables.push(Table {
+                index,
+                variable: *variable,
+                dim,
+                format,
+                rows_max,
+                partition,
+            });
         }
         let shards = view.spec.shards as usize;
         let mut work =
@@ -233,6 +253,74 @@ impl Plan {
             parts: parts.collect(),
             ..Default::default()
         }
+    }
+
+    /// Returns the marks with which a part asks for the `wanted` optimizer state.
+    pub(crate) fn marks(
+        &self,
+        part: &Part,
+        dense: Option<&DenseCache>,
+        wanted: &OptimizerState,
+    ) -> Vec<u8> {
+        let mut marks = Vec::new();
+        for work in &part.work {
+            match work.target {
+                Target::Rows { table, start, end } => {
+                    let table = &self.tables[table];
+                    let len = marks.len() + end - start;
+                    if let Some(state) = wanted.variables.get(&table.variable) {
+                        marks
+                            .extend(state.marks(
+                                table.positions(part.shard, start..end).unwrap_or_default(),
+                            ));
+                    }
+                    marks.resize(len, 0);
+                }
+                Target::Dense { tensor, .. } => marks.extend(dense.map(|dense| {
+                    u8::from(wanted.variables.contains_key(&dense.tensors[tensor].layout.variable))
+                })),
+            }
+        }
+        marks
+    }
+
+    /// Copies the optimizer state of one response part. Returns `None` if the server has declined,
+    /// or if it has another optimizer by now.
+    pub(crate) fn apply_state(
+        &self,
+        part: &Part,
+        pulled: &v1::PulledPart,
+        dense: Option<&DenseCache>,
+        wanted: &mut OptimizerState,
+    ) -> Option<()> {
+        let reply = pulled.state.as_ref().filter(|reply| reply.steps.len() == part.work.len())?;
+        let bytes = &mut &reply.floats[..];
+        for (work, &steps) in part.work.iter().zip(&reply.steps) {
+            let piece = |entries| StatePiece {
+                shard: part.shard,
+                entries,
+                sequence: reply.sequence,
+                steps,
+                clock: pulled.clock,
+            };
+            match work.target {
+                Target::Rows { table, start, end } => {
+                    let table = &self.tables[table];
+                    let Some(state) = wanted.variables.get_mut(&table.variable) else { continue };
+                    state.receive(piece(table.positions(part.shard, start..end)?), bytes)?;
+                }
+                Target::Dense { tensor, at } => {
+                    let tensor = &dense?.tensors[tensor];
+                    let Some(state) = wanted.variables.get_mut(&tensor.layout.variable) else {
+                        continue;
+                    };
+                    for &block in tensor.blocks(&tensor.pieces[at]).1 {
+                        state.receive(piece(block as usize..block as usize + 1), bytes)?;
+                    }
+                }
+            }
+        }
+        bytes.is_empty().then_some(())
     }
 
     /// Copies the values of one response part into the caller's buffers and the dense cache.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_proto::v1;
+use parking_lot::Mutex;
 
 /// The shard positions at which a pull read its values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,6 +16,31 @@ pub struct PullPosition {
     /// For each shard read, its clock (also the minimum): the most steps that any worker was known
     /// to have finished.
     pub clocks: BTreeMap<ShardId, u64>,
+    /// For a pull with [`crate::OptimizerState`], the sequence number of the session's last push
+    /// that each shard had applied (also the minimum).
+    pub sequences: BTreeMap<ShardId, u64>,
+}
+
+/// Receives the sequence number of each part of a push, before that is sent. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct PushSequences(pub(crate) Arc<Mutex<BTreeMap<ShardId, u64>>>);
+
+impl PushSequences {
+    /// Returns the number on each of the job's `shards`, or `None` where there is none so far.
+    #[must_use]
+    pub fn of_shards(&self, shards: u32) -> Vec<Option<u64>> {
+        let sequences = self.0.lock();
+        (0..shards).map(|shard| sequences.get(&ShardId(shard)).copied()).collect()
+    }
+
+    /// Returns the number of the session's parts that came between a pull and this push.
+    #[must_use]
+    pub fn parts_since(&self, pulled: &PullPosition) -> u64 {
+        let between = |(shard, own): (_, &u64)| {
+            own.checked_sub(*pulled.sequences.get(shard)?)?.checked_sub(1)
+        };
+        self.0.lock().iter().filter_map(between).sum()
+    }
 }
 
 impl PullPosition {

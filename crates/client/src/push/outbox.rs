@@ -258,6 +258,12 @@ impl Outbox {
         self.lanes = lanes;
     }
 
+    /// Returns the sequence number that the next part for `shard` gets.
+    pub(crate) fn next_sequence(&self, shard: ShardId) -> u64 {
+        let queue = &self.shards[shard.0 as usize];
+        queue.acknowledged + queue.parts.len() as u64 + 1
+    }
+
     /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
         self.push_read(clock, view_version, None, Bytes::new(), parts)
@@ -585,9 +591,10 @@ impl Outbox {
     }
 
     fn gap(&mut self, sent: Sent, expected: u64, rollback_epoch: PrimaryEpoch, now: Duration) {
+        let next = self.next_sequence(sent.shard);
         let queue = &mut self.shards[sent.shard.0 as usize];
         if rollback_epoch > queue.rollback_epoch {
-            if expected == 0 || expected > queue.acknowledged + 1 + queue.parts.len() as u64 {
+            if expected == 0 || expected > next {
                 let from = format!("the server of shard {}", sent.shard);
                 let problem = format!("expects push {expected}, which was never sent");
                 return self.fail(Error::Protocol { from, problem });

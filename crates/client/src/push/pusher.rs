@@ -18,7 +18,7 @@ use crate::Error;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
-use crate::push::context::PullPosition;
+use crate::push::context::{PullPosition, PushSequences};
 use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::transport::servers::Servers;
@@ -45,6 +45,7 @@ pub(crate) struct Accepted {
     pub(crate) clock: u64,
     pub(crate) view_version: u64,
     pub(crate) read: Option<Arc<PullPosition>>,
+    pub(crate) sequences: Option<PushSequences>,
     pub(crate) traceparent: Bytes,
     pub(crate) parts: Vec<OutPart>,
     /// The number of lanes that pulls use, so that a push is served by the thread that read its
@@ -188,6 +189,10 @@ impl Pusher {
         match input {
             Input::Push(push) => {
                 let Accepted { clock, view_version, read, traceparent, parts, lanes, .. } = push;
+                if let Some(sequences) = push.sequences {
+                    let next = |part: &OutPart| (part.shard, self.outbox.next_sequence(part.shard));
+                    sequences.0.lock().extend(parts.iter().map(next));
+                }
                 self.outbox.use_lanes(lanes);
                 let id = self.outbox.push_read(clock, view_version, read, traceparent, parts);
                 self.waiting.insert(id, (push.outcome, push.permit));

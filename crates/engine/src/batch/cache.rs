@@ -14,8 +14,6 @@ pub struct RowCache {
     rows: Rows,
     /// The position of each key in `rows`. It is built when a lookup needs it.
     index: OnceLock<HashMap<u64, u32>>,
-    /// The keys of the batch that the rows were pulled for, and their positions.
-    batch: (Vec<u64>, Vec<u32>),
 }
 
 /// The distinct rows that lookups need, from tables of the same dimension.
@@ -29,7 +27,7 @@ pub struct Selection {
 
 impl From<Rows> for RowCache {
     fn from(rows: Rows) -> Self {
-        Self { rows, index: OnceLock::new(), batch: Default::default() }
+        Self { rows, index: OnceLock::new() }
     }
 }
 
@@ -43,13 +41,6 @@ impl RowCache {
         Rows { table, keys: Vec::new(), values: Vec::new() }.into()
     }
 
-    /// Adds the positions of a feature's keys. A lookup of exactly the keys of all features, in
-    /// this order, then needs no search.
-    pub fn add_feature(&mut self, keys: &[u64], positions: &[u32]) {
-        self.batch.0.extend_from_slice(keys);
-        self.batch.1.extend_from_slice(positions);
-    }
-
     /// Returns the cached rows.
     #[must_use]
     pub fn rows(&self) -> &Rows {
@@ -61,9 +52,6 @@ impl RowCache {
     /// `padding` have the position [`RowCache::PADDING`].
     #[must_use]
     pub fn locate(&self, keys: &[u64], padding: Option<u64>) -> (Vec<u32>, UniqueKeys) {
-        if padding.is_none() && keys == self.batch.0 && !keys.contains(&PADDING_KEY) {
-            return (self.batch.1.clone(), Vec::new());
-        }
         let index = self.index.get_or_init(|| self.rows.keys.iter().copied().zip(0..).collect());
         let mut missing = Vec::new();
         let mut places = Vec::new();
@@ -136,7 +124,6 @@ mod tests {
     fn lookups_share_rows_and_select_only_their_own() {
         let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 });
         let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
-        cache.add_feature(&[7, 5, 7], &[1, 0, 1]);
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
         assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);
         let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));

@@ -1,5 +1,7 @@
 //! Deduplicates the keys of a batch and maps each occurrence to its unique key. Does no I/O.
 
+use std::hint::{black_box, select_unpredictable};
+
 use downpour_client::Arrangement;
 use downpour_core::hash::mix64;
 
@@ -11,20 +13,44 @@ pub type UniqueKeys = Vec<u64>;
 pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
     let count = lists.iter().map(|list| list.len()).sum();
     let mut seen = KeySet::new(count);
-    let mut positions: Vec<Vec<u32>> =
-        lists.iter().map(|list| list.iter().map(|&key| seen.insert(key)).collect()).collect();
-    let (keys, ranks) = seen.arranged(arrangement);
-    for index in positions.iter_mut().flatten() {
-        *index = ranks[*index as usize];
+    let mut positions: Vec<Vec<u32>> = lists.iter().map(|list| seen.insert_all(list)).collect();
+    // Deduplicating first means that only unique keys have to be sorted.
+    let mut keys = seen.keys[1..seen.len].to_vec();
+    arrangement.arrange(&mut keys);
+    let mut ranks = vec![0; seen.len];
+    for (rank, &key) in (0..).zip(&keys) {
+        ranks[seen.slots[seen.slot(key)] as usize] = rank;
+    }
+    for number in positions.iter_mut().flatten() {
+        *number = ranks[*number as usize];
     }
     (keys, positions)
 }
 
-/// A hash set that keeps keys in insertion order. Deduplicating first means that only unique keys
-/// have to be sorted.
+/// Returns the positions in `unique` and in `others` of each key that both have.
+pub(super) fn common(unique: &[u64], others: &[u64]) -> Vec<(u32, u32)> {
+    let mut set = KeySet::new(2 * unique.len());
+    set.insert_all(unique);
+    let mut pairs = vec![(0, 0); others.len()];
+    let mut count = 0;
+    for (index, &key) in (0..).zip(others) {
+        let number = set.slots[set.slot(key)];
+        pairs[count] = (number.wrapping_sub(1), index);
+        count += usize::from(number != 0);
+    }
+    pairs.truncate(count);
+    pairs
+}
+
+/// A hash set that numbers its keys from 1, in insertion order.
+///
+/// Whether a key is new is unpredictable, so no branch depends on it. Only collisions branch.
 struct KeySet {
+    /// The keys by number. Number 0 is unused.
     keys: Vec<u64>,
-    /// An index into `keys` plus one, or 0 for an empty slot.
+    /// The number of the next new key.
+    len: usize,
+    /// The number of a key, or 0 for an empty slot.
     slots: Vec<u32>,
     shift: u32,
 }
@@ -32,36 +58,36 @@ struct KeySet {
 impl KeySet {
     /// Creates a set with capacity for `count` keys.
     fn new(count: usize) -> Self {
-        // A load factor of at most 0.5 keeps probe sequences short.
-        let bits = (count * 2).next_power_of_two().trailing_zeros().max(1);
-        Self { keys: Vec::new(), slots: vec![0; 1 << bits], shift: 64 - bits }
+        // A load factor of at most 0.25 keeps collisions rare.
+        let bits = (count * 4).next_power_of_two().trailing_zeros().max(1);
+        Self { keys: vec![0; count + 1], len: 1, slots: vec![0; 1 << bits], shift: 64 - bits }
     }
 
-    fn insert(&mut self, key: u64) -> u32 {
+    /// Returns the slot that has `key`, or else the empty one in which it belongs.
+    #[inline(always)]
+    fn slot(&self, key: u64) -> usize {
         let mut slot = (mix64(key) >> self.shift) as usize;
         loop {
-            match self.slots[slot] {
-                0 => {
-                    let index = self.keys.len() as u32;
-                    self.keys.push(key);
-                    self.slots[slot] = index + 1;
-                    return index;
-                }
-                known if self.keys[known as usize - 1] == key => return known - 1,
-                _ => slot = (slot + 1) & (self.slots.len() - 1),
+            let number = self.slots[slot];
+            // The compiler would turn `is empty || is equal` into two branches.
+            if black_box((self.keys[number as usize] ^ key).min(number.into())) == 0 {
+                return slot;
             }
+            slot = (slot + 1) & (self.slots.len() - 1);
         }
     }
 
-    /// Returns the arranged keys, and a map from insertion index to arranged position.
-    fn arranged(mut self, arrangement: Arrangement) -> (UniqueKeys, Vec<u32>) {
-        let mut keys = self.keys.clone();
-        arrangement.arrange(&mut keys);
-        let mut ranks = vec![0; keys.len()];
-        for (rank, &key) in (0..).zip(&keys) {
-            ranks[self.insert(key) as usize] = rank;
-        }
-        (keys, ranks)
+    /// Returns the number of each key.
+    fn insert_all(&mut self, keys: &[u64]) -> Vec<u32> {
+        let insert = |&key: &u64| {
+            let slot = self.slot(key);
+            let is_new = self.slots[slot] == 0;
+            self.slots[slot] = select_unpredictable(is_new, self.len as u32, self.slots[slot]);
+            self.keys[self.len] = key;
+            self.len += usize::from(is_new);
+            self.slots[slot]
+        };
+        keys.iter().map(insert).collect()
     }
 }
 

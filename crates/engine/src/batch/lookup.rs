@@ -1,6 +1,6 @@
 //! Rows pulled from a table.
 
-use downpour_client::{DenseCache, PullPosition, Session, TableRows};
+use downpour_client::{DenseCache, OptimizerState, PullPosition, Session, TableRows};
 use downpour_node::trace::Span;
 
 use super::{Gather, JaggedIndices, UniqueKeys, unique};
@@ -49,6 +49,17 @@ pub(crate) async fn pull(
     dense: Option<&mut DenseCache>,
     traceparent: &[u8],
 ) -> Result<(Vec<Vec<f32>>, PullPosition)> {
+    pull_with_state(session, tables, dense, None, traceparent).await
+}
+
+/// Like [`pull`], but also reads the optimizer `state` that is asked for.
+pub(crate) async fn pull_with_state(
+    session: &Session,
+    tables: &[(&TableHandle, &[u64])],
+    dense: Option<&mut DenseCache>,
+    state: Option<&mut OptimizerState>,
+    traceparent: &[u8],
+) -> Result<(Vec<Vec<f32>>, PullPosition)> {
     let span = Span::client(traceparent, "pull");
     span.int("downpour.rows", tables.iter().map(|(_, keys)| keys.len()).sum::<usize>());
     let zeros = tables.iter().map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]);
@@ -57,6 +68,7 @@ pub(crate) async fn pull(
         .filter(|((_, keys), _)| !keys.is_empty())
         .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
         .collect();
-    let pulled = span.check(session.pull_traced(&mut requests, dense, span.traceparent()).await)?;
+    let pulled =
+        span.check(session.pull_with(&mut requests, dense, state, span.traceparent()).await)?;
     Ok((rows, pulled))
 }

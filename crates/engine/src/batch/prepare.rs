@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use downpour_data::Encoded;
 
 use super::{JaggedIndices, UniqueKeys, unique};
-use crate::spec::Layout;
+use crate::spec::{Layout, TableHandle};
 
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.
 #[derive(Clone, Debug)]
@@ -28,6 +28,16 @@ pub(crate) struct PreparedBatch {
 }
 
 impl PreparedBatch {
+    /// Returns the unique keys of each table, as a pull takes them.
+    pub(crate) fn tables(&self) -> Vec<(&TableHandle, &[u64])> {
+        self.layout.tables.iter().zip(self.keys.iter().map(Vec::as_slice)).collect()
+    }
+
+    /// Returns the positions among a table's keys and in `others` of each key that both have.
+    pub(crate) fn common_keys(&self, table: usize, others: &[u64]) -> Vec<(u32, u32)> {
+        super::keys::common(&self.keys[table], others)
+    }
+
     pub(crate) fn new(layout: &Arc<Layout>, encoded: Encoded, started: SystemTime) -> Self {
         let mut positions: Vec<Vec<u32>> = vec![Vec::new(); layout.features.len()];
         let mut keys = Vec::new();

@@ -1,6 +1,8 @@
 //! Tracks how stale a worker's gradients are, and decides whether the servers correct them
 //! (docs/internals/protocol.md 2.15).
 
+use std::time::Instant;
+
 use super::Job;
 use crate::metrics::Mean;
 
@@ -17,6 +19,8 @@ const RECENT_STEPS: u32 = 8;
 pub(crate) struct Asynchrony {
     /// See [`Job::set_lockstep`].
     pub(crate) is_lockstep: bool,
+    /// When this worker last overwrote values, which makes its earlier pulls outdated.
+    pub(crate) assigned: Option<Instant>,
     /// The steps that each gradient missed.
     missed: Mean,
     /// A moving average of the steps of other workers among these.

@@ -90,7 +90,7 @@ impl Job {
         let assignment =
             Assignment { variable, keys, values, content: Content::Weights, imported: false };
         self.cluster().block_on_interruptible(async {
-            with_session_error(session, session.assign(assignment).await.map_err(Into::into)).await
+            with_session_error(session, self.assign_in_turn(assignment).await).await
         })
     }
 
@@ -236,7 +236,14 @@ impl Job {
         content: Content,
     ) -> Result<()> {
         let assignment = Assignment { variable: table.id(), keys, values, content, imported: true };
-        self.cluster().block_on_interruptible(self.session().assign(assignment))
+        self.cluster().block_on_interruptible(self.assign_in_turn(assignment))
+    }
+
+    /// Overwrites values, and makes the steps that were pulled ahead see them.
+    async fn assign_in_turn(&self, assignment: Assignment<'_>) -> Result<()> {
+        let assigned = self.session().assign(assignment).await;
+        self.asynchrony().lock().assigned = Some(std::time::Instant::now());
+        Ok(assigned?)
     }
 }
 

@@ -24,7 +24,7 @@ impl Steps {
         &self,
         judge: impl FnOnce(Option<&LargeValues>) -> Option<String>,
     ) -> Option<String> {
-        let large = self.data.large_values();
+        let large = self.data.as_ref()?.large_values();
         let message = judge(large.as_ref())?;
         let subject = format!("loss {:?}", large.map(|large| large.column));
         self.job.warning_log().warn(&subject, &message);
@@ -42,15 +42,13 @@ impl Steps {
     /// the one that finished the job reads the others. So does a run that had nothing left to do,
     /// which must not succeed where the previous one failed.
     pub(super) fn check_unseen_data(&self) -> Result<()> {
+        let Some(data) = &self.data else { return Ok(()) };
         if self.job.stopping() || !(self.finished_by_us || self.start_position.done) {
             return Ok(());
         }
-        match self
-            .data
-            .read_rest(|_| if self.job.stopping() { Err(Error::Stopped) } else { Ok(()) })
-        {
+        match data.read_rest(|_| if self.job.stopping() { Err(Error::Stopped) } else { Ok(()) }) {
             Err(Error::Stopped) => Ok(()),
-            read => read.and_then(|()| self.job.report_check(&self.data)),
+            read => read.and_then(|()| self.job.report_check(data)),
         }
     }
 }

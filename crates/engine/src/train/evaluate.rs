@@ -120,7 +120,9 @@ impl Evaluation {
     pub fn report(&self) -> Result<Report> {
         let mut report = self.scorer.report();
         let losses = self.steps.context.losses.lock();
-        report.warnings = self.steps.data.warnings()?;
+        if let Some(data) = &self.steps.data {
+            report.warnings = data.warnings()?;
+        }
         let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
         report.warnings.extend(loss);
         if report.samples > 0 {

@@ -46,11 +46,8 @@ pub struct ManualLoop {
 }
 
 impl Job {
-    /// Starts a loop that trains the variables defined so far on data that the caller supplies.
-    ///
-    /// # Errors
-    /// Fails if the cluster is unreachable.
-    pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
+    /// Prepares the job for a loop on the caller's data. Returns the loop's logger and first clock.
+    pub(super) fn start_own_loop(&self) -> Result<(MetricsLogger, u64)> {
         self.finish_warm_start()?;
         self.require_whole_model()?;
         self.apply_optimizers()?;
@@ -59,7 +56,15 @@ impl Job {
         let TrainProgress { clock, samples, .. } = self.progress();
         self.tracker().start_loop(self, clock, serde_json::Value::Null);
         let every = Every::Steps(100);
-        let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
+        Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
+    }
+
+    /// Starts a loop that trains the variables defined so far on data that the caller supplies.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
+        let (metrics, clock) = self.start_own_loop()?;
         let context = Context::new(self, Some(metrics), on_nonfinite);
         let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
         let takes_slots = !self.asynchrony().lock().is_lockstep;
@@ -194,7 +199,7 @@ impl ManualLoop {
         self.grant = None;
         let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;
         self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
-        let stats = PushStats::new(&outcome, grant.ahead, round.is_some());
+        let stats = PushStats::new(&outcome, Some(0), grant.ahead, round.is_some());
         self.context.metrics.lock().acknowledged(&[stats]);
         Ok(())
     }

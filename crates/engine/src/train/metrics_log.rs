@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{Progress, Session};
 use downpour_core::model::optimizer::ScheduleTime;
+use downpour_core::simd::instruction_set::InstructionSet;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -28,12 +29,20 @@ pub struct GradientStats {
 impl GradientStats {
     /// Accumulates `gradient` and returns its number of non-finite values.
     pub fn add(&mut self, gradient: &[f32]) -> u64 {
+        InstructionSet::best().run(
+            #[inline(always)]
+            || self.add_blocks(gradient),
+        )
+    }
+
+    #[inline(always)]
+    fn add_blocks(&mut self, gradient: &[f32]) -> u64 {
         let mut not_finite = 0;
         // Each block stays in cache for both loops.
         for block in gradient.chunks(4096) {
             // Independent accumulators avoid a serial dependency between additions.
-            let (parts, rest) = block.as_chunks::<8>();
-            let mut sums = [0f64; 8];
+            let (parts, rest) = block.as_chunks::<16>();
+            let mut sums = [0f64; 16];
             for part in parts {
                 for (sum, &g) in sums.iter_mut().zip(part) {
                     *sum += f64::from(g) * f64::from(g);
@@ -152,7 +161,7 @@ pub struct Staleness {
     /// Mean number of this worker's updates that a pull missed and that were predicted locally.
     /// They count toward `records` and `clocks`, but not toward `steps`.
     pub predicted: f64,
-    /// Mean pipeline depth in effect, which is at most the configured one.
+    /// Mean pipeline depth in effect.
     pub depth: f64,
     /// Mean number of records that a shard applied in between.
     pub records: f64,
@@ -299,11 +308,6 @@ impl MetricsLogger {
         self.depth.add(depth as f64, 1.0);
     }
 
-    /// Records the number of pushes that were added to a step's parameters locally.
-    pub(crate) fn predicted(&mut self, pushes: f64) {
-        self.predicted.add(pushes, 1.0);
-    }
-
     /// Records a step whose gradients have been computed.
     pub(crate) fn step(&mut self, step: &StepRecord) {
         self.clock = step.clock + 1;
@@ -382,8 +386,9 @@ impl MetricsLogger {
         }
     }
 
-    fn observe_staleness(&self, push: &PushStats) {
-        let predicted = self.predicted.value();
+    fn observe_staleness(&mut self, push: &PushStats) {
+        let predicted = push.predicted;
+        self.predicted.add(predicted.unwrap_or(0.0), 1.0);
         // Without predictions, the pipeline is always full of this worker's own steps.
         let own = predicted.unwrap_or_else(|| self.depth.value().unwrap_or(1.0) - 1.0);
         // Hybrid mode has rounds too, and its tables still need the correction.

@@ -34,7 +34,7 @@ impl Passes {
     pub fn start(&mut self, builder: TrainBuilder, epochs: u64) -> Result<Option<Steps>> {
         // This selects the versions of the tables, which are part of the plan.
         let builder = builder.dynamic_sharding();
-        let keeps_best = builder.validation.as_ref().is_some_and(Validation::keeps_best);
+        let keeps_best = builder.options.validation.as_ref().is_some_and(Validation::keeps_best);
         // A loop that fails to start must not count, because the other workers may not run it.
         let next = self.next(builder.plan_id()?, epochs, keeps_best)?;
         let job = builder.job.clone();

@@ -6,9 +6,8 @@
 //! sees **at least** this worker's pushes up to t − depth, and possibly later ones. With depth 1, a
 //! step sees all of this worker's earlier pushes.
 //!
-//! `depth` is an upper bound. A training loop pulls only as far ahead as the latency requires
-//! (`prefetch`), and adds the pushes that a pull missed to its values (`predictor`). Neither
-//! applies to evaluations or in-order mode.
+//! A training loop chooses its depth unless it is given one (`overlap`), and applies the pushes
+//! that a pull missed to its values (`predictor`). Evaluations and in-order mode do neither.
 //!
 //! In *in-order* mode, operations are serialized: `depth` pulls, then for each step its push, the
 //! acknowledgment and the next pull. Step t then sees **exactly** the pushes up to t − depth
@@ -48,13 +47,13 @@ use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::predictor::Receipt;
+use super::predictor::{Basis, KeysInFlight, Receipt};
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use super::traces;
 use crate::Result;
-use crate::batch::{PreparedBatch, UniqueKeys, pull};
-use crate::job::{InFlightGuard, LrScales, StepEnd, with_session_error};
+use crate::batch::{PreparedBatch, UniqueKeys, pull, pull_with_state};
+use crate::job::{InFlight, InFlightGuard, LrScales, StepEnd, with_session_error};
 use crate::spec::TableHandle;
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
@@ -68,17 +67,19 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct LoadedBatch {
     /// The clock of the step.
     pub(crate) clock: u64,
+    /// The number of the batch, which starts at the loop's first clock.
+    pub(crate) number: u64,
     pub(crate) prepared: PreparedBatch,
     /// The embedding rows of the unique keys, for each table of the layout.
     pub(crate) rows: Vec<Vec<f32>>,
     /// The dense variables. The caller returns the cache for reuse.
     pub(crate) dense: Option<DenseCache>,
-    /// The state of the shards at the time of the pull.
-    pub(crate) pulled: Arc<PullPosition>,
+    /// `None` if the pull can miss no push of this worker.
+    pub(crate) basis: Option<Basis>,
     /// The start of the pull.
     pub(crate) started: Instant,
-    /// The time that the batch waited for other workers and for its pull.
-    pub(crate) latency: Duration,
+    /// How much earlier the pull could have started if the batch had been read.
+    pub(crate) read_delay: Duration,
     /// The outcomes of pushes acknowledged since the previous batch.
     pub(crate) finished: Vec<PushStats>,
     /// The context of the step's span. Empty unless the step is sampled.
@@ -91,6 +92,8 @@ pub(crate) struct PushStats {
     /// Number of records applied between the step's pull and its push, averaged over the shards it
     /// touched.
     pub(crate) staleness: f64,
+    /// How many of those were this worker's. `None` if the step did not see them.
+    pub(crate) predicted: Option<f64>,
     /// Number of steps that the fastest worker advanced in that time, as the maximum over shards.
     /// `None` if no server reported it.
     pub(crate) stale_clocks: Option<u64>,
@@ -114,7 +117,7 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Result<Vec<f32>>>,
     },
     /// Ends a step and pushes its gradients.
-    Push(Push, InFlightGuard),
+    Push(Arc<Push>, InFlightGuard),
     /// Ends the step with this clock without a push.
     Skip(u64),
 }
@@ -143,9 +146,9 @@ pub(crate) struct TrainPipeline {
     pub(crate) dense_once: bool,
     /// Whether the job's ramp limits the steps.
     pub(crate) takes_slots: bool,
-    pub(crate) depth: usize,
-    /// The current limit on steps that are being pulled, are queued or are with the caller.
-    pub(crate) window: watch::Receiver<usize>,
+    pub(crate) depth: watch::Receiver<usize>,
+    /// The pushes that a step must see. `None` if it takes its values as they are pulled.
+    pub(crate) own_pushes: Option<InFlight>,
     pub(crate) in_order: bool,
     pub(crate) prepared: mpsc::Receiver<Result<ReaderEvent>>,
     /// Delivers loaded batches to the caller. `None` once there are no more.
@@ -238,16 +241,21 @@ impl TrainPipeline {
     /// Drives the [`Scheduler`]: performs the I/O that it plans and reports each result to it.
     async fn drive(mut self, clocks: &mut Clock) -> Result<Vec<PushStats>> {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
-        let mut scheduler = Scheduler::new(self.depth, self.in_order, step_barriers, self.clock);
-        let ramp = self.takes_slots.then(|| Ramp::new(&self.session, self.depth as u32));
+        let mut scheduler = Scheduler::new(self.in_order, step_barriers, self.clock);
+        let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
+        let predicts = self.own_pushes.is_some();
+        let mut keys_in_flight = KeysInFlight::default();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
         let mut pushes = FuturesUnordered::new();
         let mut lookups = FuturesUnordered::new();
         let mut finished = Vec::new();
         let mut busy: Option<WorkGuard> = None;
-        let mut batch_read = Instant::now();
+        let mut batch_wanted = None;
+        let mut read_delay = Duration::ZERO;
         loop {
+            let depth = *self.depth.borrow_and_update();
+            ramp.iter_mut().for_each(|ramp| ramp.set_depth(depth as u32));
             // An evaluation does not train, so it ignores clocks.
             let ignores_clocks = self.dense_once || clocks.is_idle();
             let at_barrier = step_barriers && self.session.barrier_requested();
@@ -258,7 +266,7 @@ impl TrainPipeline {
                 tasks_suspended: self.progress.is_suspended(),
                 busy: busy.is_some(),
                 lookups: lookups.len(),
-                window: *self.window.borrow_and_update(),
+                depth,
             });
             self.blocker.send_if_modified(|current| {
                 std::mem::replace(current, plan.blocker) != plan.blocker
@@ -280,7 +288,11 @@ impl TrainPipeline {
                 busy = None;
             }
             if let Some((work, grant)) = plan.pull {
-                let round = grant.round(&self.session.state().view);
+                let job = self.session.state();
+                let round = grant.round(&job.view);
+                let basis = predicts
+                    .then(|| keys_in_flight.add(job, work.number, &work.prepared, &self.dense))
+                    .flatten();
                 let cache = self.cache()?;
                 let session = self.session.clone();
                 let span = match self.dense_once {
@@ -290,9 +302,10 @@ impl TrainPipeline {
                 let ramp = ramp.as_ref().filter(|_| round.is_none());
                 let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
                 let permission = (grant.ahead, round, slot);
-                pulls.push_back(load(session, work, batch_read, permission, cache, span));
+                pulls.push_back(load(session, work, read_delay, permission, (cache, basis), span));
                 continue;
             }
+            batch_wanted = batch_wanted.or_else(|| plan.poll_reader.then(SystemTime::now));
             tokio::select! {
                 grant = clocks.start_step(), if plan.poll_clock => {
                     let accepting = self.ready.as_ref().is_some_and(|ready| !ready.is_closed());
@@ -301,13 +314,14 @@ impl TrainPipeline {
                 }
                 read = self.prepared.recv(), if plan.poll_reader => match read.transpose()? {
                     Some(ReaderEvent::Batch(prepared)) => {
-                        batch_read = Instant::now();
+                        let since = batch_wanted.take().unwrap_or(prepared.read.end).max(prepared.read.start);
+                        read_delay = prepared.read.end.duration_since(since).unwrap_or_default();
                         scheduler.on_batch(prepared);
                     }
                     Some(ReaderEvent::Pause) => scheduler.on_pause(),
                     None => scheduler.on_end(),
                 },
-                Ok(()) = self.window.changed(), if plan.more_batches => {}
+                Ok(()) = self.depth.changed(), if plan.more_batches => {}
                 () = self.session.resumed(), if plan.blocked => {}
                 // React to a barrier request even while waiting for the next batch.
                 () = self.session.wait_for_barrier_request(), if step_barriers && busy.is_some() && !at_barrier => {}
@@ -327,6 +341,7 @@ impl TrainPipeline {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
                         if let Some(OpenStep { number, batch, since, round, slot, .. }) = scheduler.on_skip(clock) {
+                            keys_in_flight.skip(number);
                             // A pull that has begun may be waiting for this very slot.
                             spare_slot = slot.filter(|_| pulls.is_empty());
                             clocks.finish_step(round.map(|one| one.round.number), true);
@@ -341,12 +356,16 @@ impl TrainPipeline {
                         let span = Span::client(&step.span.traceparent(), "push");
                         let sent = push.send(&self.session, round, step.pulled.clone(), &span).await;
                         let ticket = step.span.check(span.check(sent))?;
-                        _ = push.receipt.sent.set(Instant::now());
-                        pushes.push(acknowledged((ticket, span), step, push.receipt, in_flight));
+                        let receipt = predicts.then(|| push.receipt.clone());
+                        pushes.push(acknowledged((ticket, span), step, receipt, in_flight));
                     }
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
                         let session = self.session.clone();
+                        let own_pushes = self.own_pushes.clone();
                         lookups.push(async move {
+                            if let Some(own_pushes) = own_pushes {
+                                own_pushes.wait_idle().await;
+                            }
                             // The receiver is gone if the step was dropped in the meantime.
                             let rows = pull(&session, &[(&table, &keys)], None, &traceparent).await;
                             let rows = rows.map(|(mut rows, _)| rows.remove(0));
@@ -356,6 +375,7 @@ impl TrainPipeline {
                 },
                 Some(pushed) = pushes.next() => {
                     let step: AckedStep = pushed?;
+                    keys_in_flight.acknowledge(step.number);
                     let number = step.round.as_ref().map(|contribution| contribution.round.number);
                     clocks.finish_step(number, step.late);
                     let counted = scheduler.on_acknowledged(step, clocks.awaits_round());
@@ -426,6 +446,7 @@ impl Push {
             assignments: Vec::new(),
             round: round.cloned(),
             read: Some(pulled),
+            sequences: Some(self.receipt.sequences.clone()),
             pulled: self.pulled.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
             missed_steps: self.missed_steps,
             lr_scales: self.lr_scales.clone(),
@@ -438,13 +459,21 @@ impl Push {
 }
 
 impl PushStats {
-    pub(super) fn new(outcome: &PushOutcome, ahead: u64, in_round: bool) -> Self {
+    /// `own_parts` counts the worker's own records among the stale ones, if the step saw them.
+    pub(super) fn new(
+        outcome: &PushOutcome,
+        own_parts: Option<u64>,
+        ahead: u64,
+        in_round: bool,
+    ) -> Self {
         let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
         let rejected = outcome.rejections.iter().map(|(_, rejection)| *rejection).find(full);
         let records = &outcome.stale_records;
         let staleness = records.iter().sum::<u64>() as f64 / records.len().max(1) as f64;
         let stale_clocks = outcome.stale_clocks;
-        Self { staleness, stale_clocks, ahead, in_round, rejected }
+        let predicted =
+            own_parts.map(|parts| staleness.min(parts as f64 / records.len().max(1) as f64));
+        Self { staleness, predicted, stale_clocks, ahead, in_round, rejected }
     }
 }
 
@@ -459,12 +488,11 @@ async fn closed(ready: Option<&mpsc::Sender<LoadedBatch>>) {
 async fn load(
     session: Session,
     PendingBatch { number, prepared, retry }: PendingBatch,
-    batch_read: Instant,
+    read_delay: Duration,
     (ahead, round, slot): (u64, Option<StepRound>, Option<Slot>),
-    mut dense: Option<DenseCache>,
+    (mut dense, mut basis): (Option<DenseCache>, Option<Basis>),
     span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
-    let waited = batch_read.elapsed();
     if let Some(slot) = &slot {
         slot.granted().await;
     }
@@ -476,24 +504,24 @@ async fn load(
         span.past_child("wait", prepared.read.end..SystemTime::now());
     }
     let batch = Batch { samples, end: StepEnd::Pushed };
-    let tables = prepared.layout.tables.iter().zip(prepared.keys.iter().map(Vec::as_slice));
-    let tables = Vec::from_iter(tables);
+    let tables = prepared.tables();
     let traceparent = span.traceparent();
-    let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), &traceparent).await)?;
+    let wanted = basis.as_mut().map(|basis| &mut basis.state);
+    let (rows, pulled) =
+        span.check(pull_with_state(&session, &tables, dense.as_mut(), wanted, &traceparent).await)?;
     let pulled = Arc::new(pulled);
     let since = Instant::now();
-    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, slot, round, span };
-    // Pulling further ahead would not hide the wait for a slot.
-    let latency = waited + (since - started);
+    let step = OpenStep { pulled, number, batch, since, ahead, slot, round, span };
     let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
+        number,
         prepared,
         rows,
         dense,
-        pulled,
+        basis,
         started,
-        latency,
+        read_delay,
         finished,
         traceparent,
     };
@@ -504,16 +532,19 @@ async fn load(
 async fn acknowledged(
     (ticket, push_span): (PushTicket, Span),
     step: OpenStep,
-    receipt: Arc<Receipt>,
+    receipt: Option<Arc<Receipt>>,
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
-    let OpenStep { number, batch, since, ahead, slot, round, span, .. } = step;
+    let OpenStep { number, batch, since, ahead, slot, round, span, pulled } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
     drop(slot);
-    let stats = PushStats::new(&outcome, ahead, round.is_some());
+    let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
+    let stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
     let late = outcome.late();
-    _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
+    if let Some(receipt) = receipt {
+        _ = receipt.acknowledged.set(Instant::now());
+    }
     let elapsed = since.elapsed();
     Ok(AckedStep { number, batch, elapsed, stats, round, late, span, in_flight })
 }

@@ -17,6 +17,9 @@ use crate::job::{NextTask, ReadOptions, TaskRows, Tasks, Warnings};
 use crate::spec::Layout;
 use crate::{Error, Result};
 
+/// The reader and the threads that it starts work ahead, so the training thread goes first.
+const NICE: i32 = 5;
+
 /// A message from the reader thread.
 #[allow(
     clippy::large_enum_variant,
@@ -46,6 +49,10 @@ pub(crate) fn start(
     let started = Cell::new(SystemTime::now());
     let reader = Reader { dataset, check, warnings, layout, read_options, send, progress, started };
     let read = move || {
+        // Other systems would apply this to the whole process.
+        if cfg!(target_os = "linux") {
+            _ = rustix::process::nice(NICE);
+        }
         let read = || match shared {
             Some(tasks) => reader.read_shared(&tasks),
             None => reader.read_all(),

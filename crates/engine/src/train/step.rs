@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-use downpour_client::{DenseCache, Session};
+use downpour_client::{DenseCache, JobState, Session};
 use downpour_core::id::VariableId;
 use downpour_data::{Encoded, Pooling};
 use downpour_node::trace::Span;
@@ -38,6 +39,9 @@ pub struct Step {
     pub weights: Option<DenseWeights>,
     layout: Arc<Layout>,
     batch: Encoded,
+    /// The size of the batch, which only the caller knows in a fed loop.
+    pub(super) samples: u64,
+    number: u64,
     epoch: u64,
     /// The progress through the data before this step, in epochs.
     progress: f32,
@@ -71,10 +75,13 @@ pub(crate) struct Context {
     pub(crate) skipped: Mutex<Vec<u64>>,
     pub(crate) in_flight: InFlight,
     pub(crate) session: Session,
-    /// `None` if steps use exactly the pulled values: at depth 1, in order, and in an evaluation.
+    /// `None` if steps use exactly the pulled values: in order, in an evaluation, and in a
+    /// manual loop.
     pub(crate) predictor: Option<Mutex<UpdatePredictor>>,
     pub(super) asynchrony: Arc<Mutex<Asynchrony>>,
     pub(super) pulled_rows: Mutex<PulledRows>,
+    /// The time that the current step has waited for further rows.
+    pub(super) lookup_time: Mutex<Duration>,
 }
 
 /// A guard that reports the end of a step to the pipeline exactly once.
@@ -107,6 +114,7 @@ impl Context {
             predictor: None,
             asynchrony: job.asynchrony().clone(),
             pulled_rows: Mutex::default(),
+            lookup_time: Mutex::default(),
             trains: metrics.is_some(),
             on_nonfinite: policy,
             open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
@@ -196,40 +204,43 @@ impl Context {
         }
     }
 
-    /// Adds the worker's pushes that the pull missed to the rows of `loaded`, and returns the dense
-    /// weights with those pushes added.
-    fn refresh(&self, loaded: &mut LoadedBatch) -> BTreeMap<VariableId, Vec<f32>> {
-        let Some(predictor) = &self.predictor else { return BTreeMap::new() };
+    /// Applies the worker's pushes that the pull missed to the rows of `loaded`, and returns the
+    /// dense weights that they change. Returns `None` if the step must be pulled again.
+    pub(super) fn predict(
+        &self,
+        loaded: &mut LoadedBatch,
+    ) -> Option<BTreeMap<VariableId, Vec<f32>>> {
+        let mut dense = BTreeMap::new();
+        let Some(predictor) = &self.predictor else { return Some(dense) };
         let mut predictor = predictor.lock();
-        let state = self.session.state();
-        let LoadedBatch { clock, prepared, rows, dense, pulled, started, .. } = loaded;
-        let missed = predictor.start_step(&state.view, pulled, *started);
-        self.metrics.lock().predicted(missed);
-        for ((table, keys), values) in prepared.layout.tables.iter().zip(&prepared.keys).zip(rows) {
-            predictor.refresh(&state.view, *clock, table.id(), Some(keys), values);
+        predictor.forget_before(loaded.started);
+        if self.asynchrony.lock().assigned >= Some(loaded.started) {
+            return None;
         }
-        let dense = self.dense.iter().filter_map(|variable| {
-            let mut values = dense.as_ref()?.values(variable.id)?.to_vec();
-            predictor.refresh(&state.view, *clock, variable.id, None, &mut values);
-            Some((variable.id, values))
-        });
-        dense.collect()
+        let Some(basis) = loaded.basis.take() else { return Some(dense) };
+        let revisions = |job: &JobState| {
+            Vec::from_iter(job.view.variables.iter().map(|variable| variable.history.revision))
+        };
+        if revisions(&basis.job) != revisions(&self.session.state()) {
+            return None;
+        }
+        let pulled = |&id| Some((id, loaded.dense.as_ref()?.values(id)?.to_vec()));
+        dense.extend(basis.state.variables.keys().filter_map(pulled));
+        predictor.predict(basis, &loaded.prepared, &mut loaded.rows, &mut dense).map(|()| dense)
     }
 }
 
 impl Step {
     pub(crate) fn new(
-        mut loaded: LoadedBatch,
+        loaded: LoadedBatch,
+        refreshed: BTreeMap<VariableId, Vec<f32>>,
         caches: &mpsc::UnboundedSender<DenseCache>,
         commands: mpsc::Sender<Command>,
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
         let span = Span::internal(&loaded.traceparent, "compute");
-        let refreshed = context.refresh(&mut loaded);
-        let keys = loaded.prepared.keys.iter().map(Vec::as_slice);
-        let tables = Vec::from_iter(loaded.prepared.layout.tables.iter().zip(keys));
-        context.keep_pulled(&tables, &loaded.rows);
+        context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
         let PreparedBatch { layout, encoded: batch, epoch, progress, keys, bags, .. } =
             loaded.prepared;
@@ -247,7 +258,16 @@ impl Step {
             refreshed,
             caches: caches.clone(),
         });
-        Self { rows, gathers, weights, layout, batch, epoch, progress, guard }
+        let samples = batch.rows() as u64;
+        let number = loaded.number;
+        Self { rows, gathers, weights, layout, batch, samples, number, epoch, progress, guard }
+    }
+
+    /// Returns the number of the batch, which rises by 1 with each. A batch that is trained again,
+    /// because it missed its round, keeps its number.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.number
     }
 
     /// Returns the number of steps that this worker finished before this one. If the loop joined a
@@ -288,6 +308,7 @@ impl Step {
     /// Fails if the pull fails or the loop has ended.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
+            let started = Instant::now();
             let (reply, response) = oneshot::channel();
             let tables = [(table, keys)];
             let keys = keys.to_vec();
@@ -298,6 +319,7 @@ impl Step {
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
             let rows = response.blocking_recv().map_err(|_| loop_ended())??;
             self.guard.context.keep_pulled(&tables, std::slice::from_ref(&rows));
+            *self.guard.context.lookup_time.lock() += started.elapsed();
             Ok(rows)
         })
     }
@@ -313,8 +335,7 @@ impl Step {
 
     fn source(&self) -> GradientSource<'_> {
         let clock = self.clock();
-        let samples = self.batch.rows() as u64;
-        GradientSource { clock, progress: self.progress, samples, batch: &self.batch }
+        GradientSource { clock, progress: self.progress, samples: self.samples, batch: &self.batch }
     }
 
     /// Finishes the step and pushes its gradients in the background, without copying them.
@@ -350,7 +371,7 @@ impl Step {
 }
 
 impl Job {
-    /// Like [`Job::pull`], but the pull is part of the trace of `step`.
+    /// Like [`Job::pull`], but the pull sees the earlier steps, and is in the trace of `step`.
     ///
     /// # Errors
     /// Fails as [`Job::pull`] does.
@@ -359,7 +380,10 @@ impl Job {
         step: &Step,
         tables: &[(&TableHandle, &[u64])],
     ) -> Result<Vec<Vec<f32>>> {
+        let started = Instant::now();
+        self.wait_for_pushes()?;
         let rows = self.pull_traced(tables, &step.guard.span.traceparent())?;
+        *step.guard.context.lookup_time.lock() += started.elapsed();
         step.guard.context.keep_pulled(tables, &rows);
         Ok(rows)
     }
@@ -386,8 +410,9 @@ impl Drop for DenseWeights {
 impl StepGuard {
     /// Ends the step by queueing `push`.
     fn push(mut self, push: Push) {
+        let push = Arc::new(push);
         if let Some(predictor) = &self.context.predictor {
-            predictor.lock().record(&self.context.session.state().view, &push);
+            predictor.lock().record(push.clone());
         }
         (self.pushed, self.span) = (true, Span::default());
         self.context.open.fetch_sub(1, Ordering::Relaxed);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use downpour_core::id::VariableId;
 
 use super::{ManualLoop, OnNonFinite, Step, Steps};
-use crate::batch::{RowCache, Selection, TableGradient};
+use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::{Job, Tasks};
 use crate::spec::TableHandle;
 use crate::{Error, Result};
@@ -36,10 +36,57 @@ pub struct Found {
     pub positions: Vec<i64>,
 }
 
+/// The result of looking up all keys of a batch, which is what most models do.
+#[derive(Default)]
+pub struct BatchRows {
+    /// The tables by ascending dimension, each with its numbers of rows and of `ids`.
+    pub tables: Vec<(String, usize, usize)>,
+    /// The distinct keys of each table in turn, and their rows.
+    pub selection: Selection,
+    /// The keys of each table in turn, feature by feature.
+    pub ids: Vec<u64>,
+    /// The row of each of `ids`, counted over all tables.
+    pub positions: Vec<i64>,
+}
+
+impl BatchRows {
+    /// Copies the rows of a step. A table is left out if padding is among its keys.
+    #[must_use]
+    pub fn new(step: &Step) -> Self {
+        let mut all = Self::default();
+        let count = step.gathers.iter().map(|gather| gather.bags.positions.len()).sum();
+        all.ids.reserve(count);
+        all.positions.reserve(count);
+        all.selection.keys.reserve(step.rows.iter().map(|rows| rows.keys.len()).sum());
+        all.selection.values.reserve(step.rows.iter().map(|rows| rows.values.len()).sum());
+        let mut tables = Vec::from_iter(step.rows.iter().enumerate());
+        tables.retain(|(_, rows)| !rows.keys.contains(&PADDING_KEY));
+        tables.sort_by_key(|(_, rows)| rows.table.dim());
+        for (table, rows) in tables {
+            let first_row = all.selection.keys.len() as i64;
+            let first_id = all.ids.len();
+            let features = step.layout().features.iter().zip(&step.batch().features);
+            for ((_, keys), gather) in
+                features.zip(&step.gathers).filter(|((feature, _), _)| feature.table == table)
+            {
+                all.ids.extend_from_slice(&keys.keys);
+                all.positions
+                    .extend(gather.bags.positions.iter().map(|&at| first_row + i64::from(at)));
+            }
+            all.selection.keys.extend_from_slice(&rows.keys);
+            all.selection.values.extend_from_slice(&rows.values);
+            all.tables.push((rows.table.name().into(), rows.keys.len(), all.ids.len() - first_id));
+        }
+        all
+    }
+}
+
 /// How the program consumes the batches of a training loader.
 struct Consumer {
     tasks: Arc<Tasks>,
     fetched: usize,
+    /// The value of `fetched` at the first forward pass.
+    fetched_at_start: Option<usize>,
     /// The number of batches that the program fetches beyond the one that it trains, as its first
     /// training step has shown.
     look_ahead: Option<usize>,
@@ -48,10 +95,15 @@ struct Consumer {
 }
 
 impl Consumer {
-    /// Sets the look-ahead, once. Too high a value repeats batches after a stop, but loses none.
-    fn infer_look_ahead(&mut self) {
-        if self.look_ahead.is_none() {
-            let batches = self.fetched.saturating_sub(1);
+    /// Sets the look-ahead from a lookup of the first forward pass, whose keys may be known to be
+    /// those of the latest batch. Too high a value repeats batches after a stop, but loses none.
+    fn infer_look_ahead(&mut self, is_latest: bool) {
+        if *self.fetched_at_start.get_or_insert(self.fetched) == self.fetched {
+            let batches = if is_latest {
+                self.look_ahead.unwrap_or(0)
+            } else {
+                self.fetched.saturating_sub(1)
+            };
             self.look_ahead = Some(batches);
             self.tasks.set_look_ahead(batches);
         }
@@ -106,7 +158,13 @@ impl StepState {
         self.loading = true;
         self.consumer = steps.tasks.as_ref().map(|(tasks, _)| {
             tasks.set_look_ahead(0);
-            Consumer { tasks: tasks.clone(), fetched: 0, look_ahead: None, is_complete: false }
+            Consumer {
+                tasks: tasks.clone(),
+                fetched: 0,
+                fetched_at_start: None,
+                look_ahead: None,
+                is_complete: false,
+            }
         });
     }
 
@@ -150,6 +208,13 @@ impl StepState {
         }
     }
 
+    /// Records that a training lookup was served from the [`BatchRows`] of the latest batch.
+    pub fn train_latest_batch(&mut self) {
+        if let Some(consumer) = &mut self.consumer {
+            consumer.infer_look_ahead(true);
+        }
+    }
+
     /// Marks the end of a training loader, and drops its step.
     pub fn end_loader(&mut self) {
         self.step = None;
@@ -159,13 +224,8 @@ impl StepState {
     /// Moves the parameters of a loader's step to where lookups find them. Returns the dense
     /// values, if the step has them.
     pub fn load(&mut self, step: &mut Step) -> Option<DenseValues> {
-        let mut caches = Vec::from_iter(step.rows.drain(..).map(RowCache::from));
-        let features = step.layout().features.iter().zip(&step.batch().features);
-        for ((feature, keys), gather) in features.zip(&step.gathers) {
-            caches[feature.table].add_feature(&keys.keys, &gather.bags.positions);
-        }
-        let named = caches.into_iter().map(|cache| (cache.rows().table.name().into(), cache));
-        self.rows = named.collect();
+        self.rows =
+            step.rows.drain(..).map(|rows| (rows.table.name().into(), rows.into())).collect();
         let weights = step.weights.take()?;
         self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
     }
@@ -232,7 +292,7 @@ impl StepState {
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
         if let Some(consumer) = self.consumer.as_mut().filter(|_| trains) {
-            consumer.infer_look_ahead();
+            consumer.infer_look_ahead(false);
         }
         let mut located = Vec::new();
         for Lookup { table, keys, padding } in groups.iter().flatten() {
@@ -298,10 +358,13 @@ impl StepState {
         let table_ids = tables.iter().map(|gradient| gradient.table.id());
         let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
         self.job.declare_frozen(trained.map(|id| (id, false)))?;
-        if let Some(step) = self.step.take() {
+        if let Some(mut step) = self.step.take() {
+            if step.samples == 0 {
+                step.samples = samples;
+            }
             // A model without tables has no lookup that could show how far it fetches ahead.
             if let Some(consumer) = &mut self.consumer {
-                consumer.infer_look_ahead();
+                consumer.infer_look_ahead(consumer.look_ahead.is_some());
             }
             return step.push(loss, tables, dense).map(|()| None);
         }

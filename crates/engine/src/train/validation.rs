@@ -77,13 +77,13 @@ impl TrainBuilder {
     /// If there is none and the cluster is on this machine, it is saved in `best-model` under
     /// [`TrainBuilder::out`], or else under `~/.local/state/downpour`.
     pub fn validation(mut self, validation: Validation) -> Self {
-        self.validation = Some(validation);
+        self.options.validation = Some(validation);
         self
     }
 
     /// Checks the validation options before the loop joins the task queue.
     pub(super) fn validation_plan(&self) -> Result<Option<ValidationPlan>> {
-        let Some(validation) = &self.validation else { return Ok(None) };
+        let Some(validation) = &self.options.validation else { return Ok(None) };
         validation.check()?;
         if !self.dynamic_sharding {
             return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));

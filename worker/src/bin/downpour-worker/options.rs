@@ -215,13 +215,12 @@ pub(crate) struct Options {
     /// set. Data is shared dynamically among any number of workers [default: 0]
     #[arg(long, value_name = "INDEX", help_heading = "Run")]
     pub(crate) worker_index: Option<usize>,
-    /// Maximum number of steps in flight. With 1, each step sees the previous step's update. Above
-    /// 1, communication overlaps computation, and the worker prefetches only as far as the network
-    /// latency requires [default: 1]
+    /// Number of steps in flight. Above 1, communication overlaps computation [default: as many as
+    /// hide the round trips, and at most 12 for all workers together]
     #[arg(long, help_heading = "Run")]
     pub(crate) pipeline_depth: Option<usize>,
-    /// Serialize pulls and pushes. Slower, but makes a seeded single-worker run reproducible at any
-    /// pipeline depth, not only at depth 1 [default: false]
+    /// Serialize pulls and pushes. Each step then misses exactly the last depth - 1 updates, which
+    /// shows what staleness does to a model [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Run")]
     pub(crate) in_order: Option<bool>,
     /// Device: cpu, cuda, cuda:N or auto [default: cpu]

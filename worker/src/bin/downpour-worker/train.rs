@@ -114,12 +114,14 @@ fn train_on(
         .epochs(options.epochs.map_or(1, NonZeroU64::get))
         .shuffle(options.shuffle.unwrap_or(true))
         .seed(options.seed())
-        .pipeline_depth(options.pipeline_depth.unwrap_or(1))
         .in_order(options.in_order.unwrap_or(false))
         .device(setup.device)
         .log_every(log_every)
         .restart_schedule(options.restart_schedule.unwrap_or(false))
         .on_nonfinite(options.on_nonfinite.map(Into::into).unwrap_or_default());
+    if let Some(depth) = options.pipeline_depth {
+        builder = builder.pipeline_depth(depth);
+    }
     if let Some(out) = &options.out {
         builder = builder.out(out);
     }
@@ -180,6 +182,9 @@ fn finish_training(
     let worker = options.worker_index.unwrap_or(0);
     let rolled_back = setup.job.rolled_back();
     let end = steps.position();
+    if end.batches > 0 {
+        tracing::info!("{}", steps.timing());
+    }
     let stale = steps.staleness();
     tracing::info!(
         worker,

@@ -617,8 +617,11 @@ fn rollback_reports_lost_pushes_and_renumbers_the_rest() {
 fn part_carries_its_read_position_also_when_resent() {
     let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
     let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route; 2].into_iter());
-    let read =
-        PullPosition { lsns: [(ShardId(1), Lsn(9))].into(), clocks: [(ShardId(1), 4)].into() };
+    let read = PullPosition {
+        lsns: [(ShardId(1), Lsn(9))].into(),
+        clocks: [(ShardId(1), 4)].into(),
+        ..PullPosition::default()
+    };
     let parts = (0..2).map(|shard| part(ShardId(shard), 1, 1)).collect();
     let push = outbox.push_read(7, 1, Some(Arc::new(read)), Bytes::new(), parts);
     let named = |sends: &[OutRequest]| {

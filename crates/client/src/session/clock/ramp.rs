@@ -66,6 +66,11 @@ impl Ramp {
         Self { slots: session.0.slots.clone(), depth, _running: running }
     }
 
+    /// Changes the number of steps that the loop may have in flight.
+    pub fn set_depth(&mut self, depth: u32) {
+        self.depth = depth;
+    }
+
     /// Asks for a slot. Do not hold it while waiting for another worker.
     #[must_use]
     pub fn request(&self) -> Slot {

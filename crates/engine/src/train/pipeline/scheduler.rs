@@ -25,8 +25,8 @@ pub(super) struct Conditions {
     pub(super) busy: bool,
     /// The number of lookups in flight.
     pub(super) lookups: usize,
-    /// The limit on steps between the start of their pull and the start of their push.
-    pub(super) window: usize,
+    /// The limit on steps between the start of their pull and the end of their push.
+    pub(super) depth: usize,
 }
 
 /// The driver's next actions, and the events that it may wait for.
@@ -55,7 +55,6 @@ pub(super) struct Plan {
 /// Tracks each batch from the reader until its push is applied.
 #[derive(Default)]
 pub(super) struct Scheduler {
-    depth: usize,
     in_order: bool,
     /// Checkpoint barriers fall between steps rather than between tasks.
     step_barriers: bool,
@@ -91,9 +90,8 @@ pub(super) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(super) fn new(depth: usize, in_order: bool, step_barriers: bool, clock: u64) -> Self {
+    pub(super) fn new(in_order: bool, step_barriers: bool, clock: u64) -> Self {
         Self {
-            depth,
             in_order,
             step_barriers,
             clock,
@@ -123,8 +121,8 @@ impl Scheduler {
         // In rounds, the last step's batch may need to be retried.
         let all_delivered = if self.rounds { drained } else { self.pulls == 0 };
         let quiescent = self.pulls + self.pushes + now.lookups == 0;
-        let depth = if self.rounds { 1 } else { self.depth };
-        let has_room = self.open() < depth && self.pulls + self.open_steps.len() < now.window;
+        let depth = if self.rounds { 1 } else { now.depth };
+        let has_room = self.open() < depth;
         let has_capacity = more_batches && has_room && (quiescent || !self.in_order);
         let blocked = has_capacity && (now.job_paused || now.at_barrier);
         if std::mem::replace(&mut self.was_blocked, blocked) != blocked {

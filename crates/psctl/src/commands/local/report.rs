@@ -35,7 +35,7 @@ pub(super) struct Report {
     /// Mean number of steps, of all workers together, whose updates a gradient missed. `None` if no
     /// samples were trained.
     stale_steps: Option<f64>,
-    /// Mean pipeline depth in effect, which is at most `--pipeline-depth`.
+    /// Mean pipeline depth in effect.
     pipeline_depth: Option<f64>,
     test_auc: Option<f64>,
     test_logloss: Option<f64>,

@@ -1,0 +1,102 @@
+"""Models on the device that `DOWNPOUR_TEST_DEVICE` names, and the main tests on a fake one."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from support import DEVICE, loss_of, write_parquet
+from torch import nn
+
+import downpour
+from downpour.nn import Embedding, EmbeddingBag, EmbeddingBagCollection
+
+pytestmark = pytest.mark.device
+
+TABLES = [f"c{number}" for number in range(26)]
+ROWS = 160
+BATCH = 16
+
+
+class Wide(nn.Module):
+    def __init__(self, schema, modules):
+        super().__init__()
+        dims = {feature.name: feature.dim for feature in downpour.Schema(schema).features}
+        if modules is EmbeddingBagCollection:
+            self.tables = modules.from_schema(schema)
+        else:
+            self.tables = nn.ModuleList(modules(name, dim) for name, dim in dims.items())
+        self.top = nn.Sequential(nn.Linear(sum(dims.values()) + 1, 1), nn.BatchNorm1d(1))
+
+    def forward(self, batch):
+        if isinstance(self.tables, EmbeddingBagCollection):
+            pooled = [self.tables(batch.sparse).values()]
+        elif isinstance(self.tables[0], Embedding):
+            pooled = [table(batch[table.name]) for table in self.tables]
+        else:
+            pooled = [table(*batch.bags(table.name)) for table in self.tables]
+        return self.top(torch.cat([*pooled, batch.numbers.abs_()], 1))[:, 0]
+
+
+@pytest.mark.parametrize(
+    ("modules", "has_bags"),
+    [
+        (EmbeddingBagCollection, False),
+        (EmbeddingBagCollection, True),
+        (Embedding, False),
+        (EmbeddingBag, True),
+    ],
+)
+def test_a_step_takes_three_transfers_and_follows_the_cpu(
+    cluster, job, tmp_path, modules, has_bags
+):
+    random = np.random.default_rng(0)
+    columns = {name: random.integers(0, 30, ROWS) for name in TABLES}
+    if has_bags:
+        columns["c3"] = [random.integers(0, 30, size) for size in random.integers(0, 4, ROWS)]
+    path = write_parquet(
+        tmp_path / "wide.parquet", x=random.random(ROWS), y=columns["c0"] % 2, **columns
+    )
+    keys = [
+        {"column": name, "dim": 2 + index % 3, "pool": "mean"} for index, name in enumerate(TABLES)
+    ]
+    schema = {"key": keys, "number": [{"column": "x"}], "label": [{"column": "y"}]}
+
+    def fit(job, device):
+        torch.manual_seed(0)
+        model = Wide(schema, modules).to(device)
+        optimizer = job.optimizer(model, downpour.optim.SGD(0.1), downpour.optim.SGD(0.1))
+        counts = sys.modules["fake_device"].counts if device.type == "fake" else None
+        for step, batch in enumerate(job.loader(path, schema, BATCH, device=device)):
+            assert batch.labels.device.type == device.type and batch.sparse.values().is_cpu
+            loss = loss_of(model, batch)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step(loss=loss)
+            if counts is not None:
+                assert step == 0 or counts == {"upload": 2, "download": 1}
+                counts.clear()
+        return job.evaluate(path)["logloss"]
+
+    with cluster.job(f"{job.name}-on-the-cpu", shards=4) as reference:
+        assert fit(job, DEVICE) == pytest.approx(fit(reference, torch.device("cpu")), abs=1e-4)
+
+
+def test_results_follow_the_device_of_the_module(job):
+    job.optimizer(module := Embedding("words", 2))
+    keys = downpour.hash_ids("words", ["a"])
+    for device in (torch.device("cpu"), DEVICE):
+        for ids in (["a"], keys, keys.to(DEVICE)):
+            assert module.to(device)(ids).device.type == device.type
+
+
+if DEVICE.type == "cpu":
+
+    def test_main_tests_pass_on_a_fake_accelerator():
+        # The device cannot be unregistered, so it gets a process of its own.
+        command = [sys.executable, "-m", "pytest", "-q", "-m", "device and not cpu and not full"]
+        environment = os.environ | {"DOWNPOUR_TEST_DEVICE": "fake"}
+        subprocess.run(command, cwd=Path(__file__).parent, env=environment, check=True)
