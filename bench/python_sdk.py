@@ -5,7 +5,7 @@
 
 Each round runs three programs in turn on the same model and data: pytorch_e.py on two threads, two
 workers with `job.loader`, and two workers with a `DataLoader`. The workers have one thread each and
-share one server. The loader reads Parquet files, while the other two have their batches in memory.
+share one server. The loader shuffles a Parquet file, and the other two have batches in memory.
 A ratio is the median over the rounds, and `auc` is the median of the loader's runs.
 
 Requires the `downpour` package and pyarrow.
@@ -37,8 +37,6 @@ from downpour._programs import LAUNCHER
 
 WORKERS = 2
 WARM_UP_BATCHES = 10
-# Data this small is split into 128 tasks. With fewer files, several tasks decode the same pages.
-FILES = 128
 SCHEMA = {
     "dim": EMBEDDING + 1,
     "key": [{"columns": [f"c{n}" for n in range(FIELDS)], "table": "ids", "raw": True}],
@@ -71,10 +69,7 @@ def prepare(data, batches):
     columns = {f"c{n}": ids[:, n] for n in range(FIELDS)}
     columns |= {f"x{n}": numbers[:, n] for n in range(NUMBERS)} | {"click": labels}
     table = pa.table({name: column.numpy() for name, column in columns.items()})
-    (data / "train").mkdir(exist_ok=True)
-    size = len(table) // FILES
-    for part in range(FILES):
-        pq.write_table(table.slice(part * size, size), data / f"train/part-{part:03}.parquet")
+    pq.write_table(table, data / "train.parquet")
 
 
 def ask(message):
@@ -92,8 +87,8 @@ def work(data, kind, depth):
         rules = downpour.optim.Adagrad(lr=0.02), downpour.optim.Adagrad(lr=0.005)
         optimizer = job.optimizer(model, *rules)
         if kind == "loader":
-            options = {"shuffle": False, "pipeline_depth": depth, "progress": False}
-            loader = job.loader(data / "train", SCHEMA, BATCH_SIZE, **options)
+            options = {"pipeline_depth": depth or None, "progress": False}
+            loader = job.loader(data / "train.parquet", SCHEMA, BATCH_SIZE, **options)
             batches = ((batch.ids(), batch.numbers, batch.labels) for batch in loader)
         else:
             own = pytorch_e.batches(data, "train")[job.worker :: WORKERS]
@@ -169,7 +164,7 @@ def main():
     parser = script.parser(__doc__, bin_dir=False)
     parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
-    parser.add_argument("--depth", type=int, default=1, help="the loader's pipeline depth")
+    parser.add_argument("--depth", type=int, default=0, help="a fixed pipeline depth")
     parser.add_argument("--data", type=Path, help="keep the generated data in this directory")
     parser.add_argument("--work", help=argparse.SUPPRESS)
     args = parser.parse_args()

@@ -60,6 +60,12 @@ pub(crate) enum Command {
         #[arg(long)]
         list: bool,
     },
+    /// Check both SDKs on a CUDA GPU
+    Gpu {
+        /// The device to check
+        #[arg(long, default_value = "cuda")]
+        device: String,
+    },
     /// Fuzz the decoders of frames, requests and files; needs nightly Rust
     Fuzz {
         /// Run only this target, instead of all in turn
@@ -92,6 +98,9 @@ pub(crate) struct Bench {
     /// Compare the Python package with plain PyTorch instead
     #[arg(long, group = "kind")]
     pub(crate) python: bool,
+    /// Measure how well a Python worker feeds an accelerator, next to FBGEMM, instead
+    #[arg(long, group = "kind")]
+    pub(crate) feed: bool,
     /// Compare the AUC of 1, 8 and 32 workers, and uneven ones with synchronous training, instead
     #[arg(long, group = "kind")]
     pub(crate) workers: bool,
@@ -201,6 +210,7 @@ mod tests {
     fn bench_accepts_options_in_any_order() {
         let bench = |quick, train, output| Bench {
             workers: false,
+            feed: false,
             quick,
             train,
             python: false,

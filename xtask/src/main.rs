@@ -61,6 +61,7 @@ fn run(command: Command) -> Result<()> {
         Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),
         Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Gpu { device } => sdk::check_device(root, &device)?,
         Command::Fuzz { target, minutes } => fuzz::run(root, target.as_deref(), minutes)?,
         Command::Asan => fuzz::asan(root)?,
         Command::Docs => sdk::site(root)?,

@@ -52,6 +52,16 @@ print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                                 torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
 
+/// The peer of `cargo xtask bench --feed`. Each FBGEMM imports with only one version of PyTorch.
+const FBGEMM_PACKAGES: [&str; 4] = ["fbgemm-gpu-cpu==1.6.0", "numpy", "pyarrow", "torch==2.11.0"];
+
+/// The `psctl` arguments that train a small model with the Rust worker, up to the device's name.
+const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o json -- \
+    train --model deepfm --schema data/datasets/adult.toml --batch-size 256 --hidden 32 \
+    --train data/datasets/adult/train.parquet --test data/datasets/adult/test.parquet --device";
+/// That model reaches about 0.91 on the CPU.
+const RUST_AUC_MIN: f64 = 0.89;
+
 /// A virtual environment in `.cache/venv/<name>`.
 struct Environment<'a> {
     root: &'a Path,
@@ -226,8 +236,8 @@ fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     })
 }
 
-/// Runs the `python` step of `cargo xtask test`, on the native module of the `build` step.
-pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+/// Builds the workspace, and puts its native module into the package.
+fn build_module(root: &Path) -> Result<()> {
     steps::build(root)?;
     let library = format!("libdownpour_native{}", env::consts::DLL_SUFFIX);
     let library = process::binaries("debug")?.join(library);
@@ -235,7 +245,36 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     let partial = root.join("python/downpour/_native.partial.so");
     fs::copy(&library, &partial)
         .and_then(|_| fs::rename(&partial, partial.with_file_name("_native.abi3.so")))
-        .map_err(|error| format!("cannot copy {} into the package: {error}", library.display()))?;
+        .map_err(|error| format!("cannot copy {} into the package: {error}", library.display()))
+}
+
+/// Runs the Python tests that are marked `device` on `device`, and trains the Rust worker there.
+pub(crate) fn check_device(root: &Path, device: &str) -> Result<()> {
+    let environment = Environment::for_tests(root, "default")?;
+    let probe = "import sys, torch; torch.zeros(1, device=sys.argv[1])";
+    environment
+        .run("python", &["-c", probe, device])
+        .map_err(|_| format!("PyTorch cannot use the device {device}; check `nvidia-smi`"))?;
+    build_module(root)?;
+    let mut pytest = environment.command("pytest");
+    process::run(pytest.args(["-m", "device and not cpu"]).env("DOWNPOUR_TEST_DEVICE", device))?;
+    // The worker takes the CUDA libraries from the environment's PyTorch.
+    let mut psctl = environment.command(process::binaries("debug")?.join("psctl"));
+    let report = process::stdout(psctl.args(RUST_ON_DEVICE.split_whitespace()).arg(device))?;
+    let auc = report
+        .split_once("\"test_auc\":")
+        .and_then(|(_, rest)| rest.split([',', '}']).next()?.trim().parse::<f64>().ok());
+    let auc = auc.filter(|auc| *auc >= RUST_AUC_MIN);
+    let auc = auc.ok_or_else(|| {
+        format!("the Rust worker did not reach an AUC of {RUST_AUC_MIN}: {report}")
+    })?;
+    eprintln!("Both SDKs work on {device}. The Rust worker reached an AUC of {auc:.3}.");
+    Ok(())
+}
+
+/// Runs the `python` step of `cargo xtask test`, on the native module of the `build` step.
+pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+    build_module(root)?;
 
     if tier == Tier::Full {
         // kserve needs older versions of pandas and protobuf than the other tests use.
@@ -298,6 +337,14 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     let auc = auc.ok_or_else(|| format!("the example printed no AUC: {report}"))?;
     println!(r#"{{"auc":{auc}}}"#);
     Ok(())
+}
+
+pub(crate) fn bench_feed(root: &Path, options: &Bench) -> Result<Command> {
+    let peer = Environment::create(root, "fbgemm")?;
+    process::run_to_stderr(peer.command("uv").args(["pip", "install"]).args(FBGEMM_PACKAGES))?;
+    let mut python = bench(root, options, "bench/feed.py")?;
+    python.arg("--peer-python").arg(peer.directory.join("bin/python"));
+    Ok(python)
 }
 
 pub(crate) fn bench(root: &Path, bench: &Bench, script: &str) -> Result<Command> {

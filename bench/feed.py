@@ -1,0 +1,164 @@
+#!/usr/bin/env python3
+"""Measures how fast one Python worker can feed an accelerator.
+
+    cargo xtask bench --feed -o json
+
+The model has 26 tables of 32 floats and no dense part, so a step costs only reading, pulling,
+pooling and pushing. The data has the shape of the Criteo logs: 1.2 million rows in 4 Parquet files,
+with IDs from a power law over vocabularies of 10 to 10 million. All options are the defaults.
+
+samples_s     The throughput without any other computation.
+cpu_ms        The CPU time of worker and cluster per step of 4,096 samples.
+peer_cpu_ms   The same for one process, in which pyarrow reads and FBGEMM's fused kernel trains.
+              It does not shuffle or hash, and its IDs are already row numbers.
+busy_share    The share of the time in which a device that needs 30 ms per step would work. A sleep
+              stands for it, which leaves the CPU free as a GPU does.
+
+Each figure is a median. Requires Linux, the `downpour` package and pyarrow.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import script
+import torch
+
+FIELDS = [f"c{number}" for number in range(26)]
+NUMBERS = [f"x{number}" for number in range(13)]
+FILE_ROWS = 300_000
+BATCH_SIZE = 4096
+DIM = 32
+WARM_UP_STEPS = 30
+DEVICE_MS = 30
+SCHEMA = {"dim": DIM, "key": [{"columns": FIELDS}], "number": [{"columns": NUMBERS}], "label": [{"column": "click"}]}
+
+
+def generate(folder, files):
+    random = np.random.default_rng(1)
+    for part in range(files):
+        columns = {"click": random.integers(0, 2, FILE_ROWS, dtype=np.int8)}
+        for name, size in zip(FIELDS, np.logspace(1, 7, len(FIELDS)), strict=True):
+            ranks = (size ** random.random(FILE_ROWS)).astype(np.int64)
+            columns[name] = ranks * 2654435761 % 2**32
+        columns |= {name: random.random(FILE_ROWS, dtype=np.float32) for name in NUMBERS}
+        pq.write_table(pa.table(columns), folder / f"part-{part}.parquet")
+
+
+def cpu_seconds():
+    """Returns the CPU time of this process and its descendants."""
+    stats = {}
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
+        except OSError:
+            continue
+    family = {os.getpid()}
+    while children := {pid for pid, stat in stats.items() if int(stat[1]) in family} - family:
+        family |= children
+    ticks = sum(int(stats[pid][11]) + int(stats[pid][12]) for pid in family)
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def time_steps(steps):
+    """Runs `steps`, which yields the size of each. Returns the times per full batch."""
+    for _ in range(WARM_UP_STEPS):
+        next(steps)
+    start = np.array([time.monotonic(), cpu_seconds()])
+    batches = sum(steps) / BATCH_SIZE
+    step_ms, cpu_ms = 1000 * ([time.monotonic(), cpu_seconds()] - start) / batches
+    return {"step_ms": step_ms, "cpu_ms": cpu_ms}
+
+
+def run_downpour(data, device_ms):
+    import downpour
+
+    tables = downpour.nn.EmbeddingBagCollection.from_schema(SCHEMA)
+    gradient = torch.randn(BATCH_SIZE, tables.output_dim) * 1e-4
+
+    def steps(job):
+        optimizer = job.optimizer(tables, sparse=downpour.optim.Adagrad(lr=0.02))
+        for batch in job.loader(data, SCHEMA, BATCH_SIZE, progress=False):
+            pooled = tables(batch.sparse).values()
+            time.sleep(device_ms / 1000)
+            optimizer.zero_grad()
+            pooled.backward(gradient[: len(batch)])
+            optimizer.step()
+            yield len(batch)
+
+    with downpour.connect() as cluster:
+        return time_steps(steps(cluster.job("feed")))
+
+
+def run_peer(data):
+    from fbgemm_gpu import split_table_batched_embeddings_ops_training as fbgemm
+
+    columns = pq.read_table(data, columns=FIELDS).columns
+    rows = np.stack([np.unique(column, return_inverse=True)[1] for column in columns])
+    place = (fbgemm.EmbeddingLocation.HOST, fbgemm.ComputeDevice.CPU)
+    tables = fbgemm.SplitTableBatchedEmbeddingBagsCodegen(
+        [(int(count), DIM, *place) for count in rows.max(1) + 1],
+        optimizer=fbgemm.OptimType.EXACT_ADAGRAD,
+        learning_rate=0.02,
+    )
+    gradient = torch.randn(BATCH_SIZE, len(FIELDS) * DIM) * 1e-4
+
+    def steps():
+        start = 0
+        for path in sorted(data.iterdir()):
+            for batch in pq.ParquetFile(path).iter_batches(BATCH_SIZE, use_threads=False):
+                ids = torch.from_numpy(rows[:, start : start + len(batch)].ravel())
+                start += len(batch)
+                tables(ids, torch.arange(len(ids) + 1)).backward(gradient[: len(batch)])
+                yield len(batch)
+
+    return time_steps(steps())
+
+
+def measure(data, peer_python):
+    def run(python, kind):
+        output = subprocess.check_output([python, __file__, f"--data={data}", f"--work={kind}"])
+        return json.loads(output.splitlines()[-1])
+
+    alone = run(sys.executable, "alone")
+    result = {
+        "samples_s": 1000 * BATCH_SIZE / alone["step_ms"],
+        "cpu_ms": alone["cpu_ms"],
+        "peer_cpu_ms": run(peer_python, "peer")["cpu_ms"],
+        "busy_share": DEVICE_MS / run(sys.executable, "device")["step_ms"],
+    }
+    print(*(f"{name} {script.show(value)}" for name, value in result.items()), file=sys.stderr)
+    return result
+
+
+def main():
+    parser = script.parser(__doc__, bin_dir=False)
+    parser.add_argument("--quick", action="store_true", help="one round on one file, not five on 4")
+    parser.add_argument("--peer-python", default=sys.executable, help="a Python that has FBGEMM")
+    parser.add_argument("--data", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--work", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    if args.work == "peer":
+        return print(json.dumps(run_peer(args.data)))
+    if args.work:
+        return print(json.dumps(run_downpour(args.data, DEVICE_MS * (args.work == "device"))))
+    os.environ.pop("DOWNPOUR_COORDINATORS", None)
+    with tempfile.TemporaryDirectory() as data:
+        generate(Path(data), 1 if args.quick else 4)
+        rounds = [measure(data, args.peer_python) for _ in range(1 if args.quick else 5)]
+    medians = {name: statistics.median(result[name] for result in rounds) for name in rounds[0]}
+    script.print_report(medians, args.output)
+
+
+if __name__ == "__main__":
+    main()
