@@ -33,11 +33,9 @@ def evaluate(
     findings = [Finding(kind) for kind in kinds if kind and kind != "values"]
     function = model.module if predict is None else predict
     out_of_range: set[str] = set()
-    device = loader._options["device"] = model.device
+    loader._options["device"] = model.device
     with torch.no_grad(), closing(iter(loader)) as batches:
-        for batch in batches:
-            if not model.takes_host_ids:
-                batch = batch.to(device)
+        for batch in map(model.as_input, batches):
             if len(findings) == len(labels):
                 results = _as_matrix(function(batch), batch, len(labels))
             else:

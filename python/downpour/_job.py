@@ -3,7 +3,7 @@
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, SupportsFloat
 
 import torch
@@ -15,7 +15,7 @@ from downpour._table import Table
 from downpour.data._batch import Batch
 from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
-from downpour.data._prefetch import OwnBatch, prefetch
+from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam, Rule
@@ -62,6 +62,8 @@ class Job:
         self.name, self.worker, self.checkpoints = name, worker, checkpoints
         self._model: AttachedModel | None = None
         self._loop: _native.Loop | None = None
+        #: The last iterator that `prefetch` has not finished.
+        self._read_ahead: ReadAhead[Any] | None = None
         #: Whether this process has changed the model since its last checkpoint, and whether the
         #: worker that finished a loader's data will save those changes.
         self._is_changed = self._saved_by_others = False
@@ -298,12 +300,13 @@ class Job:
         ids: Callable[[OwnBatch], Any],
         *,
         pipeline_depth: int | None = None,
-    ) -> Iterator[OwnBatch]:
-        """Yields your own batches for one pass of training, and pulls their rows in advance.
+    ) -> Iterable[OwnBatch]:
+        """Wraps your own training batches, so that their rows are pulled in advance.
 
-        Pulls and pushes then overlap with computation, as with `loader`. The iterator reads a few
-        batches ahead, so they must not share their memory. Call `optimizer.step()` at most once
-        per batch.
+        Pulls and pushes then overlap with computation, as with `loader`. Each iteration over the
+        result is one over `batches`. It reads a few batches ahead, so they must not share their
+        memory. After a `break`, the next `prefetch` of the same iterator begins with those. Call
+        `optimizer.step()` at most once per batch.
 
         Args:
             batches: Any iterable, such as a `DataLoader`.
@@ -329,7 +332,7 @@ class Job:
             raise TypeError("ids must be a function that returns the IDs of a batch")
         if isinstance(batches, Loader):
             raise TypeError("batches is a job.loader, which prefetches already; iterate over it")
-        return prefetch(model, batches, ids, _checked_depth(pipeline_depth))
+        return Prefetched(model, batches, ids, _checked_depth(pipeline_depth))
 
     def evaluate(
         self,
@@ -346,8 +349,8 @@ class Job:
         Args:
             predict: Returns logits or probabilities for binary labels and predictions otherwise, in
                 the shape of `batch.labels`. Default: the attached model, called with the batch.
-                The batch is on the model's device. Its IDs stay on the CPU if the last training
-                loader had a `device`.
+                The batch is on the model's device. Its IDs stay on the CPU, unless the model was
+                trained by a loader without a `device`.
             outputs: Whether the results for binary labels are "logits" or "probabilities", or a
                 dictionary that says so for each label. Default: as for `export`.
 

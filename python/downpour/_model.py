@@ -165,8 +165,8 @@ class AttachedModel:
         self.batch_rows: BatchRows | None = None
         #: Whether the current training loop has yet to push. It learns from the lookups until then.
         self.is_first_step = False
-        #: Whether the last training loader has kept the IDs on the CPU and moved all else.
-        self.takes_host_ids = False
+        #: The `device` of the last training loader.
+        self.loader_device: torch.device | None = None
         #: For each label that a loader has read, whether all its values were 0 or 1.
         self.is_binary: dict[str, bool] = {}
         #: The `example`, `predict` and `outputs` of the last export that had any.
@@ -206,9 +206,11 @@ class AttachedModel:
 
     @property
     def device(self) -> torch.device:
-        """The device of the first dense parameter, or else of the first table."""
-        parameters = self.module.parameters()
-        return min(parameters, key=lambda parameter: id(parameter) in self.table_of).device
+        """The device of the model's inputs. A model on several devices starts at its tables."""
+        devices = [parameter.device for parameter in self.module.parameters()]
+        if self.loader_device is not None and len(set(devices)) > 1:
+            return self.loader_device
+        return self.embeddings[0]._device if self.embeddings else devices[0]
 
     def _find_tables(self) -> None:
         for module in self.embeddings:
@@ -389,6 +391,21 @@ class AttachedModel:
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self.buffers)
         self.refresh(keep_buffers=self.has_gradients and not is_restored and all(is_finite))
+
+    def leave_loop(self, loop: _native.Loop) -> None:
+        """Ends a loop after a `break`. No further batch will bring the last step's weights."""
+        if self.is_live and self.job._loop is loop and self.is_behind and not self.in_step:
+            loop.close()
+            self.end_loop()
+
+    def as_input(self, batch: Batch) -> Batch:
+        """Returns a batch on the devices on which the model has been getting them."""
+        if self.batch is not None and self.loader_device is None:
+            # The program has moved its batches by itself, IDs included.
+            return batch.to(self.device)
+        return batch._map(
+            lambda tensor: tensor.to(self.device) if tensor.is_floating_point() else tensor
+        )
 
     def forget_rows(self) -> None:
         self.batch_rows = None

@@ -178,8 +178,9 @@ impl Job {
             if state.is_pushed() {
                 state.forget_rows();
                 return Err(usage(
-                    "optimizer.step() was called twice for one batch of job.loader; accumulate \
-                     the gradients and call it once, or read the data with downpour.Dataset",
+                    "optimizer.step() was called twice for one batch of job.loader or \
+                     job.prefetch; accumulate the gradients and call it once, close an iterator \
+                     that you have left, or read the data with downpour.Dataset",
                 ));
             }
             let table = |(name, keys, gradient): (String, _, _)| {

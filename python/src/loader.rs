@@ -194,7 +194,10 @@ impl Running {
                 Ok(step.as_mut().map_or(Next::End, |step| load(step, &mut state, None)))
             }
             Self::Skipped => Ok(Next::End),
-            Self::Closed => Err(usage("the loader was closed, because another one has started")),
+            Self::Closed => Err(usage(
+                "this training loop was closed, because another job.loader or job.prefetch has \
+                 started; validate with job.evaluate, or on batches without job.prefetch",
+            )),
         }
     }
 

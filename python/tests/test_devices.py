@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from support import DEVICE, loss_of, write_parquet
+from support import DEVICE, SCHEMA, Net, loss_of, train, write_parquet
 from torch import nn
 
 import downpour
@@ -55,6 +55,8 @@ def test_a_step_takes_three_transfers_and_follows_the_cpu(
 ):
     random = np.random.default_rng(0)
     columns = {name: random.integers(0, 30, ROWS) for name in TABLES}
+    if modules is Embedding:
+        columns["c2"] = [key if key > 5 else None for key in columns["c2"].tolist()]
     if has_bags:
         columns["c3"] = [random.integers(0, 30, size) for size in random.integers(0, 4, ROWS)]
     path = write_parquet(
@@ -91,6 +93,23 @@ def test_results_follow_the_device_of_the_module(job):
     for device in (torch.device("cpu"), DEVICE):
         for ids in (["a"], keys, keys.to(DEVICE)):
             assert module.to(device)(ids).device.type == device.type
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_evaluation_gets_batches_where_training_does(job, tmp_path, is_split):
+    class Checked(Net):
+        def forward(self, batch):
+            assert batch["t"].is_cpu and batch.numbers.device == self.bag.rows.device
+            return self.mlp(self.bag(*batch.bags("t")).to(DEVICE))[:, 0]
+
+    path = write_parquet(tmp_path / "clicks.parquet", t=[1, 2], row=[0, 1], click=[0, 1])
+    model = Checked()
+    model.bag.to("cpu" if is_split else DEVICE)
+    optimizer = job.optimizer(model)
+    train(model, optimizer, job.loader(path, SCHEMA, device=None if is_split else DEVICE))
+    logloss = job.evaluate(path)["logloss"]
+    job.attach(model)
+    assert job.evaluate(path)["logloss"] == logloss
 
 
 if DEVICE.type == "cpu":

@@ -138,13 +138,36 @@ def test_prefetch_yields_each_batch_once(job, mode, count):
     assert job.table("t").read([0]).item() == count
 
 
-def test_prefetch_can_be_left_and_checks_its_ids(job):
+def test_prefetch_can_be_left_and_checks_its_ids(job, clicks):
     model = Net()
     optimizer = job.optimizer(model)
     with pytest.raises(ValueError, match="the model's tables are"):
-        next(job.prefetch(batches(3), lambda batch: {"other": batch[0]}))
-    train(model, optimizer, itertools.islice(job.prefetch(batches(9), lambda batch: {}), 2))
-    train(model, optimizer)
+        list(job.prefetch([0], lambda batch: {"other": batch}))
+    for data in (job.prefetch(batches(9), lambda batch: {}), job.loader(clicks, SCHEMA, BATCH)):
+        train(model, optimizer, itertools.islice(data, 2))
+        bias = model.mlp[0].bias.clone()
+        job.refresh()
+        assert model.mlp[0].bias.equal(bias)
+        train(model, optimizer)
+
+
+def test_prefetch_loses_no_batch_that_it_has_read_ahead(job):
+    def stream():
+        yield from range(8)
+        raise OSError("the disk is gone")
+
+    def prefetch(source):
+        return job.prefetch(source, lambda key: {"t": [[key], [1, 2]]}, pipeline_depth=4)
+
+    job.optimizer(Net())
+    epochs = prefetch(range(3))
+    assert [*epochs, *epochs] == [0, 1, 2] * 2
+    source = stream()
+    seen = []
+    with pytest.raises(OSError, match="the disk is gone"):
+        for _ in range(3):
+            seen.extend(itertools.islice(prefetch(source), 3))
+    assert seen == list(range(8))
 
 
 def test_the_loader_and_the_profiler_show_where_time_goes(job, clicks):

@@ -106,7 +106,7 @@ def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None,
         else (old if new is None else new for new, old in zip(given, earlier, strict=True))
     )
     if example is None and model.batch is not None:
-        example = model.batch.to(model.device)
+        example = model.as_input(model.batch)
     try:
         if example is None:
             raise UsageError("`example` is required, because no loader has trained this model")

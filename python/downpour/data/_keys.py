@@ -178,3 +178,8 @@ class KeyKinds:
             f"downpour.hash_ids({table!r}, ids) in their place, or set `raw = true` for the column "
             "in the schema"
         )
+
+
+def is_nested(ids: Any) -> bool:
+    """Returns True for a list of lists, whose lengths may differ."""
+    return isinstance(ids, list | tuple) and all(isinstance(bag, list | tuple) for bag in ids)

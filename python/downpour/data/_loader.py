@@ -175,7 +175,7 @@ class Loader:
         if options["train"]:
             job._loop = loop
             job._last_loss = None
-            model.takes_host_ids = options["device"] is not None
+            model.loader_device = options["device"]
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
@@ -232,6 +232,9 @@ class Loader:
                 yield batch
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
+        except GeneratorExit:
+            model.leave_loop(loop)
+            raise
         except BaseException as error:
             if is_waiting and not isinstance(error, DownpourError):
                 # A signal handler raised this. Closing would wait for the interrupted call, so the

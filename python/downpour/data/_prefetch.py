@@ -1,16 +1,18 @@
 """Pulls the rows of a program's own batches ahead of their steps, for `Job.prefetch`."""
 
 import itertools
+import warnings
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
 from torch.profiler import record_function
 
 from downpour import _native
 from downpour._model import AttachedModel
-from downpour.data._keys import Keys, flatten, to_keys
+from downpour.data._keys import Keys, flatten, is_nested, to_keys
 from downpour.errors import DownpourError
 from downpour.nn import EmbeddingBagCollection
 from downpour.nn._jagged import Jagged
@@ -18,53 +20,107 @@ from downpour.nn._jagged import Jagged
 OwnBatch = TypeVar("OwnBatch")
 
 
-def prefetch(
-    model: AttachedModel,
-    batches: Iterable[OwnBatch],
-    ids: Callable[[OwnBatch], Any],
-    depth: int | None,
-) -> Generator[OwnBatch, None, None]:
-    job = model.job
-    job._close_loop()
-    model.start_loop()
-    loop = job._loop = _native.Loop.fed(model.native, list(model.tables), depth)
-    # The first of these batches is the one that was yielded last, which a round may want again.
-    announced: deque[OwnBatch] = deque()
-    number = None
-    is_waiting = False
-    try:
-        unread = iter(batches)
-        while True:
-            wanted = (depth or 1) + 2
-            for batch in itertools.islice(unread, max(wanted - len(announced), 0)):
-                loop.feed(_keys(model, ids(batch)))
-                announced.append(batch)
-            if len(announced) < wanted:
-                loop.feed(None)
-                unread = iter(())
-            model.batch_rows = None
-            is_waiting = True
-            with record_function("downpour::wait"):
-                arrays = loop.next()
-            is_waiting = False
-            if arrays is None:
-                break
-            if number not in (None, arrays["number"]):
-                announced.popleft()
-            number = arrays["number"]
-            depth = arrays["depth"]
-            model.start_batch(arrays, trains=True)
-            yield announced[0]
-    except BaseException as error:
-        if is_waiting and not isinstance(error, DownpourError):
-            # As for a loader, closing would wait for the call that a signal has interrupted.
-            job._loop = None
-        raise
-    finally:
-        if job._loop is loop and job._is_usable():
-            job._close_loop()
-        del loop
-    model.end_loop()
+class ReadAhead(Generic[OwnBatch]):
+    """An iterator, with the batches that were taken from it and are not yielded yet."""
+
+    def __init__(self, source: Iterator[OwnBatch]) -> None:
+        self.source = source
+        self.batches: deque[OwnBatch] = deque()
+        self.has_ended = False
+        #: What the source has raised. It is due after `batches`.
+        self.error: Exception | None = None
+
+    def fill(self, count: int) -> None:
+        while len(self.batches) < count and not self.has_ended:
+            try:
+                self.batches.append(next(self.source))
+            except StopIteration:
+                self.has_ended = True
+            except Exception as error:
+                self.has_ended = True
+                self.error = error
+
+
+@dataclass
+class Prefetched(Generic[OwnBatch]):
+    """The result of `Job.prefetch`. Each iteration is one training loop."""
+
+    model: AttachedModel
+    batches: Iterable[OwnBatch]
+    ids: Callable[[OwnBatch], Any]
+    depth: int | None
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self.batches))
+
+    def __iter__(self) -> Generator[OwnBatch, None, None]:
+        model = self.model
+        job = model.job
+        job._close_loop()
+        ahead = self._read_ahead()
+        model.start_loop()
+        loop = job._loop = _native.Loop.fed(model.native, list(model.tables), self.depth)
+        depth = self.depth or 1
+        announced = 0
+        number = None
+        is_waiting = False
+        try:
+            while True:
+                ahead.fill(depth + 1)
+                for later in itertools.islice(ahead.batches, announced, None):
+                    loop.feed(_keys(model, self.ids(later)))
+                if ahead.has_ended:
+                    loop.feed(None)
+                model.batch_rows = None
+                is_waiting = True
+                with record_function("downpour::wait"):
+                    arrays = loop.next()
+                is_waiting = False
+                if arrays is None:
+                    break
+                # A synchronous round may want the last batch again.
+                if number != arrays["number"]:
+                    batch = ahead.batches.popleft()
+                announced = len(ahead.batches)
+                number = arrays["number"]
+                depth = arrays["depth"]
+                model.start_batch(arrays, trains=True)
+                yield batch
+        except GeneratorExit:
+            model.leave_loop(loop)
+            raise
+        except BaseException as error:
+            if is_waiting and not isinstance(error, DownpourError):
+                # As for a loader, closing would wait for the call that a signal has interrupted.
+                job._loop = None
+            raise
+        finally:
+            if job._loop is loop and job._is_usable():
+                job._close_loop()
+            del loop
+        model.end_loop()
+        if job._read_ahead is ahead:
+            job._read_ahead = None
+        if ahead.error is not None:
+            raise ahead.error
+
+    def _read_ahead(self) -> ReadAhead[OwnBatch]:
+        """Starts a pass, or continues the one of an iterator, which cannot start over."""
+        job = self.model.job
+        source = iter(self.batches)
+        if source is not self.batches:
+            return ReadAhead(source)
+        last = job._read_ahead
+        if last is not None and last.source is source:
+            return last
+        if last is not None and last.batches:
+            message = (
+                f"job.prefetch drops {len(last.batches)} batches that it had taken from another "
+                "iterator; to train on only some, wrap that iterator in itertools.islice"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        job._read_ahead = ReadAhead(source)
+        return job._read_ahead
 
 
 def _keys(model: AttachedModel, ids: Any) -> list[Keys]:
@@ -75,6 +131,8 @@ def _keys(model: AttachedModel, ids: Any) -> list[Keys]:
         for table, own in ids.items():
             if table not in keys:
                 raise ValueError(f"ids names {table!r}, but the model's tables are {list(keys)}")
+            if is_nested(own):
+                own = list(itertools.chain(*own))
             keys[table] = flatten(to_keys(own, table, "ids"))
     elif collections:
         jagged = Jagged(ids, None)

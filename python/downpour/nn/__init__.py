@@ -24,7 +24,7 @@ from torch import Tensor
 from downpour import _check
 from downpour._storage import Storage
 from downpour.data._batch import SparseFeatures
-from downpour.data._keys import Ids, flatten, is_transposed, to_keys
+from downpour.data._keys import Ids, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
@@ -198,10 +198,7 @@ class EmbeddingBag(_SingleTable):
         self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
     ) -> Tensor:
         has_last = self.include_last_offset
-        is_nested = isinstance(input, list | tuple) and all(
-            isinstance(bag, list | tuple) for bag in input
-        )
-        if offsets is None and is_nested and len({len(bag) for bag in input}) != 1:
+        if offsets is None and is_nested(input) and len({len(bag) for bag in input}) != 1:
             offsets = np.cumsum([0, *map(len, input)])
             has_last = True
             input = [item for bag in input for item in bag]

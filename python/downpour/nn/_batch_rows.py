@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._device import Upload
+from downpour._native import PADDING
 from downpour.data._keys import Keys
 
 
@@ -45,6 +46,8 @@ class _Offsets(NamedTuple):
 
 class BatchRows:
     def __init__(self, arrays: Mapping[str, Any], dims: Mapping[str, int]) -> None:
+        self._dims = dims
+        self._size: int = arrays.get("size", 1)
         self._keys: Keys = arrays["keys"]
         self._ids: Keys = arrays["ids"]
         self._values = torch.from_numpy(arrays["rows"])
@@ -74,6 +77,8 @@ class BatchRows:
 
     def select(self, requests: Sequence[Request]) -> Selection | None:
         """Returns the rows, or `None` unless each request has exactly the batch's keys."""
+        if len(requests) == 1 and self._lengths and PADDING in requests[0].keys:
+            return self._select_padded(requests[0])
         runs: list[list[_Offsets]] = []
         counts = []
         for table, keys, padding in requests:
@@ -97,6 +102,22 @@ class BatchRows:
         keys = np.concatenate([self._keys[start.row : end.row] for start, end in runs])
         values = [self._values[start.value : end.value] for start, end in runs]
         return Selection(keys, counts, _join(values), _join(positions))
+
+    def _select_padded(self, request: Request) -> Selection | None:
+        """Selects `batch[name]` with missing values. The device repeats how that was padded."""
+        if len(request.keys) % self._size:
+            return None
+        keys = request.keys.reshape(self._size, -1)
+        is_present = keys != PADDING
+        lengths = self.find_lengths(is_present.sum(1)[None])
+        found = self.select([request._replace(keys=keys[is_present])])
+        if found is None or lengths is None or (is_present[:, 1:] > is_present[:, :-1]).any():
+            return None
+        mask = torch.arange(keys.shape[1], device=lengths.device) < lengths[:, None]
+        positions = found.positions.new_full((keys.size,), len(found.keys))
+        positions.masked_scatter_(mask.flatten(), found.positions)
+        zeros = found.values.new_zeros(self._dims[request.table])
+        return found._replace(values=torch.cat([found.values, zeros]), positions=positions)
 
 
 def _join(parts: list[Tensor]) -> Tensor:

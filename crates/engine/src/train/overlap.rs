@@ -65,7 +65,7 @@ impl Timing {
                 ("computing", "use a faster device or more workers")
             }
             [reading, waiting, _] if reading > waiting => {
-                ("reading", "use Parquet, read fewer columns, or add workers or cores")
+                ("reading", "read fewer columns, convert any text files to Parquet, or add cores")
             }
             _ => ("waiting", "use larger batches, more servers, or a higher pipeline depth"),
         }
