@@ -41,7 +41,7 @@ impl LocalCluster {
             coordinators: 1,
             servers,
             dashboard: true,
-            // Pulls and pushes can wait while the program computes, but the program's device cannot.
+            // Pulls and pushes can wait while the program computes, but its device cannot.
             server_args: vec!["--data-nice=5".into()],
             ..local::Options::default()
         };

@@ -59,8 +59,8 @@ impl Salt {
         keys
     }
 
-    /// Hashes integers from 0 to `bound` digit by digit, in loops that vectorize. One at a time, each
-    /// digit would wait for the previous one's product, and each length would be mispredicted.
+    /// Hashes integers from 0 to `bound` digit by digit, in loops that vectorize. One at a time,
+    /// each digit would wait for the previous one's product, and each length would be mispredicted.
     #[inline(always)]
     fn small_keys(&self, values: &[i64; LANES], bound: u32) -> [u64; LANES] {
         // Row `n` has the values without their last `n` digits.

@@ -374,7 +374,7 @@ impl Scan {
         Ok(decoder)
     }
 
-    /// Returns the split's rows and those that follow in `order`, counted from the start of the file.
+    /// Returns the split's rows and those that follow in `order`, as rows of the file.
     fn expected_rows(
         &self,
         path: &str,
@@ -401,7 +401,7 @@ impl Scan {
         ranges
     }
 
-    /// Creates a decoder for some rows of the split's row group, counted from the start of the file.
+    /// Creates a decoder for some rows of the split's row group, given as rows of the file.
     fn decoder(&self, path: &str, handle: Handle, unread: VecDeque<Range<u64>>) -> Result<Decoder> {
         let metadata = &self.footer.metadata;
         let chunks =

@@ -33,8 +33,8 @@ pub trait Dataset: Send + Sync {
     /// not block. The default implementation does nothing.
     fn prefetch(&self, _split: &Split) {}
 
-    /// Returns the same data in a form that is faster if `splits` are opened in this order. Default:
-    /// `None`, because there is none.
+    /// Returns the same data in a form that is faster if `splits` are opened in this order.
+    /// Default: `None`, because there is none.
     fn planned(&self, _splits: &[Split]) -> Option<Arc<dyn Dataset>> {
         None
     }
