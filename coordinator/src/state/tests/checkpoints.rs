@@ -153,7 +153,11 @@ fn restored_job_starts_in_new_epoch_with_sessions_closed() {
         Err(Rejection::AlreadyExists(_))
     ));
     machine.pin("a");
-    let schedule = v1::CheckpointSchedule { every_ms: 1000, ..Default::default() };
+    let schedule = v1::CheckpointSchedule {
+        uri: "file:///checkpoints".into(),
+        every_ms: 1000,
+        ..Default::default()
+    };
     machine.apply_ok(Command::ScheduleCheckpoints(JOB, Some(schedule.clone())));
     let created = machine.apply(restore_command("ctr", true));
     let Ok(Reply::Created { job, created: true }) = created else { panic!("{created:?}") };
@@ -409,6 +413,7 @@ fn stuck_deletions_do_not_block_other_locations() {
 fn operator_schedule_overrides_workers_until_cleared() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let schedule = |every_ms, by_operator| v1::CheckpointSchedule {
+        uri: "file:///checkpoints".into(),
         every_ms,
         by_operator,
         ..Default::default()
@@ -421,7 +426,10 @@ fn operator_schedule_overrides_workers_until_cleared() {
     let other = schedule(2000, false);
     let by_operator = schedule(9000, true);
     let never = schedule(0, true);
+    let location_only = schedule(0, false);
+    assert_eq!(after(Some(location_only.clone())), Some(location_only.clone()));
     assert_eq!(after(Some(by_worker.clone())), Some(by_worker.clone()));
+    assert_eq!(after(Some(location_only)), Some(by_worker.clone()));
     assert_eq!(after(Some(other.clone())), Some(other), "workers with other options");
     assert_eq!(after(Some(by_operator.clone())), Some(by_operator.clone()));
     assert_eq!(after(Some(by_worker.clone())), Some(by_operator));
