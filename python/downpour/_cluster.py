@@ -124,6 +124,8 @@ class Cluster:
         self._handle: _native.Cluster | None = native
         self._resources = resources
         self._jobs: list[Job] = []
+        #: The jobs that this connection has changed, with the index of the worker that did.
+        self._trained: set[tuple[str, int]] = set()
         self._process = os.getpid()
         self.address = address
         self.dashboard = dashboard
@@ -213,6 +215,8 @@ class Cluster:
             "checkpoints": location and (location, every, keep),
             "warm_start": source and (source, patterns),
         }
+        if fresh:
+            self._trained.discard((name, worker))
         # Earlier handles remain when a notebook cell runs again. The new one would wait for them.
         with _lock:
             earlier = [

@@ -1,5 +1,6 @@
 """A job: one model on the cluster, and this process's part in training it."""
 
+import logging
 import os
 import signal
 import time
@@ -18,8 +19,10 @@ from downpour.data._loader import Loader, Validation
 from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import ClosedError, UsageError
-from downpour.optim import Adagrad, Adam, Rule
-from downpour.optim._optimizer import Optimizer
+from downpour.optim import Adagrad, Adam
+from downpour.optim._optimizer import Optimizer, RuleSource
+
+_log = logging.getLogger("downpour")
 
 _Paths = _check.Path | Iterable[_check.Path]
 
@@ -140,8 +143,8 @@ class Job:
     def optimizer(
         self,
         model: torch.nn.Module,
-        sparse: Rule = _SPARSE_DEFAULT,
-        dense: Rule | None = _DENSE_DEFAULT,
+        sparse: RuleSource = _SPARSE_DEFAULT,
+        dense: RuleSource | None = _DENSE_DEFAULT,
         *,
         groups: Iterable[Mapping[str, Any]] = (),
         on_nonfinite: Literal["raise", "skip"] = "raise",
@@ -155,7 +158,8 @@ class Job:
 
         Args:
             model: A module that may contain modules of `downpour.nn`.
-            sparse: The rule for embedding tables. Default: `Adagrad(lr=0.05)`.
+            sparse: The rule for embedding tables. Default: `Adagrad(lr=0.05)`. A class of
+                `torch.optim` works too, with its options given by `functools.partial`.
             dense: The rule for all other parameters. Default: `Adam(lr=1e-3)`. With `None`, they
                 stay in this process for your own optimizer and `DistributedDataParallel`, and are
                 not in the job's checkpoints or exports.
@@ -171,6 +175,20 @@ class Job:
         attached = AttachedModel(self, model, trains=True, shares_dense=dense is not None)
         self._close_loop()
         self._store_buffers()
+        is_new = all(module._model is None for module in attached.embeddings) and (
+            self._model is None or self._model.module is not model
+        )
+        if (
+            is_new
+            and (self.name, self.worker) in self._cluster._trained
+            and self._native.variables()
+        ):
+            # A notebook cell that runs again means to start over.
+            _log.warning(
+                "this process has already trained job %r, so the new model continues with those "
+                "weights; to start over, pass fresh=True to cluster.job()",
+                self.name,
+            )
         return Optimizer(attached, sparse, dense, groups, skip)
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
@@ -548,10 +566,12 @@ class Job:
 
     def _store_buffers(self) -> None:
         if self._model is not None:
+            self._model.store_assigned_buffers()
             self._model.store_exact_buffers()
 
     def _mark_changed(self) -> None:
         self._is_changed, self._saved_by_others = True, False
+        self._cluster._trained.add((self.name, self.worker))
 
     def _is_usable(self) -> bool:
         return not self.closed and self._process == os.getpid()

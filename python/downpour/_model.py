@@ -1,6 +1,7 @@
 """Mirrors a model's dense weights and buffers in the variables of a job."""
 
 import re
+import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -43,6 +44,8 @@ class Variable:
         self.momentum: float | None = None
         #: The values of the last write, before they were rounded to the tensor's type.
         self.written: Floats | None = None
+        #: For a buffer, the tensor that `version` belongs to.
+        self._versioned: Tensor | None = None
 
     @property
     def tensor(self) -> Tensor:
@@ -76,6 +79,20 @@ class Variable:
         if current is None or (expected := self._expected()) is None:
             return False
         return not np.array_equal(expected, current)
+
+    def mark_as_shared(self) -> None:
+        """Notes that the job has all changes of the tensor so far."""
+        self._versioned = self.tensor
+        self.version = self._versioned._version
+
+    def assigned(self) -> Floats | None:
+        """Returns the values of a buffer that has been changed since `mark_as_shared`."""
+        old = self._versioned
+        if old is None:
+            return None
+        # `Module.to` replaces the tensor too, by one with the same values.
+        is_same = old is self.tensor or old.to(self.tensor).equal(self.tensor)
+        return None if is_same and old._version == self.version else floats(self.tensor)
 
     def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
@@ -216,6 +233,12 @@ class AttachedModel:
         for module in self.embeddings:
             for attribute, table in module._tables.items():
                 own = module.get_parameter(attribute)
+                if self.trains and module._model is None and _was_initialized(own):
+                    message = (
+                        f"initializing the parameter of table {table.name!r} has no effect, "
+                        "because the servers create its rows; pass `init=` to its module instead"
+                    )
+                    warnings.warn(message, RuntimeWarning, stacklevel=4)
                 # The user's own optimizer must not see the rows, so they get another parameter.
                 shown = own if self.shares_dense else nn.Parameter(own.data, own.requires_grad)
                 rows = self.tables.setdefault(table.name, TableRows(table, shown))
@@ -298,6 +321,18 @@ class AttachedModel:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
         self._write(values, False, Upload())
         self._load_exact_buffers()
+
+    def store_assigned_buffers(self) -> dict[Variable, Floats]:
+        """Stores the averaged buffers that the program has set between steps, and returns them."""
+        stored = {}
+        for buffer in self.buffers if self.trains and not self.in_step else ():
+            values = buffer.assigned()
+            if values is not None and np.isfinite(values).all():
+                self.native.write_dense(buffer.name, values)
+                self.job._is_changed = True
+                stored[buffer] = buffer.written = values.copy()
+                buffer.mark_as_shared()
+        return stored
 
     def store_exact_buffers(self, in_step: bool = False) -> None:
         """Overwrites the job's values of the exact buffers that this worker has changed."""
@@ -415,6 +450,8 @@ class AttachedModel:
         self.batch_rows = None
         self.in_step = False
         self.samples.clear()
+        for buffer in self.buffers:
+            buffer.mark_as_shared()
         for rows in self.tables.values():
             rows.release()
             rows.expects_gradient = False
@@ -463,6 +500,8 @@ class AttachedModel:
     ) -> None:
         if values is not None:
             self.check_unchanged({})
+            if assigned := self.store_assigned_buffers():
+                values = list(map(assigned.get, self.variables, values))
             self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:
                 # A forward pass after the step, such as for a metric, does not begin another.
@@ -475,8 +514,14 @@ class AttachedModel:
                 variable.write(array, upload)
         upload.send()
         # Views of one tensor share a counter, so it is read after all writes.
-        for variable in self.parameters:
-            variable.version = variable.tensor._version
+        for variable in self.variables:
+            variable.mark_as_shared()
+
+
+def _was_initialized(parameter: Tensor) -> bool:
+    # DistributedDataParallel also writes to every parameter, when it broadcasts them.
+    is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
+    return parameter._version > 0 and not is_distributed
 
 
 def _is_exact(buffer: Variable, stored: set[str]) -> bool:

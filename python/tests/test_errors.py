@@ -103,7 +103,7 @@ INVALID = [
     ),
     ("model", lambda context: context.job.optimizer(Net().parameters())),
     ("model", lambda context: context.job.optimizer(nn.LazyLinear(1))),
-    ("sparse", lambda context: context.job.optimizer(Net(), torch.optim.Adagrad)),
+    ("sparse", lambda context: context.job.optimizer(Net(), torch.optim.LBFGS)),
     ("dense", lambda context: context.job.optimizer(Net(), dense=optim.RowwiseAdagrad())),
     ("groups", lambda context: context.job.optimizer(Net(), groups=[{"params": "other"}])),
     ("groups", lambda context: context.job.optimizer(Net(), groups=[{"params": 1}])),

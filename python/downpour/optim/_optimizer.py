@@ -4,11 +4,14 @@ import ctypes
 import logging
 import os
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.profiler import record_function
 
 from downpour import _check
@@ -16,11 +19,18 @@ from downpour._device import Floats, download
 from downpour._model import AttachedModel, Definition, Variable
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
-from downpour.optim import Rule
+from downpour.optim import SGD, Adagrad, Adam, AdamW, RMSprop, Rule
 
 _log = logging.getLogger("downpour")
 
 _Member = TableRows | Variable
+RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
+
+_RULES: dict[type, Callable[..., Rule]] = {
+    getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW)
+}
+#: The models whose weights only the servers may update.
+_trained_models: weakref.WeakSet[AttachedModel] = weakref.WeakSet()
 
 
 class _Group:
@@ -84,6 +94,14 @@ def _keep_freed_memory() -> None:
 
 
 def _rule(argument: str, rule: object) -> Rule:
+    kind, options = (rule.func, rule.keywords) if isinstance(rule, partial) else (rule, {})
+    if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer):
+        if kind not in _RULES:
+            names = ", ".join(known.__name__ for known in _RULES)
+            raise ValueError(
+                f"{argument}: the servers cannot run {kind.__name__}; of torch.optim, use {names}"
+            )
+        return _RULES[kind](**options)
     return _check.instance(argument, rule, Rule, "a rule such as downpour.optim.Adam(lr=1e-3)")
 
 
@@ -159,8 +177,8 @@ class Optimizer(torch.optim.Optimizer):
     def __init__(
         self,
         model: AttachedModel,
-        sparse: Rule,
-        dense: Rule | None,
+        sparse: RuleSource,
+        dense: RuleSource | None,
         groups: Iterable[Mapping[str, Any]],
         skip_nonfinite: bool,
     ) -> None:
@@ -180,6 +198,8 @@ class Optimizer(torch.optim.Optimizer):
             rules.update(dict.fromkeys(group.members, group.rule._definition()))
         _keep_freed_memory()
         model.attach(rules.__getitem__, skip_nonfinite)
+        if model.shares_dense:
+            _trained_models.add(model)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
         model.native.set_lockstep(is_distributed and dense is None)
@@ -311,3 +331,21 @@ class Optimizer(torch.optim.Optimizer):
 
     def __reduce__(self) -> Any:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
+
+
+def _reject_other_optimizers(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """Runs before the step of every optimizer, because trainers often make one of their own."""
+    if any(isinstance(own, Optimizer) for own in (optimizer, *vars(optimizer).values())):
+        return
+    for model in [model for model in _trained_models if model.is_live]:
+        shared = {*model.table_of, *(id(variable.tensor) for variable in model.parameters)}
+        params = (param for group in optimizer.param_groups for param in group["params"])
+        if any(id(param) in shared and param.grad is not None for param in params):
+            raise UsageError(
+                f"{type(optimizer).__name__} cannot update the model of job {model.job.name!r}, "
+                "whose weights live on the servers; step the result of job.optimizer(), or pass "
+                "it to your trainer"
+            )
+
+
+register_optimizer_step_pre_hook(torch.compiler.disable(_reject_other_optimizers))

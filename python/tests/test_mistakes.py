@@ -1,0 +1,70 @@
+"""Habits from plain PyTorch either work, or are reported."""
+
+from functools import partial
+
+import pytest
+import torch
+from support import SCHEMA, Net, batches, difference, train, twin, write_clicks
+from torch import nn
+
+import downpour
+
+
+def test_another_optimizer_cannot_step_the_model(job):
+    model = Net()
+    job.optimizer(model)
+    for part in (model.bag, model.mlp):
+        with pytest.raises(downpour.UsageError, match=r"step the result of job\.optimizer"):
+            train(model, torch.optim.SGD(part.parameters()), batches(1))
+
+
+def test_classes_of_torch_optim_are_rules(job):
+    model = Net()
+    rule = partial(torch.optim.Adagrad, lr=0.2)
+    optimizer = job.optimizer(model, rule, rule)
+    reference = twin(job, model)
+    train(model, optimizer)
+    train(reference, rule(reference.parameters()))
+    assert difference(job, model, reference) < 1e-5
+    assert job.optimizer(model, dense=torch.optim.AdamW).param_groups[1]["weight_decay"] == 0.01
+
+
+def test_initializing_a_table_through_its_parameter_warns(job):
+    model = Net()
+    for parameter in model.parameters():
+        nn.init.normal_(parameter)
+    with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
+        job.optimizer(model)
+
+
+def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
+    model = Net()
+    for _ in range(2):
+        train(model, job.optimizer(model))
+    assert "fresh=True" not in caplog.text
+    job.optimizer(Net())
+    assert "fresh=True" in caplog.text
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, in_place):
+    def annealed():
+        model = Net()
+        model.register_buffer("temperature", torch.tensor(1.0))
+        return model
+
+    def halve():
+        model.temperature = model.temperature.div_(2) if in_place else model.temperature / 2
+
+    model = annealed()
+    optimizer = job.optimizer(model)
+    halve()
+    assert model.eval().train().temperature == 0.5
+    clicks = write_clicks(tmp_path / "clicks.parquet", 40)
+    for step, batch in enumerate(job.loader(clicks, SCHEMA, 8, pipeline_depth=3), 1):
+        assert model.temperature == 0.5**step
+        train(model, optimizer, [batch])
+        halve()
+    halve()
+    job.attach(other := annealed())
+    assert other.temperature == 0.5**7
