@@ -689,10 +689,12 @@ impl Steps {
         let lookups = std::mem::take(&mut *self.context.lookup_time.lock());
         step.computing = since.elapsed();
         if let Some(overlap) = &mut self.overlap {
-            let view = &self.job.session().state().view;
+            let session = self.job.session();
             // Overlap would exceed a bound on the staleness.
-            let steps_max = if view.consistency.has_clocks() { 1 } else { STEPS_MAX };
-            overlap.observe(step, steps_max);
+            let has_clocks = session.state().view.consistency.has_clocks();
+            // A wait for a slot looks like latency, but more steps would only join its queue.
+            let is_queued = overlap.depth() == 1 && session.is_limited_by_ramp();
+            overlap.observe(step, if has_clocks || is_queued { 1 } else { STEPS_MAX });
             let depth = overlap.depth();
             self.depth.send_if_modified(|current| std::mem::replace(current, depth) != depth);
         }

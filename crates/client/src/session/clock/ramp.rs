@@ -93,6 +93,14 @@ impl Ramp {
     }
 }
 
+impl Session {
+    /// Returns true if this session's steps have to wait for slots.
+    #[must_use]
+    pub fn is_limited_by_ramp(&self) -> bool {
+        self.0.slots.borrow().is_limited == Some(true)
+    }
+}
+
 impl Slot {
     /// Waits until the step may start. This method is cancel safe.
     ///
