@@ -11,6 +11,7 @@ from functools import partial
 
 import torch
 import torch._dynamo  # It must be imported before the patches at the end.
+from torch import library
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
@@ -113,9 +114,9 @@ def resize(tensor, size, memory_format=None):
 
 
 def register_kernels():
-    library = torch.library.Library("aten", "IMPL")
-    library.impl("_copy_from", copy, "PrivateUse1")
-    library.impl("resize_", resize, "PrivateUse1")
+    kernels = library.Library("aten", "IMPL")
+    kernels.impl("_copy_from", copy, "PrivateUse1")
+    kernels.impl("resize_", resize, "PrivateUse1")
     for full_name in torch._C._dispatch_get_all_op_names():
         name, _, overload = full_name.removeprefix("aten::").partition(".")
         has = partial(torch._C._dispatch_has_kernel_for_dispatch_key, full_name)
@@ -123,10 +124,10 @@ def register_kernels():
             continue
         operator = getattr(getattr(aten, name), overload or "default")
         if operator.is_view or name in ("set_", "is_set_to"):
-            library.impl(operator, partial(operator.redispatch, CPU_KEYS), "PrivateUse1")
+            kernels.impl(operator, partial(operator.redispatch, CPU_KEYS), "PrivateUse1")
         elif name not in ("_copy_from", "resize_", "_fused_sdp_choice", "copy_"):
-            library.impl(operator, partial(run_on_host, operator, name), "PrivateUse1")
-    return library
+            kernels.impl(operator, partial(run_on_host, operator, name), "PrivateUse1")
+    return kernels
 
 
 def set_data(tensor, value):
