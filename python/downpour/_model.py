@@ -403,6 +403,16 @@ class AttachedModel:
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self.samples[id(module)] += samples
 
+    def wait_for_batch(self, loop: _native.Loop) -> dict[str, Any] | None:
+        """Drops the rows of the last batch, and returns the loop's next result."""
+        self.batch_rows = None
+        try:
+            with record_function("downpour::wait"):
+                return loop.next()
+        finally:
+            # A traceback must not keep an interrupted loop alive.
+            del loop
+
     def start_batch(
         self, arrays: Mapping[str, Any], trains: bool, move: Callable[[Upload], None] | None = None
     ) -> None:
@@ -435,11 +445,12 @@ class AttachedModel:
 
     def as_input(self, batch: Batch) -> Batch:
         """Returns a batch on the devices on which the model has been getting them."""
+        device = self.device
         if self.batch is not None and self.loader_device is None:
             # The program has moved its batches by itself, IDs included.
-            return batch.to(self.device)
+            return batch.to(device)
         return batch._map(
-            lambda tensor: tensor.to(self.device) if tensor.is_floating_point() else tensor
+            lambda tensor: tensor.to(device) if tensor.is_floating_point() else tensor
         )
 
     def forget_rows(self) -> None:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.profiler import record_function
 from tqdm.auto import tqdm
 
 from downpour import _check, _environment, _native
@@ -204,10 +203,8 @@ class Loader:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.is_continuation()
             while True:
-                model.batch_rows = None
                 is_waiting = True
-                with record_function("downpour::wait"):
-                    arrays = loop.next()
+                arrays = model.wait_for_batch(loop)
                 is_waiting = False
                 if arrays is None:
                     break

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
-from torch.profiler import record_function
 
 from downpour import _native
 from downpour._model import AttachedModel
@@ -71,10 +70,8 @@ class Prefetched(Generic[OwnBatch]):
                     loop.feed(_keys(model, self.ids(later)))
                 if ahead.has_ended:
                     loop.feed(None)
-                model.batch_rows = None
                 is_waiting = True
-                with record_function("downpour::wait"):
-                    arrays = loop.next()
+                arrays = model.wait_for_batch(loop)
                 is_waiting = False
                 if arrays is None:
                     break
