@@ -66,7 +66,12 @@ impl Service {
             let view = Some(v1::JobView { sessions: None, ..view });
             let task_queue = cluster.task_queues.get(&job.view.job);
             let liveness = self.liveness.lock();
-            let mut status = v1::JobStatus { view, ..summary(job, task_queue, &liveness) };
+            let mut status = v1::JobStatus {
+                view,
+                life: job.life.clone(),
+                cluster: cluster.id,
+                ..summary(job, task_queue, &liveness)
+            };
             if job.view.requests.restore.is_some() {
                 let loaded = reports(job, &liveness).filter(|report| report.last_lsn > 0);
                 status.loaded_shards = loaded.count() as u32;

@@ -231,6 +231,7 @@ impl Puller {
                     *lsn = (*lsn).min(Lsn(values.lsn));
                     let clock = pulled.clocks.entry(shard).or_insert(values.clock);
                     *clock = (*clock).min(values.clock);
+                    pulled.changes.push((shard, Lsn(values.changed_lsn)));
                     if let Some(v1::PulledState { sequence, .. }) = values.state {
                         let lowest = pulled.sequences.entry(shard).or_insert(sequence);
                         *lowest = sequence.min(*lowest);

@@ -275,6 +275,7 @@ impl Gather for v1::PulledPart {
         self.rows.iter().for_each(|rows| out.element(2, rows));
         self.dense.iter().for_each(|dense| out.message(3, dense));
         self.state.iter().for_each(|state| out.message(4, state));
+        out.uint(5, self.changed_lsn);
         out.uint(110, self.clock);
     }
 }
@@ -508,6 +509,7 @@ mod tests {
                     rows,
                     dense,
                     state,
+                    changed_lsn: lsn / 2,
                     clock,
                 }))
             }),

@@ -176,6 +176,7 @@ async fn pull_part(
     let mut done = read(&mut |state| {
         state.prefetch(part.rows.iter().map(|rows| VariableId(rows.variable)));
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
+        pulled.changed_lsn = state.changed.0;
         sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
         for wanted in &part.dense {
             pulled.dense.push(pull_dense(state, wanted, remaining)?);

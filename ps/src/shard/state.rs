@@ -62,6 +62,8 @@ pub struct ShardState {
     variables: Vec<VariableState>,
     dedup_table: DedupTable,
     lineage: Lineage,
+    /// No value has changed after this LSN. A replica from a snapshot knows only the snapshot's.
+    pub(crate) changed: Lsn,
     /// The highest clock of any applied push, which drives learning rate schedules.
     clock: u64,
     /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
@@ -160,6 +162,7 @@ impl ShardState {
             variables: Vec::new(),
             dedup_table: DedupTable::default(),
             lineage: Lineage::default(),
+            changed: Lsn::ZERO,
             clock: 0,
             rollback_epoch: PrimaryEpoch(0),
             clock_table: ClockTable::default(),
@@ -290,6 +293,9 @@ impl ShardState {
             Body::TimeMark(mark) => self.mark(*mark, lsn)?,
             Body::LimitCounters(limit) => self.limit_counters(*limit, lsn)?,
         };
+        if let Body::Push(_) | Body::EndRound(_) | Body::Evict(_) = record.body {
+            self.changed = lsn;
+        }
         self.lineage.advance(lsn);
         Ok(applied)
     }
@@ -425,6 +431,7 @@ impl ShardState {
             (state.variable, state.steps) = (variable, steps);
         }
         (self.dedup_table, self.lineage) = (dedup_table, lineage);
+        self.changed = self.last();
         (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
         (self.contributions, self.reserved_bytes) = Default::default();
         true

@@ -19,6 +19,8 @@ pub struct PullPosition {
     /// For a pull with [`crate::OptimizerState`], the sequence number of the session's last push
     /// that each shard had applied (also the minimum).
     pub sequences: BTreeMap<ShardId, u64>,
+    /// For each response of a shard, an LSN after which none of its values has changed.
+    pub changes: Vec<(ShardId, Lsn)>,
 }
 
 /// Receives the sequence number of each part of a push, before that is sent. Clones share them.
