@@ -26,8 +26,9 @@ from downpour.errors import (
 )
 
 if TYPE_CHECKING:
-    from downpour import init, metrics, nn, optim, ray, spark
+    from downpour import init, metrics, models, nn, optim, ray, spark
     from downpour._cluster import Cluster, connect
+    from downpour._convert import convert, to_torch
     from downpour._environment import worker_count, worker_index
     from downpour._job import Job
     from downpour._predict import Model, load
@@ -68,20 +69,23 @@ __all__ = [
     "Validation",
     "__version__",
     "connect",
+    "convert",
     "hash_ids",
     "init",
     "load",
     "metrics",
+    "models",
     "nn",
     "optim",
     "ray",
     "spark",
+    "to_torch",
     "worker_count",
     "worker_index",
 ]
 
 # PyTorch is optional, and psctl, the servers and `load` must not wait seconds for it.
-_SUBMODULES = {"init", "metrics", "nn", "optim", "ray", "spark"}
+_SUBMODULES = {"init", "metrics", "models", "nn", "optim", "ray", "spark"}
 _DEFINED_IN = {
     "Batch": "data._batch",
     "Cluster": "_cluster",
@@ -95,8 +99,10 @@ _DEFINED_IN = {
     "Table": "_table",
     "Validation": "data._loader",
     "connect": "_cluster",
+    "convert": "_convert",
     "hash_ids": "data._keys",
     "load": "_predict",
+    "to_torch": "_convert",
     "worker_count": "_environment",
     "worker_index": "_environment",
 }

@@ -167,6 +167,7 @@ class Cluster:
         Args:
             name: The job's name, from the characters `A-Z a-z 0-9 . _ - /`.
             checkpoints: A directory or an `s3://` URI that servers and coordinators can write to.
+                With it, `model.state_dict()` saves a checkpoint too (docs/guides/state-dicts.md).
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all.
             fresh: Whether to delete an existing job of this name and ignore its checkpoints. Do not
@@ -278,6 +279,7 @@ class Cluster:
             **given,
         }
         job = Job(self._native.open(options), self, name, options["worker"], location)
+        job._is_worker = not options["evaluator"]
         with _lock:
             self._jobs = [one for one in self._jobs if not one.closed] + [job]
         return job

@@ -31,3 +31,10 @@ def is_under_psctl() -> bool:
     """Returns whether `psctl local` has started this process."""
     # A shell may export `DOWNPOUR_LOCAL` too, but only workers get `DOWNPOUR_SERVERS`.
     return "DOWNPOUR_LOCAL" in os.environ and "DOWNPOUR_SERVERS" in os.environ
+
+
+def group_size() -> int:
+    """Returns the size of the process group of `torch.distributed`, or 0 if there is none."""
+    import torch.distributed as dist
+
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 0

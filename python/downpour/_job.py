@@ -1,30 +1,32 @@
 """A job: one model on the cluster, and this process's part in training it."""
 
+import json
 import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, SupportsFloat
 
 import torch
 
-from downpour import _check, _device, _evaluate, _export, _native
+from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs
+from downpour._stamp import Checkpoint
+from downpour._state_dict import StateDicts
 from downpour._table import Table
 from downpour.data._batch import Batch
 from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
 from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._source import Data, Source
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam
 from downpour.optim._optimizer import Optimizer, RuleSource
 
 _log = logging.getLogger("downpour")
-
-_Paths = _check.Path | Iterable[_check.Path]
 
 _SPARSE_DEFAULT = Adagrad(lr=0.05)
 _DENSE_DEFAULT = Adam(lr=1e-3)
@@ -63,7 +65,12 @@ class Job:
         self._cluster = cluster
         self._process = os.getpid()
         self.name, self.worker, self.checkpoints = name, worker, checkpoints
+        self._is_worker = True
+        #: Whether a trainer makes the workers wait for each other between their steps.
+        self._is_lockstep = False
+        self._state_dicts = StateDicts(self)
         self._model: AttachedModel | None = None
+        self._optimizer: Optimizer | None = None
         self._loop: _native.Loop | None = None
         #: The last iterator that `prefetch` has not finished.
         self._read_ahead: ReadAhead[Any] | None = None
@@ -73,6 +80,8 @@ class Job:
         self._last_loss: float | None = None
         #: The inputs to reuse while a loader validates.
         self._validation_data: dict[tuple[str, ...], _native.Paths] | None = None
+        #: The data of the last training loader. This keeps a frame for exports and rankings.
+        self._training_source: Source | None = None
         self._key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
@@ -175,11 +184,13 @@ class Job:
         attached = AttachedModel(self, model, trains=True, shares_dense=dense is not None)
         self._close_loop()
         self._store_buffers()
+        is_loaded = attached.apply_loaded_state()
         is_new = all(module._model is None for module in attached.embeddings) and (
             self._model is None or self._model.module is not model
         )
         if (
             is_new
+            and not is_loaded
             and (self.name, self.worker) in self._cluster._trained
             and self._native.variables()
         ):
@@ -189,7 +200,53 @@ class Job:
                 "weights; to start over, pass fresh=True to cluster.job()",
                 self.name,
             )
-        return Optimizer(attached, sparse, dense, groups, skip)
+        self._optimizer = Optimizer(attached, sparse, dense, groups, skip)
+        return self._optimizer
+
+    def fit(
+        self,
+        model: torch.nn.Module,
+        data: Any,
+        schema: SchemaSource | None = None,
+        *,
+        validation: Any = None,
+        loss: Callable[[Batch], torch.Tensor] | None = None,
+        outputs: Outputs = None,
+        **options: Any,
+    ) -> dict[str, Any]:
+        """Trains a model with the plain loop over `loader` (docs/guides/models.md).
+
+        Every worker makes the same call, and a restarted program resumes. To choose the update
+        rules, call `optimizer` with the model first. Otherwise its defaults apply.
+
+        Args:
+            model: A module that takes a `Batch`, such as those of `downpour.models`. If it has a
+                method `scan_items`, that is called with `data` before training.
+            data: The training data, as for `loader`.
+            schema: Default: the model's attribute `schema`, or else the job's own.
+            validation: Data to `evaluate` after each epoch, or a `Validation`.
+            loss: Returns the mean loss of a batch. Default: the model's method `training_loss`, or
+                else the loss that the schema's labels define (docs/reference/schema.md#label).
+            outputs: For the schema's loss, what the model's results are, as for `evaluate`.
+            **options: Arguments of `loader`, such as `epochs` and `batch_size`. `device` defaults
+                to the model's.
+
+        Returns:
+            `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this
+            call. `validation` has the metrics of the validations that this worker ran, each with
+            its last `epoch`. `best` and `stopped_early` cover the whole job, as in `Loader`.
+
+        Raises:
+            UsageError: The model's results do not fit the labels, or it has `dense=None`.
+            DataError: As for `loader`, or if a label is neither binary nor a declared regression.
+
+        Examples:
+            >>> job = cluster.job("fitted")
+            >>> history = job.fit(Net(), "clicks.csv", schema, epochs=2, validation="clicks.csv")
+            >>> [(entry["epoch"], entry["samples"]) for entry in history["validation"]]
+            [(0, 4), (1, 4)]
+        """
+        return _fit.fit(self, model, data, schema, validation, loss, outputs, options)
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
         """Attaches a model to a trained job for predictions, and loads its dense weights.
@@ -205,6 +262,7 @@ class Job:
             UsageError: The job lacks one of the model's tables or parameters.
         """
         attached = AttachedModel(self, model, trains=False, shares_dense=dense)
+        attached.apply_loaded_state()
         for name, rows in attached.tables.items():
             if (dim := self.table(name).dim) != rows.table.dim:
                 raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
@@ -224,7 +282,7 @@ class Job:
 
     def loader(
         self,
-        data: _Paths,
+        data: Data,
         schema: SchemaSource | None = None,
         batch_size: int = 1024,
         *,
@@ -255,7 +313,9 @@ class Job:
         Args:
             data: Files, directories, glob patterns or Delta tables, local or at `s3://`, `gs://` or
                 `az://`. "PATH where day >= 2026-12-01" selects partitions, and "PATH@v3" a version
-                of a table (docs/guides/data.md).
+                of a table. It can also be a pandas or Polars DataFrame, an Arrow table or a
+                dictionary of columns, which is copied and must be equal on all workers
+                (docs/guides/data.md).
             schema: A `Schema`, or its path or dictionary. Default: the job's own.
             batch_size: Samples per batch. The last batch of each window of about 65,536 rows may be
                 smaller (docs/guides/elastic-workers.md).
@@ -292,9 +352,10 @@ class Job:
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
         options = {
-            "paths": tuple(_check.paths("data", data)),
+            "source": resolved._source(data, trains=train),
             "train": bool(train),
             "has_metrics": False,
+            "sampled": False,
             "allow_unlearnable": bool(allow_unlearnable),
             "drop_last": bool(drop_last),
             "batch_size": _check.integer("batch_size", batch_size, 1),
@@ -354,11 +415,16 @@ class Job:
 
     def evaluate(
         self,
-        data: _Paths,
+        data: Data,
         schema: SchemaSource | None = None,
-        predict: Callable[[Batch], torch.Tensor] | None = None,
+        predict: Callable[[Batch], torch.Tensor | Mapping[str, torch.Tensor]] | None = None,
         *,
         outputs: Outputs = None,
+        sampled: bool = False,
+        k: int | Sequence[int] | None = None,
+        items: Data | None = None,
+        exclude: Data | None = None,
+        item_feature: str | None = None,
         batch_size: int = 4096,
         progress: bool | None = None,
     ) -> dict[str, Any]:
@@ -368,25 +434,40 @@ class Job:
             predict: Returns logits or probabilities for binary labels and predictions otherwise, in
                 the shape of `batch.labels`. Default: the attached model, called with the batch.
                 The batch is on the model's device. Its IDs stay on the CPU, unless the model was
-                trained by a loader without a `device`.
+                trained by a loader without a `device`. A retrieval model returns a dictionary with
+                the vectors `user` and `item`, both `[batch, dim]`.
             outputs: Whether the results for binary labels are "logits" or "probabilities", or a
                 dictionary that says so for each label. Default: as for `export`.
+            sampled: Whether `data` has kept its negatives at the schema's `negative_sampling_rate`,
+                like the training data. By default it is complete. The metrics describe complete
+                data either way, and a warning tells if the labels contradict this argument.
+            k: The cutoffs of `recall@K`, `ndcg@K` and `hr@K`. A retrieval model ranks all items, by
+                default at 10. Any other model ranks the rows of each `user` of the schema.
+            items: For a retrieval model, data whose items are ranked besides those of `data`.
+                Default: the job's latest training data.
+            exclude: For a retrieval model, data whose items are not ranked for the same `user`,
+                usually the training data.
+            item_feature: The feature with the item's ID. Default: the model's attribute of this
+                name, or the feature "item" or "item_id".
 
         The other arguments are those of `loader`.
 
         Returns:
-            `samples`, `auc`, `logloss`, `accuracy`, `user_auc` and `rmse` of the first label. A
+            `samples`, `auc`, `logloss`, `normalized_entropy`, `calibration`, `accuracy`, `rmse` and
+            `user_auc` (the group AUC, weighted by each user's rows) of the first label. A retrieval
+            model has `samples`, `items` and the metrics at `k` (docs/reference/evaluation.md). A
             metric that is undefined is `None`, and `coverage` gives the reason. With several
             labels, `labels` has the metrics of each. If the data or the loss has problems,
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """
         module = self._attached().module
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
-        loader._options["has_metrics"] = True
+        loader._options |= {"has_metrics": True, "sampled": bool(sampled)}
+        retrieval = _retrieval.Options(items, exclude, item_feature)
         modes = [(one, one.training) for one in module.modules()]
         module.eval()
         try:
-            return _evaluate.evaluate(self._attached(), loader, predict, outputs)
+            return _evaluate.evaluate(self._attached(), loader, predict, outputs, k, retrieval)
         finally:
             for one, mode in modes:
                 one.training = mode
@@ -443,9 +524,55 @@ class Job:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
         uri = _check.location("location", location or self.checkpoints).uri()
         self._store_buffers()
-        name = self._native.save(uri)
+        checkpoint = self._state_dicts.save(self._state_dicts.current_if_known(), uri)
         self._is_changed &= uri != self.checkpoints
-        return name
+        return checkpoint.name
+
+    def restore(self, name: str, location: _check.Path | None = None) -> None:
+        """Returns the job to a checkpoint, and loads its dense weights into the attached model.
+
+        The rows, the optimizer state and the loader's position return too. The optimizer keeps its
+        rules and rates, so training can go on. Resumes and following model servers get the restored
+        model. All workers must call this, and each waits up to a minute for the others.
+
+        Args:
+            name: The result of `save`, or a name from `psctl checkpoint list`.
+            location: Where the checkpoint is. Default: where this object has saved it, or else the
+                job's `checkpoints`.
+
+        Raises:
+            ClusterError: The checkpoint is missing. The job is unchanged.
+            UsageError: Another worker went on training. The job is unchanged.
+
+        Examples:
+            >>> job = cluster.job("restored", checkpoints="checkpoints")
+            >>> optimizer = job.optimizer(downpour.nn.Embedding("item", 1))
+            >>> job.table("item").write([7], [[1.0]])
+            >>> name = job.save()
+            >>> job.table("item").write([7], [[2.0]])
+            >>> job.restore(name)
+            >>> job.table("item").read([7]).tolist()
+            [[1.0]]
+        """
+        _check.instance("name", name, str)
+        if not self._is_worker:
+            raise UsageError("a job from cluster.open() cannot be restored; use cluster.job()")
+        location = location or self._state_dicts.locations.get(name, self.checkpoints)
+        if location is None:
+            raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
+        uri = _check.location("location", location).uri()
+        self._restore(Checkpoint(uri, self.name, name), keeps_model=True)
+
+    def _restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:
+        self._close_loop()
+        self._native.restore(*checkpoint)
+        _log.info("job %r has returned to checkpoint %s", self.name, checkpoint.name)
+        self._is_changed = False
+        if (model := self._model) is not None:
+            model.detach()
+            if keeps_model:
+                model.module.zero_grad()
+                model.reattach()
 
     def export(
         self,
@@ -457,7 +584,8 @@ class Job:
         rows: Literal["f32", "fp16", "int8"] = "f32",
         unseen: Literal["initial", "zero"] = "initial",
         min_count: int = 0,
-        data: _Paths | None = None,
+        data: Data | None = None,
+        sampled: bool = False,
         register: str | None = None,
         alias: str | None = None,
     ) -> dict[str, Any]:
@@ -488,6 +616,7 @@ class Job:
                 imported or frozen.
             data: The data for `min_count` and for the drift profile, as for `loader`. Default: that
                 of the last training loader.
+            sampled: Whether the given `data` is sampled, as for `evaluate`.
             register: The name of an MLflow model, to which the export is added as a version.
             alias: An alias for that version, such as "champion".
 
@@ -499,11 +628,16 @@ class Job:
             UsageError: The model cannot be converted to ONNX, or `register` or `alias` is invalid.
             CheckpointError: The checkpoint cannot be read, or the export cannot be written.
         """
+        source = None
+        if data is not None:
+            schema = self.schema
+            source = schema._source(data, has_labels=False) if schema else Source("data", data)
         options = {
             "rows": _check.choice("rows", rows, ("f32", "fp16", "int8")),
             "unseen": _check.choice("unseen", unseen, ("initial", "zero")),
             "min_count": _check.integer("min_count", min_count, 0, 65535),
-            "data": None if data is None else _check.paths("data", data),
+            "data": None if source is None else source.paths,
+            "sampled": bool(sampled),
             "register": None if register is None else _check.instance("register", register, str),
             "alias": None if alias is None else _check.instance("alias", alias, str),
         }
@@ -546,10 +680,11 @@ class Job:
         try:
             self._close_loop()
             self._store_buffers()
+            self._state_dicts.final = self._state_dicts.current_if_known()
             native.finish()
             is_due = self._is_changed and not (self._saved_by_others and native.other_workers())
             if self.checkpoints and is_due:
-                native.save(self.checkpoints)
+                self._state_dicts.save(self._state_dicts.final, self.checkpoints)
         except BaseException as error:
             self._abort(error)
             raise
@@ -563,6 +698,16 @@ class Job:
             native.abort(
                 not (error is None or is_terminated or isinstance(error, KeyboardInterrupt))
             )
+
+    def _passes(self) -> dict[str, Any]:
+        """Returns how far this program has come through its training loaders."""
+        passes: dict[str, Any] = json.loads(self._native.passes())
+        return passes
+
+    def _set_passes(self, passes: Mapping[str, Any]) -> None:
+        if passes != self._passes():
+            self._close_loop()
+            self._native.set_passes(json.dumps(dict(passes)))
 
     def _store_buffers(self) -> None:
         if self._model is not None:
@@ -599,6 +744,10 @@ class Job:
             self._abort(error)
         else:
             self.close()
+
+    def __deepcopy__(self, memo: object) -> "Job":
+        # Trainers copy a model's attributes and hyperparameters.
+        return self
 
     def __reduce__(self) -> Any:
         raise TypeError("a Job cannot be pickled; call downpour.connect() in the other process")

@@ -2,8 +2,10 @@
 
 import re
 import warnings
+import weakref
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,13 +13,15 @@ import torch
 from torch import Tensor, nn
 from torch.profiler import record_function
 
-from downpour import _check, _exact, _native, _outputs
+from downpour import _check, _exact, _native, _outputs, _stamp
 from downpour._device import Floats, Upload, download, floats
+from downpour._environment import group_size
+from downpour._stamp import Stamp
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows
-from downpour.nn._rows import EmbeddingModule, TableRows
+from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows
 
 if TYPE_CHECKING:
     from downpour._job import Job
@@ -28,6 +32,9 @@ Definition = tuple[str, dict[str, float]]
 _COMPARED_ELEMENTS_MAX = 1 << 16
 #: The interval at which the buffers that a step does not compare are stored.
 _STORE_ALL_STEPS = 100
+
+#: The attached models by the `id` of their module. A hook must not hold one, as copies share hooks.
+_models: weakref.WeakValueDictionary[int, "AttachedModel"] = weakref.WeakValueDictionary()
 
 
 class Variable:
@@ -202,6 +209,10 @@ class AttachedModel:
         self.exact_buffers: list[ExactBuffer] = []
         #: The parameters and buffers, in the order of the native module's arrays.
         self.variables: list[Variable] = []
+        #: Attaches the model as before, after its job has been restored.
+        self.reattach: Callable[[], None] = partial(self.attach, None, False)
+        #: Whether the running `load_state_dict` has already given the job its state.
+        self.is_loading = False
         self._hooks: list[Any] = []
         #: The variables that a step has reported as frozen since the last loader started.
         self._frozen_by_steps: set[str] = set()
@@ -303,7 +314,11 @@ class AttachedModel:
         # No step pushes to these variables, so their rule only marks them as untrained.
         untrained = ("Average", {"momentum": 1.0}) if rule_of else None
         exact = _dense_group(self.exact_buffers, untrained) if self.exact_buffers else None
-        tables = [(rows.table, rule_of(rows) if rule_of else None) for rows in self.tables.values()]
+        uploads = {name: (rows.keys, floats(rows.values)) for name, rows in self._uploads().items()}
+        tables = [
+            (rows.table, rule_of(rows) if rule_of else None, uploads.get(name))
+            for name, rows in self.tables.items()
+        ]
         frozen = self._frozen() if self.trains else {}
         values = self.job._native.define(tables, dense, exact, frozen, skip)
         for previous in {self.job._model, *(module._model for module in self.embeddings)}:
@@ -313,14 +328,88 @@ class AttachedModel:
         self.variables = [variable for group, _ in groups.values() for variable in group]
         for module in self.embeddings:
             module._model = self
+            module._loaded = module._copied_from = None
             for attribute, table in module._tables.items():
                 if self.shares_dense:
                     setattr(module, attribute, self.tables[table.name].parameter)
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
+        root = getattr(self.module, "_orig_mod", self.module)
+        _models[id(root)] = self
+        remove_load_hooks(root)
+        root.register_load_state_dict_pre_hook(_before_load)
+        root.register_load_state_dict_post_hook(_after_load)
+        self._frozen_by_steps.clear()
+        self._overwrite(values)
+
+    def _overwrite(self, values: Sequence[Floats]) -> None:
+        """Gives the model the job's dense values, whatever has happened to its own."""
         self._write(values, False, Upload())
         self._load_exact_buffers()
+        self.is_behind = False
+
+    def _uploads(self) -> dict[str, InitialRows]:
+        """Returns the initial rows of the tables that the job has yet to fill."""
+        given: dict[str, InitialRows] = {}
+        for module in self.embeddings:
+            if (rows := module._initial) is not None:
+                name = module._tables["rows"].name
+                self.job._key_kinds.check(name, rows.keys, "model")
+                if not given.setdefault(name, rows).equals(rows):
+                    raise ValueError(
+                        f"model has two modules for table {name!r} with different initial rows; "
+                        "rename one, or call downpour.convert once, on the whole model"
+                    )
+        due = self.job._native.announce_initial_rows(list(given)) if given and self.trains else []
+        self.job._is_changed |= bool(due)
+        return {name: given[name] for name in due}
+
+    def dense_tensors(self) -> dict[str, Tensor]:
+        """Returns the parameters and averaged buffers that the job has, by their path."""
+        return {variable.path: variable.tensor for variable in self.parameters + self.buffers}
+
+    def apply_loaded_state(self) -> bool:
+        """Gives the job the state that the model has loaded without one. Returns whether it had."""
+        stamps = [module._loaded or Stamp() for module in self.embeddings]
+        if any(stamp.job for stamp in stamps):
+            self.job._state_dicts.load(self, stamps, self.dense_tensors())
+            return True
+        origins = {module._copied_from for module in self.embeddings if module._copied_from}
+        if origins and self.trains and not self.job._native.variables():
+            message = (
+                f"the model is a copy of that of job {min(origins)!r} and has none of its rows, so "
+                f"job {self.job.name!r} pairs its dense weights with new ones; to move a whole "
+                "model, use state_dict() and load_state_dict()"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        return False
+
+    def load_state(self, state: Mapping[str, Tensor]) -> None:
+        """Gives the job the state of a state dict, or fails before anything has changed."""
+        own = self.dense_tensors()
+        dense = {path: state[path] for path in own if path in state}
+        keys = [key for key in state if key.rpartition(".")[2] == _stamp.KEY]
+        if keys and self.tables:
+            self.job._store_buffers()
+            stamps = [Stamp.from_tensor(key, state[key]) for key in keys]
+            self.job._state_dicts.load(self, stamps, dense)
+            self.is_loading = True
+        elif dense:
+            self.refresh()
+            if not all(own[path].equal(tensor.to(own[path])) for path, tensor in dense.items()):
+                raise UsageError(
+                    "load_state_dict cannot change the dense weights of an attached model alone; "
+                    "load them before job.optimizer() on a new job, or use job.save() and "
+                    "job.restore()"
+                )
+            self.is_loading = True
+
+    def finish_load(self) -> None:
+        # While other workers train, a checkpoint's dense weights are newer than its state dict's.
+        if self.is_loading:
+            self.is_loading = False
+            self._overwrite(self.native.read_dense([variable.name for variable in self.variables]))
 
     def store_assigned_buffers(self) -> dict[Variable, Floats]:
         """Stores the averaged buffers that the program has set between steps, and returns them."""
@@ -529,10 +618,27 @@ class AttachedModel:
             variable.mark_as_shared()
 
 
+def _before_load(module: nn.Module, state: Mapping[str, Tensor], prefix: str, *_: Any) -> None:
+    if (model := _models.get(id(module))) is not None and model.is_live:
+        own = (key for key in state if key.startswith(prefix))
+        model.load_state({key[len(prefix) :].replace("_orig_mod.", ""): state[key] for key in own})
+
+
+def _after_load(module: nn.Module, _: object) -> None:
+    if (model := _models.get(id(module))) is not None:
+        model.finish_load()
+
+
+def remove_load_hooks(module: nn.Module) -> None:
+    for hooks in (module._load_state_dict_pre_hooks, module._load_state_dict_post_hooks):
+        for key, hook in list(hooks.items()):
+            if getattr(hook, "hook", hook) in (_before_load, _after_load):
+                del hooks[key]
+
+
 def _was_initialized(parameter: Tensor) -> bool:
     # DistributedDataParallel also writes to every parameter, when it broadcasts them.
-    is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
-    return parameter._version > 0 and not is_distributed
+    return parameter._version > 0 and not group_size()
 
 
 def _is_exact(buffer: Variable, stored: set[str]) -> bool:

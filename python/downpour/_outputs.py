@@ -35,6 +35,7 @@ _SCORING = {"linear", "addmm", "matmul", "mm", "mv", "convolution", "logit", "sp
 _COPYING = {"cat", "stack", "clone", "copy", "to_copy", "unsafe_view", "index", "index_select"}
 #: The settings of a label that only a binary one can have.
 _BINARY_SETTINGS = {"positive", "threshold", "positive_weight", "negative_weight"}
+_BINARY_SETTINGS |= {"negative_sampling_rate"}
 #: How far rounding may take a probability beyond 0 or 1.
 _ROUNDING = 1e-3
 
@@ -145,6 +146,16 @@ def is_binary(schema: Schema, index: int, observed: Mapping[str, bool]) -> bool 
     if "objective" in label or label.keys() & _BINARY_SETTINGS:
         return bool(label.get("objective") != "regression")
     return observed.get(schema.labels[index])
+
+
+def is_retrieval(result: Any) -> bool:
+    """Returns True for a dictionary with the vectors `user` and `item`."""
+    if not isinstance(result, Mapping):
+        return False
+    user = result.get("user")
+    item = result.get("item")
+    is_pair = isinstance(user, Tensor) and isinstance(item, Tensor)
+    return is_pair and user.ndim == 2 and user.shape == item.shape  # type: ignore[union-attr]
 
 
 def describe_guess(name: str, kind: str) -> str:

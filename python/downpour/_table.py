@@ -55,7 +55,8 @@ class Table:
     def write(self, ids: Ids, rows: Any) -> None:
         """Overwrites rows and resets their optimizer state. Returns once all replicas have them.
 
-        The rows count as imported: expiry, eviction and `min_count` never remove them.
+        The rows count as imported: expiry, eviction and `min_count` never remove them. Every run
+        of the program writes them, so give a table its first rows with `Embedding.from_pretrained`.
 
         Args:
             ids: Distinct integers or strings, with shape `[n]`.
@@ -66,20 +67,7 @@ class Table:
             ClusterError: The rows exceed the table's budget or the servers' memory.
         """
         keys = self._keys(ids)
-        if isinstance(rows, torch.Tensor):
-            rows = rows.detach().to("cpu", torch.float32)
-        try:
-            rows = np.require(rows, np.float32, ["A", "E"])
-        except (TypeError, ValueError):
-            raise TypeError("rows must be a tensor or an array of numbers") from None
-        if keys.ndim != 1:
-            raise ValueError(f"ids must have one dimension, got shape {list(keys.shape)}")
-        if rows.shape != (len(keys), self.dim):
-            raise ValueError(f"rows must have shape {[len(keys), self.dim]}, got {[*rows.shape]}")
-        if not np.isfinite(rows).all():
-            raise ValueError("rows has a value that is not finite")
-        if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
-            raise ValueError("ids has a repeated or missing value")
+        rows = checked_rows(keys, rows, self.dim, "rows")
         self._job._mark_changed()
         self._job._forget_batch_rows()
         self._job._native.write_rows(self.name, keys, rows.ravel())
@@ -93,3 +81,22 @@ class Table:
         keys, rows = self._job._native.scan_rows(self.name)
         order = keys.argsort()
         return keys[order], rows.reshape(-1, self.dim)[order]
+
+
+def checked_rows(keys: Keys, rows: Any, dim: int, argument: str) -> NDArray[np.float32]:
+    """Returns `rows` as an array that has one finite row for each of the distinct `keys`."""
+    if isinstance(rows, torch.Tensor):
+        rows = rows.detach().to("cpu", torch.float32)
+    try:
+        array = np.require(rows, np.float32, ["A", "E"])
+    except (TypeError, ValueError):
+        raise TypeError(f"{argument} must be a tensor or an array of numbers") from None
+    if keys.ndim != 1:
+        raise ValueError(f"ids must have one dimension, got shape {list(keys.shape)}")
+    if array.shape != (len(keys), dim):
+        raise ValueError(f"{argument} must have shape {[len(keys), dim]}, got {[*array.shape]}")
+    if not np.isfinite(array).all():
+        raise ValueError(f"{argument} has a value that is not finite")
+    if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
+        raise ValueError("ids has a repeated or missing value")
+    return array

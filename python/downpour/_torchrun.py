@@ -31,8 +31,8 @@ def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout
         UsageError: There are several workers, and they have no way to share the cluster.
     """
     rank, count = _environment.worker_index(), _environment.integer(*_COUNTS.split())
-    if count is None and dist.is_available() and dist.is_initialized():
-        count = dist.get_world_size()
+    if count is None:
+        count = _environment.group_size() or None
     if rank == 0 and count in (None, 1):
         return start()
     has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"

@@ -5,18 +5,29 @@ every sample. A sample whose label is NaN is left out. A metric that is undefine
 lack of samples, is NaN and emits a warning.
 """
 
+import json
 import math
 import warnings
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from downpour import _native
-from downpour.data._keys import Ids, to_keys
+from downpour import _check, _native
+from downpour.data._keys import Ids, Keys, to_keys
 
-__all__ = ["accuracy", "auc", "log_loss", "rmse"]
+__all__ = [
+    "accuracy",
+    "auc",
+    "calibration",
+    "log_loss",
+    "ndcg",
+    "normalized_entropy",
+    "recall",
+    "rmse",
+]
 
 
 def auc(logits: Any, labels: Any, weights: Any = None, *, users: Ids = None) -> float:
@@ -24,7 +35,10 @@ def auc(logits: Any, labels: Any, weights: Any = None, *, users: Ids = None) -> 
 
     It ranks the raw scores, counts a tie as one half, and is undefined if only one class occurs.
     TorchRec, torchmetrics and Keras treat ties or bin scores differently, and may report another
-    value. With `users`, it returns the mean of each user's own AUC (GAUC).
+    value.
+
+    With `users`, it returns the group AUC: the mean of each user's own AUC, weighted by the user's
+    number of samples or sum of `weights`. Users with only one class are left out.
     """
     return _metric("auc", "logits", logits, labels, weights, users)
 
@@ -32,6 +46,60 @@ def auc(logits: Any, labels: Any, weights: Any = None, *, users: Ids = None) -> 
 def log_loss(logits: Any, labels: Any, weights: Any = None) -> float:
     """Returns the mean binary cross-entropy, in nats. Labels are between 0 and 1."""
     return _metric("log_loss", "logits", logits, labels, weights)
+
+
+def normalized_entropy(logits: Any, labels: Any, weights: Any = None) -> float:
+    """Returns the log loss, divided by that of always predicting the mean label.
+
+    A useful model is below 1. Source: He et al., "Practical Lessons from Predicting Clicks on Ads
+    at Facebook", 2014.
+
+    Examples:
+        >>> round(downpour.metrics.normalized_entropy([-1.0, 1.0], [0, 1]), 3)
+        0.452
+    """
+    return _metric("normalized_entropy", "logits", logits, labels, weights)
+
+
+def calibration(logits: Any, labels: Any, weights: Any = None) -> float:
+    """Returns the mean predicted probability, divided by the mean label. The best value is 1.
+
+    Examples:
+        >>> downpour.metrics.calibration([0.0, 0.0, 0.0, 0.0], [0, 0, 0, 1])
+        2.0
+    """
+    return _metric("calibration", "logits", logits, labels, weights)
+
+
+def recall(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float:
+    """Returns the mean share of a user's relevant items that are among the `k` highest scores.
+
+    A tie counts against the relevant item. Users without a relevant item are left out.
+
+    Args:
+        scores: Shape `[users, items]`, or `[samples]` with `users`.
+        labels: In the same shape, 1 for a relevant item, 0 for another, and NaN to exclude one.
+        k: The length of each user's list.
+        users: The user of each sample, as integers or strings.
+
+    Examples:
+        >>> downpour.metrics.recall([[0.9, 0.5, 0.1]], [[1, 0, 1]], k=2)
+        0.5
+    """
+    return _at_k("recall", scores, labels, k, users)
+
+
+def ndcg(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float:
+    """Returns the mean normalized discounted cumulative gain, with the arguments of `recall`.
+
+    A relevant item at position `p`, from 1 to `k`, gains `1 / log2(p + 1)`. A user's sum is divided
+    by that of the best order (Järvelin and Kekäläinen, 2002).
+
+    Examples:
+        >>> downpour.metrics.ndcg([0.9, 0.5, 0.1], [0, 0, 1], users=["ada", "ada", "ada"])
+        0.5
+    """
+    return _at_k("ndcg", scores, labels, k, users)
 
 
 def accuracy(logits: Any, labels: Any, weights: Any = None) -> float:
@@ -44,13 +112,17 @@ def rmse(predictions: Any, labels: Any, weights: Any = None) -> float:
     return _metric("rmse", "predictions", predictions, labels, weights)
 
 
-def _column(name: str, values: Any, count: int | None = None) -> NDArray[np.float32]:
+def _floats(name: str, values: Any) -> NDArray[np.float32]:
     if isinstance(values, torch.Tensor):
         values = values.detach().to("cpu", torch.float32)
     try:
-        column = np.require(values, np.float32, ["A", "E"])
+        return np.require(values, np.float32, ["A", "E"])
     except (TypeError, ValueError):
         raise TypeError(f"{name} must be a tensor, an array or a list of numbers") from None
+
+
+def _column(name: str, values: Any, count: int | None = None) -> NDArray[np.float32]:
+    column = _floats(name, values)
     if column.ndim == 0 or column.size != len(column) or count not in (None, column.size):
         expected = "samples" if count is None else count
         raise ValueError(f"{name} must have shape [{expected}], got {list(column.shape)}")
@@ -65,17 +137,15 @@ def _metric(
     weights = np.ones_like(scores) if weights is None else _column("weights", weights, len(scores))
     known = ~np.isnan(labels)
     if users is not None:
-        users = to_keys(users, "user", "users")
-        if users.shape != scores.shape:
-            raise ValueError(f"users must have shape [{len(scores)}], got {list(users.shape)}")
-        users = users[known]
+        users = _users(users, len(scores))[known]
     scores, labels, weights = scores[known], labels[known], weights[known]
     for name, column in ((argument, scores), ("labels", labels), ("weights", weights)):
         if not np.isfinite(column).all():
             raise ValueError(f"{name} has a value that is not finite")
     if (weights < 0).any():
         raise ValueError("weights has a negative value")
-    if metric == "log_loss" and ((labels < 0) | (labels > 1)).any():
+    takes_shares = metric in ("log_loss", "normalized_entropy", "calibration")
+    if takes_shares and ((labels < 0) | (labels > 1)).any():
         raise ValueError("labels must be between 0 and 1")
     if metric in ("auc", "accuracy") and ((labels != 0) & (labels != 1)).any():
         raise ValueError("labels must be 0 or 1")
@@ -84,3 +154,52 @@ def _metric(
         cause = "only one class occurs" if weights.any() else "there are no samples"
         warnings.warn(f"{metric} is undefined, because {cause}", RuntimeWarning, stacklevel=3)
     return math.nan if value is None else value
+
+
+def _users(users: Ids, count: int) -> Keys:
+    keys = to_keys(users, "user", "users")
+    if keys.shape != (count,):
+        raise ValueError(f"users must have shape [{count}], got {list(keys.shape)}")
+    return keys
+
+
+def _at_k(metric: str, scores: Any, labels: Any, k: int, users: Ids) -> float:
+    k = _check.integer("k", k, 1)
+    if users is None:
+        scores = _floats("scores", scores)
+        labels = _floats("labels", labels)
+        if scores.ndim != 2 or scores.shape[1] < 2 or scores.shape != labels.shape:
+            raise ValueError(
+                f"without `users`, scores and labels must have shape [users, items], got "
+                f"{list(scores.shape)} and {list(labels.shape)}"
+            )
+        users = np.arange(len(scores)).repeat(scores.shape[1])
+        scores = scores.ravel()
+        labels = labels.ravel()
+    value: float | None = _rank(scores, labels, users, [k])[f"{metric}@{k}"]
+    if value is None:
+        message = f"{metric} is undefined, because no user has a relevant item"
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return math.nan if value is None else value
+
+
+def _rank(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -> dict[str, Any]:
+    """Ranks the samples of each user, and returns the metrics and their coverage."""
+    scores = _column("scores", scores)
+    labels = _column("labels", labels, len(scores))
+    users = _users(users, len(scores))
+    known = np.flatnonzero(~np.isnan(labels))
+    if np.isnan(scores[known]).any():
+        raise ValueError("scores has a value that is NaN")
+    if not np.isin(labels[known], (0, 1)).all():
+        raise ValueError("labels must be 0 or 1 for a metric at k")
+    order = known[users[known].argsort()]
+    ranking = _native.Ranking(cutoffs)
+    for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
+        ranking.add(scores[rows], np.flatnonzero(labels[rows]).tolist(), ())
+    return _ranking_report(ranking, "users")
+
+
+def _ranking_report(ranking: _native.Ranking, unit: str) -> dict[str, Any]:
+    values, coverage = json.loads(ranking.report())
+    return {**values, "coverage": {name: coverage | {"unit": unit} for name in values}}

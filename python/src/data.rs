@@ -1,9 +1,13 @@
 //! Schemas, hashing and reading, none of which needs a cluster.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use downpour_data::{Encoded, EpochBatches, EpochOptions, Salt, permutation, read_epoch};
+use downpour_data::profile::{Profile, Scan};
+use downpour_data::{
+    Encoded, EpochBatches, EpochOptions, Salt, Spec, open_all_columns, permutation, read_epoch,
+};
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CheckOptions, DataCheck, Source as _};
 use parking_lot::Mutex;
@@ -16,6 +20,22 @@ use serde_json::json;
 use crate::arrays::{Array, array, key_array};
 use crate::error::{raise, usage};
 use crate::wait::{Local, wait};
+
+/// A Parquet file in memory, whose name is a valid path for as long as this object lives.
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Frame(downpour_data::Frame);
+
+#[pymethods]
+impl Frame {
+    #[new]
+    fn new(digest: u64, parquet: PyBackedBytes) -> Self {
+        Self(downpour_data::Frame::new(digest, parquet))
+    }
+
+    fn name(&self) -> &str {
+        self.0.name()
+    }
+}
 
 /// One input. Its files are listed and checked once, however often it is read.
 #[pyclass(frozen, module = "downpour._native")]
@@ -55,6 +75,31 @@ impl Schema {
         let spec = serde_json::from_str::<serde_json::Value>(text).and_then(serde_json::from_value);
         let spec = spec.map_err(|error| usage(format!("schema: {error}")));
         raise(py, spec.and_then(|spec| Ok(Self(downpour_data::Schema::new(spec)?))))
+    }
+
+    /// Returns the schema that `psctl data inspect` suggests, and what the user should check.
+    #[staticmethod]
+    fn infer(
+        py: Python<'_>,
+        paths: Vec<String>,
+        labels: Vec<String>,
+    ) -> PyResult<(Self, Vec<String>)> {
+        wait(py, move || {
+            let base = Spec::default();
+            let files = open_all_columns(&paths, &base.file)?;
+            let threads = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
+            let scan = Scan { threads, sample_rows: None };
+            let profile = scan.run(&files, &Profile::new(&base.missing), |_| {})?.statistics;
+            let suggestion = profile.suggest(&labels, &base)?;
+            let mut notes = suggestion.notes;
+            notes.extend(profile.warnings());
+            Ok((Self(downpour_data::Schema::parse(&suggestion.text)?), notes))
+        })
+    }
+
+    /// Returns the names of all columns that the schema reads, in sorted order.
+    fn columns(&self) -> Vec<&str> {
+        self.0.columns().into_iter().collect()
     }
 
     /// Returns this schema with the lengths of the number columns that are lists in `paths`.

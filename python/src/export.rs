@@ -63,6 +63,7 @@ pub(crate) struct Request {
     unseen: String,
     min_count: u16,
     data: Option<Vec<String>>,
+    sampled: bool,
     /// The dense network, as JSON.
     graph: Option<String>,
     register: Option<String>,
@@ -121,6 +122,7 @@ impl Request {
             unseen: from_value(json!(self.unseen))?,
             min_count: self.min_count,
             data: self.data.clone(),
+            sampled: self.sampled,
             graph: self.graph.as_deref().map(from_str).transpose()?,
             ..Options::default()
         })

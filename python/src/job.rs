@@ -83,6 +83,9 @@ impl Shared {
 /// The names and shapes of dense variables, their initial values, and their optimizer.
 type DenseGroup<'py> = (Vec<(String, Vec<u64>)>, Vec<FloatsIn<'py>>, Option<Optimizer>);
 
+/// The keys and values that a table starts with.
+type InitialRows<'py> = (KeysIn<'py>, FloatsIn<'py>);
+
 type LookupResult<'py> = (Array<'py, i64>, Vec<usize>, Array<'py, f32>, Array<'py, i64>);
 
 #[pymethods]
@@ -92,7 +95,7 @@ impl Job {
     fn define<'py>(
         &self,
         py: Python<'py>,
-        tables: Vec<(TableDefinition, Option<Optimizer>)>,
+        tables: Vec<(TableDefinition, Option<Optimizer>, Option<InitialRows<'py>>)>,
         dense: Vec<DenseGroup<'py>>,
         exact: Option<DenseGroup<'py>>,
         frozen: BTreeMap<String, bool>,
@@ -101,13 +104,16 @@ impl Job {
         let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
             (shapes, Vec::from_iter(values.iter().map(to_vec)), optimizer)
         };
+        let tables = Vec::from_iter(tables.into_iter().map(|(table, optimizer, rows)| {
+            (table, optimizer, rows.map(|(keys, values)| (to_keys(&keys), to_vec(&values))))
+        }));
         let step_variables = dense.iter().map(|(shapes, ..)| shapes.len()).sum();
         let dense: Vec<(Vec<_>, DenseValues, Option<Optimizer>)> =
             dense.into_iter().chain(exact).map(copied).collect();
         let values = self.with_state(py, move |job, state| {
             state.end_manual()?;
             let mut new = Vec::new();
-            for (table, optimizer) in &tables {
+            for (table, optimizer, _) in &tables {
                 match optimizer {
                     Some(rule) => {
                         new.push((table.0.as_str(), table.table()?.optimizer(rule.spec()?)));
@@ -116,6 +122,11 @@ impl Job {
                 }
             }
             job.tables(new)?;
+            for (table, _, rows) in &tables {
+                if let Some((keys, values)) = rows {
+                    job.write_initial_rows(&job.existing_table(&table.0)?, keys, values)?;
+                }
+            }
             let mut ids = Vec::new();
             for (shapes, values, optimizer) in &dense {
                 let values = Vec::from_iter(values.iter().map(Vec::as_slice));
@@ -129,7 +140,7 @@ impl Job {
             declare_frozen(job, frozen)?;
             job.finish_warm_start()?;
             // A model that trains is checked by its loop, so that it can repeat an import first.
-            if tables.iter().any(|(_, optimizer)| optimizer.is_none()) {
+            if tables.iter().any(|(_, optimizer, _)| optimizer.is_none()) {
                 job.require_whole_model()?;
             }
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
@@ -311,6 +322,18 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
+    fn training_data(&self, py: Python<'_>) -> PyResult<Option<Vec<String>>> {
+        self.with_job(py, downpour_engine::Job::training_data)
+    }
+
+    /// Sends the metrics of a report that Python has made, as JSON, to the job's MLflow run.
+    fn log_evaluation(&self, py: Python<'_>, report: String) -> PyResult<()> {
+        self.with_job(py, move |job| {
+            job.log_evaluation(&serde_json::from_str::<serde_json::Value>(&report).map_err(usage)?);
+            Ok(())
+        })
+    }
+
     fn staleness(&self, py: Python<'_>) -> PyResult<f64> {
         Ok(self.0.get(py)?.job.staleness())
     }
@@ -326,6 +349,49 @@ impl Job {
 
     fn save(&self, py: Python<'_>, to: String) -> PyResult<String> {
         self.with_job(py, move |job| job.save_to(&to))
+    }
+
+    /// Returns the tables whose initial rows [`Job::define`] must get.
+    fn announce_initial_rows(&self, py: Python<'_>, tables: Vec<String>) -> PyResult<Vec<String>> {
+        self.with_job(py, |job| job.announce_initial_rows(tables))
+    }
+
+    /// Returns the model's version as JSON. `table` is any table of the job.
+    fn model_version(&self, py: Python<'_>, table: String) -> PyResult<String> {
+        self.with_state(py, move |job, _| {
+            Ok(serde_json::json!(job.model_version(&job.existing_table(&table)?)?).to_string())
+        })
+    }
+
+    /// Returns the job to a checkpoint. The model must then be defined again.
+    fn restore(&self, py: Python<'_>, uri: String, job: String, name: String) -> PyResult<()> {
+        self.0.wait(py, |shared| {
+            let mut state = shared.state.lock();
+            state.end_manual()?;
+            state.forget_rows();
+            shared.job.restore(&engine::CheckpointId { uri, job, name })?;
+            *state = without_model(&shared.job);
+            shared.passes.lock().rewind();
+            Ok(())
+        })
+    }
+
+    /// Returns, as JSON, how far this process has come through its training loaders.
+    fn passes(&self, py: Python<'_>) -> PyResult<String> {
+        self.0.wait(py, |shared| {
+            // A loader that is closing holds the state until it has updated the passes.
+            let _state = shared.state.lock();
+            Ok(serde_json::json!(*shared.passes.lock()).to_string())
+        })
+    }
+
+    fn set_passes(&self, py: Python<'_>, passes: String) -> PyResult<()> {
+        self.0.wait(py, move |shared| {
+            let _state = shared.state.lock();
+            *shared.passes.lock() = serde_json::from_str(&passes)
+                .map_err(|error| usage(format!("state_dict is not that of a loader: {error}")))?;
+            Ok(())
+        })
     }
 
     fn store_graph(&self, py: Python<'_>, graph: String) -> PyResult<()> {

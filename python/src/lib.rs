@@ -58,6 +58,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;
+    module.add_class::<data::Frame>()?;
     module.add_class::<data::Paths>()?;
     module.add_class::<data::Reader>()?;
     module.add_class::<data::Schema>()?;
@@ -65,6 +66,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<job::Job>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;
+    module.add_class::<metrics::Ranking>()?;
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;

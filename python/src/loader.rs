@@ -27,9 +27,13 @@ struct Options {
     train: bool,
     /// Whether a loop that does not train computes metrics.
     has_metrics: bool,
+    /// The argument of `Job.evaluate`.
+    sampled: bool,
     allow_unlearnable: bool,
     batch_size: usize,
     epochs: u64,
+    /// The argument of `Loader.set_epoch`.
+    first_epoch: Option<u64>,
     shuffle: bool,
     seed: u64,
     pipeline_depth: Option<usize>,
@@ -134,8 +138,11 @@ impl Running {
             } else {
                 CheckOptions::PREDICTION
             };
-            let evaluation =
-                job.evaluation(paths, features).checks(checks).batch_size(options.batch_size);
+            let evaluation = job
+                .evaluation(paths, features)
+                .checks(checks)
+                .sampled(options.sampled)
+                .batch_size(options.batch_size);
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
         let allow_unlearnable = options.allow_unlearnable;
@@ -155,7 +162,9 @@ impl Running {
         if let Some(validation) = options.validation {
             builder = builder.validation(validation.validation()?);
         }
-        let Some(steps) = shared.passes.lock().start(builder, options.epochs)? else {
+        let Some(steps) =
+            shared.passes.lock().start(builder, options.first_epoch, options.epochs)?
+        else {
             return Ok(Self::Skipped);
         };
         state.begin_loader(&steps);
@@ -168,6 +177,7 @@ impl Running {
         let is_pass = matches!(self, Self::Training(_));
         match self {
             Self::Training(steps) | Self::Fed(steps, _) => {
+                state.check_accumulation()?;
                 state.set_step(None);
                 Ok(match steps.next_event()? {
                     Some(Event::Step(mut step)) => {

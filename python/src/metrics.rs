@@ -1,6 +1,8 @@
 //! The engine's metrics, over arrays.
 
-use downpour_engine::metrics::{Accuracy, Auc, LogLoss, Rmse, UserAuc};
+use downpour_engine::metrics::{
+    Accuracy, Auc, Calibration, LogLoss, NormalizedEntropy, Rmse, UserAuc, ranks_of,
+};
 use pyo3::prelude::*;
 
 use crate::arrays::{FloatsIn, KeysIn, to_keys, to_vec};
@@ -35,8 +37,32 @@ pub(crate) fn metric(
             }
             ("auc", _) => over_rows!(Auc),
             ("log_loss", _) => over_rows!(LogLoss),
+            ("normalized_entropy", _) => over_rows!(NormalizedEntropy),
+            ("calibration", _) => over_rows!(Calibration),
             ("accuracy", _) => over_rows!(Accuracy),
             _ => over_rows!(Rmse),
         })
     })
+}
+
+/// The ranking metrics of queries that are added one at a time.
+#[pyclass(module = "downpour._native")]
+pub(crate) struct Ranking(downpour_engine::metrics::Ranking);
+
+#[pymethods]
+impl Ranking {
+    #[new]
+    fn new(cutoffs: Vec<usize>) -> Self {
+        Self(downpour_engine::metrics::Ranking::at(&cutoffs))
+    }
+
+    /// Adds a query. `relevant` and `excluded` are ascending indices of `scores`.
+    fn add(&mut self, scores: FloatsIn<'_>, relevant: Vec<usize>, excluded: Vec<usize>) {
+        self.0.add(&ranks_of(&to_vec(&scores), &relevant, &excluded), 1.0);
+    }
+
+    /// Returns, as a JSON array, the metrics by name and their common coverage.
+    fn report(&self) -> String {
+        serde_json::json!([self.0.by_name(), self.0.coverage()]).to_string()
+    }
 }

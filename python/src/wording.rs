@@ -19,13 +19,13 @@ pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
         Setting::Patience => "`patience`",
         Setting::AllowUnlearnable => "allow_unlearnable=True",
         Setting::ExportData => "`data`",
+        Setting::Labels => "`label`",
         Setting::MinCount => "min_count",
         Setting::ModelOption(_)
         | Setting::WarmStartOverlap
         | Setting::RestartSchedule
         | Setting::ConstantSchedule
         | Setting::PlateauFloor
-        | Setting::Labels
         | Setting::IdColumn
         | Setting::IdFile
         | Setting::ImportKeys

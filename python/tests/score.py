@@ -464,6 +464,9 @@ elif spec["model"] == "deepfm":
 else:  # mf-bpr
     out = (x[0] * x[1]).sum(1)
 out = out.reshape(row_count, -1)
+if spec["model"] != "mf-bpr":
+    for at, label in enumerate(spec.get("schema", {}).get("label", [])):
+        out[:, at] += np.log(label.get("negative_sampling_rate", 1))
 if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
     if not binary:
         sys.exit(f"{directory}/features.json has no objectives; export the model again, or omit --predictions")

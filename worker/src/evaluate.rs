@@ -40,6 +40,7 @@ impl Job {
 forward!(EvaluateBuilder {
     setters {
         fn objective(objective: Objective);
+        fn sampled(is_sampled: bool);
         fn batch_size(samples: usize);
     }
 });

@@ -48,10 +48,12 @@ pub use encode::hash::Salt;
 pub use error::{Error, Result};
 pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
-    LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
+    LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck, SamplingRate,
+    Schema, Source, Spec, Transform,
 };
 pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
+pub use source::frame::Frame;
 pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};

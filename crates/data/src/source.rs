@@ -11,6 +11,7 @@ mod discover;
 pub(crate) mod files;
 mod filter;
 mod format;
+pub(crate) mod frame;
 mod kept;
 mod libfm;
 pub(crate) mod lines;

@@ -73,8 +73,8 @@ pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};
 pub use job::{
-    Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, StartPosition, Tracker, variable_name,
-    why_untrainable,
+    CheckpointId, Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, ModelVersion,
+    StartPosition, Tracker, variable_name, why_untrainable,
 };
 pub use job::{Import, ImportOptions, Piece, SavedModel, SavedVariable, VariableShape, WarmStart};
 pub use loss::Targets;

@@ -13,8 +13,8 @@ mod report;
 pub use auc::{Auc, UserAuc};
 pub use coverage::Coverage;
 pub use downpour_data::Objective;
-pub use pointwise::{Accuracy, LogLoss, Rmse, log_loss_of_logit};
-pub use ranking::{Ranking, RankingAt, rank_of};
+pub use pointwise::{Accuracy, Calibration, LogLoss, NormalizedEntropy, Rmse, log_loss_of_logit};
+pub use ranking::{Ranking, RankingAt, ranks_of};
 pub use report::{Report, Scorer, Scores};
 
 /// A running weighted mean.

@@ -115,10 +115,11 @@ impl Input {
         self.settings["length"].as_u64().unwrap_or(1) as usize
     }
 
-    /// Returns true if the inputs have the same name and settings, apart from their size.
+    /// Returns true if the inputs have the same name and settings, apart from size and sampling.
     #[must_use]
     pub fn has_same_meaning(&self, other: &Self) -> bool {
-        let settings = |input: &Self| without(&input.settings, &["dim", "length"]);
+        let settings =
+            |input: &Self| without(&input.settings, &["dim", "length", "negative_sampling_rate"]);
         (self.kind, &self.name) == (other.kind, &other.name)
             && changes(&settings(self), &settings(other)).is_empty()
     }

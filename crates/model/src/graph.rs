@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use downpour_data::Spec;
+use downpour_data::{SamplingRate, Spec};
 use serde::{Deserialize, Serialize};
 
 /// A dense network that can take the weights of any checkpoint of its job.
@@ -16,7 +16,7 @@ pub struct Graph {
     pub template: Vec<u8>,
     /// The dense variables that become initializers, under their own names.
     pub weights: Vec<String>,
-    /// The graph's inputs.
+    /// The inputs of this graph and of `ids`.
     pub inputs: Vec<Input>,
     /// The names of the graph's outputs.
     pub outputs: Vec<String>,
@@ -28,6 +28,42 @@ pub struct Graph {
     /// The results that the graph must reproduce.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Check>,
+    /// The graph that runs before the lookups, if the model computes IDs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ids: Option<IdGraph>,
+}
+
+impl Graph {
+    /// Returns the features that follow those of the schema.
+    #[must_use]
+    pub fn computed_features(&self) -> &[ComputedFeature] {
+        self.ids.as_ref().map_or(&[], |ids| &ids.features)
+    }
+}
+
+/// The part of a model that computes IDs from its inputs, for example by slicing a matrix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdGraph {
+    /// Like [`Graph::template`].
+    #[serde(with = "base64_text")]
+    pub template: Vec<u8>,
+    /// Those of [`Graph::weights`] that this graph uses.
+    pub weights: Vec<String>,
+    /// The graph's outputs.
+    pub features: Vec<ComputedFeature>,
+    /// The features of the schema that cannot be padded, with the number of keys in every row.
+    pub complete: BTreeMap<String, usize>,
+    /// The indices of the schema's numbers that are IDs, and so must be present and exact.
+    pub numbers: Vec<usize>,
+}
+
+/// An output of an [`IdGraph`]. A [`Part`] looks it up like a feature of the schema.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedFeature {
+    /// The name of the feature and of the output.
+    pub name: String,
+    /// The number of keys per sample.
+    pub length: usize,
 }
 
 /// An input of a [`Graph`]. Its first dimension is the batch.
@@ -69,7 +105,7 @@ pub enum Source {
 pub struct Part {
     /// The table's name.
     pub table: String,
-    /// The features whose keys are looked up, or `None` if the model computes the keys itself.
+    /// The features whose keys are looked up, or `None` if raw columns cannot give them.
     pub features: Option<Vec<String>>,
     /// How the rows of one sample are combined.
     pub pool: Pool,
@@ -112,9 +148,26 @@ pub struct Output {
     pub width: usize,
     /// Whether the graph returns logits, which become probabilities.
     pub sigmoid: bool,
+    /// The rate to correct for. Without `sigmoid`, the graph then returns probabilities.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub negative_sampling_rate: Option<SamplingRate>,
     /// Whether the prediction is returned only on request.
     #[serde(default)]
     pub optional: bool,
+}
+
+impl Output {
+    /// Converts a value of the graph to what users receive.
+    #[must_use]
+    #[inline]
+    pub fn prediction(&self, value: f32) -> f32 {
+        let rate = self.negative_sampling_rate;
+        if !self.sigmoid {
+            return rate.map_or(value, |rate| rate.correct_probability(value));
+        }
+        let logit = rate.map_or(value, |rate| rate.correct_logit(value));
+        1.0 / (1.0 + (-logit).exp())
+    }
 }
 
 /// The outputs of the training model for the weights and inputs that [`probe`] generates.

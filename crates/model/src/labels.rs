@@ -43,6 +43,9 @@ pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The tables whose import has begun but not finished, each with the session that writes it, or
 /// with `None` if the import has failed.
 pub static UNFINISHED_IMPORTS: Label<BTreeMap<String, Option<u64>>> = Label::json(IMPORTS_LABEL);
+/// The tables that start with given rows, and how far the upload of each has come.
+pub static INITIAL_ROWS: Label<BTreeMap<String, Upload>> = Label::json("initial-rows");
+
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
 /// The session of the chief that reset the job. Other workers that request a reset wait for this
@@ -170,6 +173,12 @@ impl Datasets {
         }
     }
 
+    /// Returns true if this dataset was recorded last.
+    #[must_use]
+    pub fn is_current(&self, id: &str) -> bool {
+        self.0.last() == Some(&salt(id))
+    }
+
     /// Returns true if another dataset was recorded after this one.
     #[must_use]
     pub fn has_moved_past(&self, id: &str) -> bool {
@@ -194,6 +203,18 @@ impl FromStr for FileIds {
         let id = |start| u32::from_str_radix(text.get(start..start + 8).unwrap_or_default(), 16);
         (0..text.len()).step_by(8).map(id).collect::<std::result::Result<_, _>>().map(Self)
     }
+}
+
+/// The state of a table in [`INITIAL_ROWS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Upload {
+    /// No session is writing the rows.
+    Due,
+    /// The session with this ID has begun to write them.
+    Running(u64),
+    /// All rows have been written.
+    Done,
 }
 
 /// The value of [`WARM_START`].

@@ -65,6 +65,7 @@ impl Builder<'_> {
                 start: 0,
                 width,
                 sigmoid: false,
+                negative_sampling_rate: None,
                 optional,
             });
         }
@@ -121,6 +122,7 @@ impl Builder<'_> {
                 start,
                 width: 1,
                 sigmoid,
+                negative_sampling_rate: label.negative_sampling_rate,
                 optional: false,
             });
         }

@@ -13,9 +13,9 @@ use downpour_data::{Encoded, Schema};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
-use crate::feed::Lookups;
+use crate::feed::{Lookups, feature_names};
 use crate::table::Table;
-use crate::{Output, Predictions};
+use crate::{Graph, Predictions};
 
 /// The customary PSI above which a shift is significant.
 const PSI_LIMIT: f64 = 0.2;
@@ -282,18 +282,18 @@ fn numbers<'a>(batch: &'a Encoded, at: &Range<usize>) -> impl Iterator<Item = f3
 
 impl Profile {
     /// Returns a profile without training data. Its reports have missing and unseen shares only.
-    pub(crate) fn empty(schema: &Schema, outputs: &[Output]) -> Self {
+    pub(crate) fn empty(schema: &Schema, graph: &Graph) -> Self {
         let new = |name: &str, at| Histogram { name: name.into(), at, ..Histogram::default() };
-        let features = schema.features().iter().enumerate();
+        let features = feature_names(schema, graph).enumerate();
         let numbers = schema.numbers().iter().enumerate().filter_map(|(at, number)| {
             let (index, length) = number.element.unwrap_or((0, 1));
             (index == 0).then(|| new(&number.column, at..at + length as usize))
         });
-        let scores = outputs.iter().enumerate().filter(|(_, output)| output.width == 1);
+        let scores = graph.predictions.iter().enumerate().filter(|(_, output)| output.width == 1);
         let mut profile = Self {
             rows: 0,
             effective_rows: 0.0,
-            features: features.map(|(at, feature)| new(&feature.name, at..at + 1)).collect(),
+            features: features.map(|(at, name)| new(name, at..at + 1)).collect(),
             numbers: numbers.collect(),
             scores: scores.map(|(at, output)| new(&output.name, at..at + 1)).collect(),
         };

@@ -55,6 +55,8 @@ pub struct Options {
     /// The data to profile and count. `None` stands for the job's training data, if it can be read.
     /// With an empty list, the export has no profile.
     pub data: Option<Vec<String>>,
+    /// Whether `data` was sampled at the schema's `negative_sampling_rate`, like the training data.
+    pub sampled: bool,
     /// The dense network. Default: the one stored with the job, or that of a built-in model.
     pub graph: Option<Graph>,
     /// Called as the export advances.
@@ -91,6 +93,10 @@ pub struct Summary {
 }
 
 impl Options {
+    /// Returns true if a `negative_sampling_rate` applies to the profiled data.
+    fn is_sampled(&self) -> bool {
+        self.sampled || self.data.is_none()
+    }
     /// Reports progress. Fails after a stop, which nothing else would tell a blocking thread of.
     fn advance(
         &self,
@@ -219,7 +225,8 @@ impl Staged {
         if is_lossy {
             self.convert_tables(&counts)?;
         }
-        if let (Some(exact), Some(data)) = (exact, data) {
+        if let (Some(exact), Some(mut data)) = (exact, data) {
+            self.summary.warnings.extend(data.correct_for_sampling(&exact, &self.options)?);
             let model = Predictor::open(&self.export()?)?;
             let (profile, change) = data.profile(&model, is_lossy.then_some(&exact))?;
             (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
@@ -255,7 +262,7 @@ impl Staged {
         let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
         self.summary.check_difference = onnx::verify(&graph, &weights)?;
         let path = self.directory.join(ONNX_FILE);
-        fs::write(&path, onnx::bind(&graph, &weights)).map_err(Error::io(&path))?;
+        fs::write(&path, onnx::bind(&graph.template, &weights)).map_err(Error::io(&path))?;
         let template_bytes = graph.template.len();
         let graph = Graph { template: Vec::new(), ..graph };
         // The graph has a copy of the check.

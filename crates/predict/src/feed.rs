@@ -7,7 +7,8 @@ use downpour_core::model::init::NormalSamples;
 use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 use downpour_data::{Encoded, Pooling, Schema};
 
-use crate::onnx::{Input, Part, Pool, Source};
+use crate::ids::Refusal;
+use crate::onnx::{Graph, Part, Pool, Source};
 use crate::runtime::{Port, Values};
 use crate::table::{Row, Table};
 
@@ -54,12 +55,21 @@ pub(crate) struct Feed {
 /// The number of keys that were looked up for a feature, and how many of them were unseen.
 pub(crate) type Lookups = (u64, u64);
 
+/// Returns the names of the schema's features, followed by those that the model computes.
+pub(crate) fn feature_names<'a>(
+    schema: &'a Schema,
+    graph: &'a Graph,
+) -> impl Iterator<Item = &'a String> {
+    let computed = graph.computed_features().iter().map(|feature| &feature.name);
+    schema.features().iter().map(|feature| &feature.name).chain(computed)
+}
+
 impl Feed {
-    /// Resolves `inputs`, or explains why they cannot be computed from the schema's columns.
+    /// Resolves `ports`, or explains why they cannot be computed from the schema's columns.
     pub(crate) fn new(
         schema: &Schema,
         tables: &[Table],
-        inputs: &[Input],
+        graph: &Graph,
         ports: &[Port],
         single_valued: &[String],
     ) -> Result<Self, String> {
@@ -69,9 +79,13 @@ impl Feed {
         let slots = single.map(|(index, _)| (index, 1)).collect();
         let mut feed = Self { inputs: Vec::new(), defaults, slots };
         for Port { name, width, .. } in ports {
-            let input = inputs.iter().find(|input| input.name == *name);
-            let plan =
-                feed.plan(schema, tables, input.map_or(&Source::Argument, |input| &input.source));
+            let input = graph.inputs.iter().find(|input| input.name == *name);
+            let plan = feed.plan(
+                schema,
+                tables,
+                graph,
+                input.map_or(&Source::Argument, |input| &input.source),
+            );
             match plan.map_err(|problem| format!("the model's input {name:?} {problem}"))? {
                 (plan, filled) if filled == *width => feed.inputs.push((plan, filled)),
                 (_, filled) => {
@@ -89,20 +103,28 @@ impl Feed {
         &mut self,
         schema: &Schema,
         tables: &[Table],
+        graph: &Graph,
         source: &Source,
     ) -> Result<(Plan, usize), String> {
-        const COMPUTED: &str = "is not a column of the data; pass IDs and numbers to the model and \
-            its embedding modules unchanged, or run dense.onnx yourself";
+        const COMPUTED: &str = "is not a column of the data; export a model that reads only the \
+            features and numbers of a Batch, or run dense.onnx yourself";
+        // Computed features can only be looked up.
+        let is_lookup = matches!(source, Source::Rows { .. });
+        let known = if is_lookup { usize::MAX } else { schema.features().len() };
         let find = |names: &[String]| -> Result<Vec<usize>, String> {
-            let index =
-                |name: &String| schema.features().iter().position(|feature| feature.name == *name);
+            let index = |name: &String| {
+                feature_names(schema, graph).take(known).position(|own| own == name)
+            };
             let index = |name| index(name).ok_or_else(|| format!("uses no feature {name:?}"));
             names.iter().map(index).collect()
         };
         let mut slots = |index: usize| {
-            let feature = &schema.features()[index];
-            let length = feature.max_len.filter(|_| feature.pooling == Pooling::Padded);
-            let slots = (index, length.unwrap_or(1) as usize);
+            let Some(feature) = schema.features().get(index) else {
+                return (index, graph.computed_features()[index - schema.features().len()].length);
+            };
+            let complete = graph.ids.as_ref().and_then(|ids| ids.complete.get(&feature.name));
+            let padded = feature.max_len.filter(|_| feature.pooling == Pooling::Padded);
+            let slots = (index, complete.copied().unwrap_or_else(|| padded.unwrap_or(1) as usize));
             self.slots.push(slots);
             slots
         };
@@ -134,7 +156,7 @@ impl Feed {
             let pooled = |pooling| Combine::Pool { pooling, weighted: *weighted };
             let combine = match pool {
                 Pool::Feature => Combine::Pool {
-                    pooling: schema.features()[features[0]].pooling,
+                    pooling: schema.features().get(features[0]).ok_or(COMPUTED)?.pooling,
                     weighted: true,
                 },
                 Pool::Sum => pooled(Pooling::Sum),
@@ -164,11 +186,14 @@ impl Feed {
             .collect()
     }
 
-    /// Returns the first (feature, row) that has more keys than the network has positions for.
-    pub(crate) fn overflow(&self, batch: &Encoded) -> Option<(usize, usize)> {
+    /// Returns the first value that has more keys than the network has positions for.
+    pub(crate) fn overflow(&self, schema: &Schema, batch: &Encoded) -> Option<Refusal> {
         self.slots.iter().find_map(|&(feature, length)| {
             let mut rows = 0..batch.rows();
-            Some((feature, rows.find(|&row| batch.features[feature].row(row).len() > length)?))
+            let row = rows.find(|&row| batch.features[feature].row(row).len() > length)?;
+            let reason =
+                "the model takes one value here, but the row has a list; send one row per value";
+            Some((schema.features()[feature].name.clone(), row, reason.into()))
         })
     }
 

@@ -16,10 +16,10 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::labels::{GRAPH, require_finished};
-use prost::Message as _;
 
 use crate::export::{self, Options};
-use crate::onnx::proto::{ModelProto, TensorProto};
+use crate::ids::IdNetwork;
+use crate::onnx::proto::TensorProto;
 use crate::runtime::Network;
 use crate::table::Changes;
 use crate::{Error, Predictor, Result, blocking};
@@ -278,7 +278,7 @@ impl Follower {
                 return Err(Error::model(object, problem));
             }
             model.profile = current.profile.clone();
-            model.network.reserve(current.network.callers())?;
+            model.reserve_like(&current)?;
             Ok(model)
         })
         .await
@@ -306,14 +306,12 @@ struct Delta {
 
 impl Delta {
     fn new(base: Arc<Predictor>) -> Result<Self> {
-        let weights = ModelProto::decode(&base.network.file()[base.shared.graph.template.len()..]);
-        let weights = weights.map_err(|error| Error::model("dense.onnx", error))?;
         Ok(Self {
             version: base.version.clone(),
             created_ms: base.created_ms,
             variables: Vec::new(),
             tables: vec![Changes::default(); base.tables.len()],
-            weights: weights.graph.unwrap_or_default().initializer,
+            weights: crate::onnx::bound_weights(&base.shared.graph, base.network.file())?,
             base,
         })
     }
@@ -368,20 +366,23 @@ impl Delta {
     fn finish(self) -> Result<Predictor> {
         let Self { base, version, created_ms, .. } = self;
         let tables = base.tables.iter().zip(self.tables).map(|(table, new)| table.with(new));
-        let network = match crate::onnx::bind(&base.shared.graph, &self.weights) {
+        let network = match crate::onnx::bind(&base.shared.graph.template, &self.weights) {
             file if file == base.network.file() => base.network.clone(),
             file => Network::new(file)?.into(),
         };
-        network.reserve(base.network.callers())?;
+        let ids = IdNetwork::new(&base.shared.graph, &base.shared.trained, &network)?;
         let shared = base.shared.clone();
         let profile = base.profile.clone();
-        Ok(Predictor {
+        let model = Predictor {
             shared,
             version,
             created_ms,
             tables: tables.collect::<Result<_>>()?,
             network,
+            ids,
             profile,
-        })
+        };
+        model.reserve_like(&base)?;
+        Ok(model)
     }
 }

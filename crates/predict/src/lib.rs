@@ -26,6 +26,7 @@ mod drift;
 pub mod export;
 mod feed;
 mod follow;
+mod ids;
 pub mod onnx;
 mod predictor;
 pub mod recommend;

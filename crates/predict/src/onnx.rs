@@ -2,7 +2,7 @@
 
 pub mod proto;
 
-pub use downpour_model::graph::{Check, Graph, Input, Output, Part, Pool, Source, probe};
+pub use downpour_model::graph::{Check, Graph, IdGraph, Input, Output, Part, Pool, Source, probe};
 use prost::Message as _;
 
 use crate::runtime::{Network, Values};
@@ -13,10 +13,17 @@ const CHECK_TOLERANCE: f32 = 1e-3;
 
 /// Returns a complete ONNX file with these weights. Protobuf merges concatenated messages, so
 /// the file starts with the unchanged template.
-pub(crate) fn bind(graph: &Graph, weights: &[proto::TensorProto]) -> Vec<u8> {
+pub(crate) fn bind(template: &[u8], weights: &[proto::TensorProto]) -> Vec<u8> {
     let weights = proto::GraphProto { initializer: weights.into(), ..Default::default() };
     let model = proto::ModelProto { graph: Some(weights), ..Default::default() };
-    [graph.template.as_slice(), &model.encode_to_vec()].concat()
+    [template, &model.encode_to_vec()].concat()
+}
+
+/// Returns the weights that [`bind`] has added to the template of `graph`.
+pub(crate) fn bound_weights(graph: &Graph, file: &[u8]) -> Result<Vec<proto::TensorProto>> {
+    let model = proto::ModelProto::decode(&file[graph.template.len()..]);
+    let model = model.map_err(|error| Error::model("dense.onnx", error))?;
+    Ok(model.graph.unwrap_or_default().initializer)
 }
 
 /// Replays the [`Check`] with weights of the same shapes as `weights`. Returns the largest
@@ -27,12 +34,13 @@ pub(crate) fn verify(graph: &Graph, weights: &[proto::TensorProto]) -> Result<Op
         let shape = Vec::from_iter(weight.dims.iter().map(|&length| length as u64));
         proto::TensorProto::floats(&weight.name, &shape, &probe(&weight.name, &shape, true))
     };
-    let network = Network::new(bind(graph, &Vec::from_iter(weights.iter().map(synthetic))))?;
+    let network =
+        Network::new(bind(&graph.template, &Vec::from_iter(weights.iter().map(synthetic))))?;
     let feed = network.inputs().iter().map(|input| match check.keys.get(&input.name) {
         Some(keys) => Values::Keys(keys.clone()),
         None => Values::Floats(probe(&input.name, &[(check.rows * input.width) as u64], false)),
     });
-    let actual = network.run(check.rows, feed.collect(), &graph.outputs)?;
+    let actual = network.run::<f32>(check.rows, feed.collect(), &graph.outputs)?;
     let mut largest = 0f32;
     for (index, (name, actual)) in graph.outputs.iter().zip(&actual).enumerate() {
         let expected = check.outputs.get(index).map_or(&[][..], Vec::as_slice);

@@ -1,3 +1,4 @@
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use downpour_model::export::{Export, Features, columns};
 use crate::drift::Profile;
 use crate::export::PROFILE_FILE;
 use crate::feed::Feed;
+use crate::ids::IdNetwork;
 use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
@@ -28,6 +30,7 @@ pub struct Predictor {
     pub(crate) created_ms: u64,
     pub(crate) tables: Vec<Table>,
     pub(crate) network: Arc<Network>,
+    pub(crate) ids: Option<Arc<IdNetwork>>,
     pub(crate) profile: Arc<Profile>,
 }
 
@@ -36,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) features: Features,
     pub(crate) graph: Graph,
     encoder: Encoder,
+    /// The schema of training. That of `encoder` has no defaults for missing numbers.
+    pub(crate) trained: Arc<Schema>,
     columns: Vec<Column>,
     pub(crate) feed: Feed,
     split: Arc<Split>,
@@ -98,10 +103,9 @@ impl Predictor {
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
-        let feed =
-            Feed::new(&schema, &tables, &graph.inputs, network.inputs(), &features.single_valued);
+        let feed = Feed::new(&schema, &tables, &graph, network.inputs(), &features.single_valued);
         let feed = feed.map_err(|problem| invalid(&problem))?;
-        let mut profile = Profile::empty(&schema, &graph.predictions);
+        let mut profile = Profile::empty(&schema, &graph);
         if features.files.contains_key(PROFILE_FILE) {
             let stored = serde_json::from_slice(&export.read(PROFILE_FILE)?).ok();
             profile = stored.filter(|stored| profile.fits(stored)).ok_or_else(|| {
@@ -111,15 +115,19 @@ impl Predictor {
         let version = features.checkpoint.clone();
         let created_ms = features.created_ms;
         let encoder = Encoder::new(schema.for_prediction());
+        let trained = Arc::new(schema);
+        let ids = IdNetwork::new(&graph, &trained, &network)?;
         let split = Split::whole(SOURCE).into();
         let shared =
-            Shared { columns: columns(&schema), features, graph, encoder, feed, split }.into();
+            Shared { columns: columns(&trained), trained, features, graph, encoder, feed, split }
+                .into();
         Ok(Self {
             shared,
             version,
             created_ms,
             tables,
             network: network.into(),
+            ids,
             profile: profile.into(),
         })
     }
@@ -172,6 +180,14 @@ impl Predictor {
         };
         (a.features(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), &b.spec().missing, numbers(b), other.outputs())
+            && self.profile.fits(&other.profile)
+    }
+
+    /// Prepares for as many concurrent callers as `other` has had.
+    pub(crate) fn reserve_like(&self, other: &Self) -> Result<()> {
+        let callers = other.network.callers();
+        self.ids.iter().try_for_each(|ids| ids.reserve(callers))?;
+        self.network.reserve(callers)
     }
 
     /// Hashes the keys and converts the numbers of `batch`, as training does. Other columns are
@@ -217,16 +233,32 @@ impl Predictor {
     }
 
     fn check(&self, batch: &Encoded) -> Result<()> {
-        let Some((feature, row)) = self.shared.feed.overflow(batch) else { return Ok(()) };
+        let refusal = self.ids.as_ref().and_then(|ids| ids.refusal(batch));
+        let refusal = refusal.or_else(|| self.shared.feed.overflow(self.schema(), batch));
+        let Some((column, row, reason)) = refusal else { return Ok(()) };
         let origin = &batch.origins[row];
-        Err(Error::Data(downpour_data::Error::Value {
-            file: origin.split.file.clone(),
-            row: origin.split.row_in_file(origin.row),
-            column: self.schema().features()[feature].name.clone(),
-            reason:
-                "the model takes one value here, but the row has a list; send one row per value"
-                    .into(),
-        }))
+        let file = origin.split.file.clone();
+        let row = origin.split.row_in_file(origin.row);
+        Err(Error::Data(downpour_data::Error::Value { file, row, column, reason }))
+    }
+
+    /// Checks `batches`, and appends the features that the model computes unless they have them.
+    fn prepare(&self, batches: &mut [Cow<'_, Encoded>]) -> Result<()> {
+        batches.iter().try_for_each(|batch| self.check(batch))?;
+        let own = self.schema().features().len();
+        match &self.ids {
+            Some(ids) if batches.iter().all(|batch| batch.features.len() == own) => {
+                ids.append(batches).map_err(|error| self.blame(error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `batch` with the features that the model computes. It must then be scored alone.
+    pub(crate) fn with_computed_features(&self, batch: Encoded) -> Result<Encoded> {
+        let mut batch = Cow::Owned(batch);
+        self.prepare(std::slice::from_mut(&mut batch))?;
+        Ok(batch.into_owned())
     }
 
     /// Scores the rows of all `batches` in one run of the network, on the calling thread.
@@ -254,11 +286,15 @@ impl Predictor {
         if rows == 0 {
             return Ok(Predictions { rows, values: vec![Vec::new(); self.outputs().len()] });
         }
-        batches.iter().try_for_each(|batch| self.check(batch))?;
-        let mut lookups = vec![(0, 0); self.schema().features().len()];
+        let mut prepared = Vec::from_iter(batches.iter().copied().map(Cow::Borrowed));
+        self.prepare(&mut prepared)?;
+        let batches = &Vec::from_iter(prepared.iter().map(Cow::as_ref));
+        let mut lookups = vec![(0, 0); batches[0].features.len()];
         let inputs = feed.values(&self.tables, batches, &mut lookups);
-        let results =
-            self.network.run(rows, inputs, &graph.outputs).map_err(|error| self.blame(error))?;
+        let results = self
+            .network
+            .run::<f32>(rows, inputs, &graph.outputs)
+            .map_err(|error| self.blame(error))?;
         let select = |output: &Output| {
             let all =
                 graph.outputs.iter().position(|name| *name == output.output).map(|at| &results[at]);
@@ -274,7 +310,7 @@ impl Predictor {
             })?;
             let values =
                 all.chunks(all.len() / rows).flat_map(|row| &row[output.start..][..output.width]);
-            Ok(values.map(|&x| if output.sigmoid { 1.0 / (1.0 + (-x).exp()) } else { x }).collect())
+            Ok(values.map(|&value| output.prediction(value)).collect())
         };
         let values = self.outputs().iter().map(select).collect::<Result<_>>()?;
         let predictions = Predictions { rows, values };

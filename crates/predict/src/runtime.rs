@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use ort::environment::Environment;
 use ort::logging::LogLevel;
 use ort::session::{Session, SessionInputValue};
-use ort::value::Tensor;
+use ort::value::{PrimitiveTensorElementType, Tensor};
 use parking_lot::Mutex;
 
 use crate::{Error, Result};
@@ -121,12 +121,12 @@ impl Network {
     }
 
     /// Runs a batch of `rows` samples. `feed` has the order of [`Network::inputs`].
-    pub(crate) fn run(
+    pub(crate) fn run<T: PrimitiveTensorElementType + Clone>(
         &self,
         rows: usize,
         feed: Vec<Values>,
         outputs: &[String],
-    ) -> Result<Vec<Vec<f32>>> {
+    ) -> Result<Vec<Vec<T>>> {
         let tensor = |(port, values): (&Port, Values)| -> ort::Result<SessionInputValue> {
             let shape = [&[rows], port.sample.as_slice()].concat();
             Ok(match values {
@@ -141,7 +141,7 @@ impl Network {
         let results = session.run(feed.as_slice()).map_err(failed).and_then(|results| {
             let read = |name: &String| {
                 let value = results.get(name).ok_or_else(|| failed(format!("no output {name:?}")));
-                Ok(value?.try_extract_tensor::<f32>().map_err(failed)?.1.to_vec())
+                Ok(value?.try_extract_tensor::<T>().map_err(failed)?.1.to_vec())
             };
             outputs.iter().map(read).collect()
         });

@@ -34,8 +34,12 @@ class Input(NamedTuple):
     ids: Sequence[Ids | None] = ()
 
 
-def derive_schema(inputs: dict[str, Input]) -> Json:
-    """Returns the schema, and makes the descriptions of `inputs` refer to its features."""
+def derive_schema(inputs: dict[str, Input], complete: set[str]) -> tuple[Json, dict[str, int]]:
+    """Returns the schema, and makes the descriptions of `inputs` refer to its features.
+
+    The `complete` arguments are neither padded nor cut. The second result has the length of each
+    of their features.
+    """
     lookups = [
         (part, ids)
         for source in inputs.values()
@@ -55,10 +59,11 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
     lengths |= {ids.name: ids.length for _, ids in lookups if ids.length}
     keys: dict[str, Json] = {}
     first: dict[str, str] = {}
+    required: dict[str, int] = {}
 
     def feature(name: str, **key: Any) -> str:
         key |= {"column": columns[name]}
-        if lengths.get(name, 1) > 1:
+        if lengths.get(name, 1) > 1 and name not in complete:
             key |= {"pool": "padded", "max_len": lengths[name]}
         chosen = columns[name]
         uses = 1
@@ -66,12 +71,15 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
             uses += 1
             chosen = f"{columns[name]}#{uses}"
         first.setdefault(name, chosen)
+        if name in complete:
+            required[chosen] = lengths[name]
         return chosen
 
     for part, ids in lookups:
         weights = {"weights": columns[ids.weights]} if ids.weights else {}
         is_raw = _is_raw(ids, columns[ids.name], part["padding"])
-        if is_raw and ids.length and _is_padded_on_the_left(ids, part["padding"]):
+        is_padded = is_raw and ids.length and ids.name not in complete
+        if is_padded and _is_padded_on_the_left(ids, part["padding"]):
             logging.getLogger("downpour").warning(
                 "the example pads column %r at the start, but the export pads short lists at the "
                 "end; score lists of %d IDs that are padded as in training",
@@ -93,7 +101,7 @@ def derive_schema(inputs: dict[str, Input]) -> Json:
             known = first.get(name) or feature(name, table="(none)", dim=1, raw=True)
             description |= {"kind": "keys", "features": [known]}
     features = [{"name": name, **key} for name, key in keys.items()]
-    return {"key": features, "number": numbers}
+    return {"key": features, "number": numbers}, required
 
 
 def _column_names(arguments: set[str]) -> dict[str, str]:

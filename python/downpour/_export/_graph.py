@@ -4,10 +4,10 @@ docs/reference/export-format.md describes its fields.
 """
 
 import base64
-import importlib
 import logging
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -18,8 +18,11 @@ from torch import Tensor
 from downpour import _outputs
 from downpour._export import _onnx
 from downpour._export._columns import derive_schema
+from downpour._export._ids import IdGraph
+from downpour._export._modes import evaluating
+from downpour._export._sampling import rate_to_correct
 from downpour._model import AttachedModel, ExactBuffer
-from downpour.errors import DownpourError, UsageError
+from downpour.errors import UsageError
 
 Json = dict[str, Any]
 Values = dict[str, Tensor]
@@ -38,36 +41,39 @@ def build(
         raise TypeError(f"predict must be a function, got {type(predict).__name__}")
     _outputs.check(outputs)
     _onnx.require_packages()
-    with _onnx.evaluating(model):
+    with evaluating(model):
         dense = _onnx.Dense(model, example, predict)
         with _outputs.tracing() as trace:
             results = dense.record()
-        try:
-            proto = _onnx.convert(dense, list(results))
-            session = _Session(dense, proto)
+        with dense.diagnosis.explaining():
+            dense.choose_fills()
+            whole = _onnx.convert(dense, list(results))
+            proto, _ = _onnx.extract(whole, list(results), list(dense.inputs))
+            lookups = [value.name for value in proto.graph.input if value.name in dense.computed]
+            ids = IdGraph(dense, whole, lookups) if lookups else None
+            session = _Session(dense, proto, ids)
             if dense.derives_schema:
                 session.verify_numbers(results)
+            if ids:
+                ids.verify()
             session.verify(results)
-        except DownpourError:
-            raise
-        except Exception as error:
-            cause = str(error).strip().partition("\n")[0]
-            raise UsageError(
-                f"model cannot be exported to ONNX ({type(error).__name__}: {cause}); its forward "
-                "method must use only PyTorch operations, and must not branch on the values of "
-                "tensors or on the batch size"
-            ) from error
+        session.warn_of_nested_tensors()
         predictions, notes = _predictions(model, dense, trace, results, outputs, predict is None)
         check = session.check()
-    inputs = {name: dense.inputs[name] for name in session.names if name in dense.inputs}
-    weights = [name for name in session.names if name not in inputs]
-    del proto.graph.input[len(inputs) :]
+    inputs = {name: source for name, source in dense.inputs.items() if name in session.used}
+    weights = [name for name in session.used if name not in inputs]
+    del proto.graph.input[len(inputs.keys() & session.names) :]
     graph = {"weights": weights, "outputs": list(results), "predictions": predictions}
     network: Json = {"template": base64.b64encode(proto.SerializeToString()).decode(), **graph}
+    complete: dict[str, int] = {}
     if dense.derives_schema:
-        network["schema"] = derive_schema(inputs)
+        network["schema"], complete = derive_schema(inputs, ids.complete if ids else set())
     elif dense.schema is not None and model.job.schema is None:
         network["schema"] = dense.schema._spec
+    if ids:
+        network["ids"] = ids.describe(complete)
+        for name, feature in ids.features.items():
+            inputs[name].description["parts"][0]["features"] = [feature]
     network["inputs"] = [{"name": name, **source.description} for name, source in inputs.items()]
     _warn_of_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
     return network | ({"check": check} if check else {}), notes
@@ -81,7 +87,7 @@ def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
         elif any(part["features"] is None for part in source.get("parts", ())):
             causes.append(f"the IDs of {source['name']} do not come unchanged from a column")
     fix = (
-        "Pass IDs to the embedding modules as the model receives them"
+        "Use only features and numbers, and pass bags to the embedding modules unchanged"
         if has_columns
         else "Pass a Batch as `example`, and a function that calls the model with it as `predict`"
     )
@@ -102,19 +108,16 @@ def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
 class _Session:
     """The graph in ONNX Runtime, with the dense variables as inputs."""
 
-    def __init__(self, dense: _onnx.Dense, proto: Any) -> None:
-        runtime = importlib.import_module("onnxruntime")
-        options = runtime.SessionOptions()
-        options.intra_op_num_threads = 1
-        options.log_severity_level = 4
-        self._session = runtime.InferenceSession(
-            proto.SerializeToString(), options, providers=["CPUExecutionProvider"]
-        )
+    def __init__(self, dense: _onnx.Dense, proto: Any, ids: IdGraph | None) -> None:
+        self._session = _onnx.start_session(proto)
+        self._ids = ids
         self.dense = dense
         self.names = [value.name for value in proto.graph.input]
+        #: The inputs and variables of this graph and of the ID graph.
+        self.used = dict.fromkeys(self.names + (ids.names if ids else []))
         self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
         tensors = [source.value for source in dense.inputs.values()] + list(dense.parameters())
-        is_half = any(tensor.dtype in (torch.float16, torch.bfloat16) for tensor in tensors)
+        is_half = any(tensor.dtype == torch.float16 for tensor in tensors)
         self._tolerance = 1e-2 if is_half else 1e-3
 
     def _run(self, values: Values) -> list[NDArray[np.float32]]:
@@ -125,6 +128,10 @@ class _Session:
         """Returns the example, shortened or repeated to `size` samples, and the weights."""
         samples = torch.arange(size) % self.dense.size
         return self._example | {name: self._example[name][samples] for name in self.dense.inputs}
+
+    def _looked_up(self, values: Values) -> Values:
+        """Returns `values` with the rows of the IDs that the ID graph computes from them."""
+        return values | self._ids.rows(values) if self._ids else values
 
     def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
         for actual, tensor in zip(self._run(values), expected, strict=True):
@@ -146,7 +153,7 @@ class _Session:
             )
         for other in (size + 1, 1):
             expected = [result[torch.arange(other) % size] for result in results.values()]
-            if not self._agrees(self._values(other), expected, self._tolerance):
+            if not self._agrees(self._looked_up(self._values(other)), expected, self._tolerance):
                 raise UsageError(
                     f"model cannot be exported, because its results for a batch of {other} and one "
                     f"of {size} disagree; the result for a sample must not depend on other samples"
@@ -165,21 +172,33 @@ class _Session:
     def verify_numbers(self, results: Values) -> None:
         """Refuses arguments that a column cannot supply: it gives float32, and 0 for NaN."""
         for name, (value, description, _) in self.dense.inputs.items():
-            if name not in self.names or description["kind"] != "argument":
+            if name not in self.used or description["kind"] != "argument":
                 continue
             if value.dtype == torch.float64 and (value.abs() >= 2**24).any():
                 raise UsageError(
                     f"model cannot be exported, because {name} has float64 values of 2**24 or "
                     "more, which the export would round to float32; pass smaller values, such as "
-                    "differences of timestamps, or a float32 tensor if that is precise enough"
+                    "differences of timestamps, or pass IDs in an integer tensor"
                 )
             if value.isnan().any():
-                filled = self._example | {name: self._example[name].nan_to_num()}
+                filled = self._looked_up(self._example | {name: self._example[name].nan_to_num()})
                 if not self._agrees(filled, list(results.values()), self._tolerance):
                     raise UsageError(
                         f"model cannot be exported, because it treats NaN in {name} differently "
                         "from 0, which a missing number becomes; pass a separate argument that "
                         "marks the missing values"
+                    )
+
+    def warn_of_nested_tensors(self) -> None:
+        """Warns if the model scores differently without gradients than in training."""
+        if any(getattr(module, "use_nested_tensor", False) for module in self.dense.modules()):
+            # A model that casts to bfloat16 by hand cannot run in this way.
+            with suppress(RuntimeError):
+                if not self._agrees(self._example, self.dense.run_fused(), self._tolerance):
+                    _log.warning(
+                        "the export scores as in training, but the model scores differently under "
+                        "torch.no_grad(), where TransformerEncoder returns zeros at padded "
+                        "positions; mask those, or pass it enable_nested_tensor=False"
                     )
 
     def _synthetic(self, size: int) -> Values:
@@ -239,7 +258,7 @@ def _predictions(
     objectives = zip(labels, (spec.get("objective") for spec in specs), strict=True)
     regressions = [name for name, objective in objectives if objective == "regression"]
     named = {name.removeprefix("output."): result for name, result in results.items()}
-    vectors = ("user", "item") if _onnx.is_retrieval(named) else ()
+    vectors = ("user", "item") if _outputs.is_retrieval(named) else ()
     if vectors:
         product = (named["user"] * named["item"]).sum(1).float()
         score = named["score"].float().flatten()
@@ -250,6 +269,7 @@ def _predictions(
             )
     predictions = []
     notes = {}
+    kinds = {}
     for output, (key, tensor) in zip(results, named.items(), strict=True):
         width = tensor[0].numel()
         spans = [(output if key.isdigit() else key, 0, width)]
@@ -272,6 +292,7 @@ def _predictions(
                 kind = found.kind
                 if found.is_guess:
                     _log.warning("%s", _outputs.describe_guess(name, kind))
+            kinds[name] = kind if is_label else None
             sigmoid = kind == "logits"
             if sigmoid:
                 notes[name] = "the sigmoid of the model's result"
@@ -290,4 +311,8 @@ def _predictions(
             predictions.append(span | {"sigmoid": sigmoid, "optional": name in vectors})
     for name in outputs.keys() - notes.keys() if isinstance(outputs, Mapping) else ():
         raise ValueError(f"outputs names {name!r}, but the predictions are {list(notes)}")
+    if not vectors and (rate := rate_to_correct(schema, dense.batch, kinds, outputs)):
+        [corrected] = (prediction for prediction in predictions if prediction["name"] in labels)
+        corrected["negative_sampling_rate"] = rate
+        notes[labels[0]] += f", corrected for a negative sampling rate of {rate}"
     return predictions, notes

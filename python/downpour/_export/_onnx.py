@@ -6,29 +6,35 @@ use are removed. Every other part of the example is replaced by an object that r
 the model reads it, so that no sample can become a constant of the graph.
 
 The dense variables are inputs as well, so that those of any checkpoint can be filled in later.
+IDs that the model computes are further outputs, which `extract` moves to a graph of their own.
 """
 
 import importlib
 import inspect
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
+from torch.fx.experimental.symbolic_shapes import statically_known_true
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
 from downpour import _exact, _native, nn
 from downpour._export._columns import Ids, Input
+from downpour._export._diagnosis import Diagnosis, current_line
+from downpour._export._lookups import Lookup, is_padding, result_of
+from downpour._export._modes import Portable, replacing, widen
 from downpour._model import AttachedModel, ExactBuffer, Variable
-from downpour._outputs import tracing_lock
+from downpour._outputs import is_retrieval
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn._jagged import Jagged
+from downpour.nn._rows import EmbeddingModule
 
 Json = dict[str, Any]
 
@@ -44,31 +50,6 @@ def require_packages() -> None:
             ) from error
 
 
-@contextmanager
-def evaluating(model: AttachedModel) -> Iterator[None]:
-    """Puts the model into evaluation mode, and undoes what its forward passes change."""
-    with tracing_lock, torch.inference_mode(False), ExitStack() as undo:
-        for module in model.module.modules():
-            undo.callback(setattr, module, "training", module.training)
-        model.module.eval()
-        undo.enter_context(
-            _replacing([(buffer, buffer.clone()) for buffer in model.module.buffers()])
-        )
-        undo.enter_context(torch.random.fork_rng(devices=[]))
-        undo.enter_context(torch.compiler.set_stance("force_eager"))
-        undo.enter_context(torch.enable_grad())
-        yield
-
-
-@contextmanager
-def _replacing(values: list[tuple[Tensor, Tensor]]) -> Iterator[None]:
-    with ExitStack() as undo:
-        for tensor, value in values:
-            undo.callback(setattr, tensor, "data", tensor.data)
-            tensor.data = value.to(tensor)
-        yield
-
-
 class _Hidden:
     """Stands for IDs that cannot be an input. It can only be passed to an embedding module."""
 
@@ -78,13 +59,17 @@ class _Hidden:
     def to(self, *args: Any, **kwargs: Any) -> "_Hidden":
         return self
 
+    long = contiguous = cpu = to
+
     def _refuse(self, *args: Any) -> NoReturn:
         raise UsageError(
             f"model uses {self._name} outside of a downpour.nn module, which cannot be exported; "
             "pass what it needs as a tensor of its own, with the batch as its first dimension"
+            + current_line()
         )
 
     __getattr__ = __getitem__ = __len__ = __eq__ = __ne__ = _refuse
+    __add__ = __radd__ = __sub__ = __mul__ = __rmul__ = __mod__ = __lt__ = __gt__ = _refuse
 
 
 class _Batch(Batch):
@@ -131,6 +116,8 @@ class Dense(torch.nn.Module):
         batch: The example's `Batch`, if it has exactly one.
         derives_schema: Whether the model's arguments are the raw columns.
         size: The number of samples in the example.
+        computed: The lookups whose IDs the model computes, by the name of their input.
+        padded: The arguments whose missing values reach those lookups as padding.
     """
 
     def __init__(self, attached: AttachedModel, example: Any, predict: Any) -> None:
@@ -172,15 +159,23 @@ class Dense(torch.nn.Module):
         self.inputs: dict[str, Input] = {}
         #: For integer inputs, the value that stands in for a missing one.
         self._fills: dict[str, int] = {}
+        #: The inputs that the model takes with the shape `[batch * length, ...]`.
+        self._flattened: set[str] = set()
+        self.computed: dict[str, Lookup] = {}
+        self.padded: set[str] = set()
+        self._is_fused = False
+        self.diagnosis = Diagnosis()
         self.size = 0
 
     def _run(self, take: Callable[..., Any], look_up: Callable[..., Any]) -> dict[str, Tensor]:
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
+        # The tracer wraps a module that has two names in a proxy, which shares its attributes.
         paths = {
-            id(module): name.replace("_orig_mod.", "")
+            id(module._tables): name.replace("_orig_mod.", "")
             for name, module in self.model.named_modules()
+            if isinstance(module, EmbeddingModule)
         }
-        calls: Counter[int] = Counter()
+        calls: Counter[str] = Counter()
 
         def part(path: Any, value: Any) -> Any:
             if isinstance(value, Batch):
@@ -190,11 +185,10 @@ class Dense(torch.nn.Module):
 
         def intercept(original: Callable[..., Any]) -> Callable[..., Any]:
             def forward(module: Any, *args: Any, **kwargs: Any) -> Any:
-                if id(module) not in paths:
+                if (path := paths.get(id(module._tables))) is None:
                     return original(module, *args, **kwargs)
-                calls[id(module)] += 1
-                name = f"rows.{paths[id(module)]}".rstrip(".")
-                name += f"#{calls[id(module)]}" if calls[id(module)] > 1 else ""
+                calls[path] += 1
+                name = f"rows.{path}".rstrip(".") + (f"#{calls[path]}" if calls[path] > 1 else "")
                 bound = inspect.signature(original).bind(module, *args, **kwargs)
                 bound.apply_defaults()
                 rows = look_up(name, original, *bound.args).clone()
@@ -216,6 +210,8 @@ class Dense(torch.nn.Module):
                 if "len" not in scope and package not in ("torch", "downpour"):
                     scope["len"] = _len
                     undo.callback(scope.pop, "len")
+            if not self._is_fused:
+                undo.enter_context(Portable(self.diagnosis.observe))
             result = self._predict[0](*arguments.values())
         if is_retrieval(result):
             score = (result["user"] * result["item"]).sum(1)
@@ -227,6 +223,9 @@ class Dense(torch.nn.Module):
         """Runs the real model on the example, fills `inputs`, and returns the model's outputs."""
         handed: list[tuple[str, Any]] = []
         ragged: set[str | None] = set()
+        lookups: dict[str, Lookup] = {}
+        lines: dict[str, str] = {}
+        has_columns = self.derives_schema or self._has_schema
 
         def take(name: str, value: Any, kind: str = "argument", features: Any = None) -> Any:
             if isinstance(value, _SETTING):
@@ -234,7 +233,7 @@ class Dense(torch.nn.Module):
             description: Json = {"kind": kind if self._has_schema else "argument"}
             description |= {"features": features} if features and self._has_schema else {}
             if isinstance(value, Tensor):
-                value = value.detach().clone(memory_format=torch.contiguous_format)
+                value = widen(value.detach()).clone(memory_format=torch.contiguous_format)
             self.inputs[name] = Input(value, description)
             handed.append((name, value))
             if kind == "bags":
@@ -245,21 +244,30 @@ class Dense(torch.nn.Module):
             return next((name for name, given in handed if _is_same(given, value)), None)
 
         def look_up(name: str, forward: Callable[..., Any], module: Any, *args: Any) -> Any:
-            if any(isinstance(arg, Tensor) and arg.requires_grad for arg in args):
-                raise UsageError(
-                    f"model computes the per_sample_weights of {module} from its parameters, which "
-                    "cannot be exported; look up the rows with Embedding and pool them yourself"
-                )
+            lines[name] = current_line()
             origins = [origin(arg) for arg in args if arg is not None]
+            is_flat = len(args) == 3 and args[1] is not None
+            is_computable = has_columns and isinstance(args[0], Tensor) and not is_flat
+            is_learned = any(isinstance(arg, Tensor) and arg.requires_grad for arg in args)
+            if not is_computable and (is_learned or (has_columns and not all(origins))):
+                raise UsageError(
+                    f"model cannot be exported, because it computes the arguments of {module}, "
+                    "which works only for tensors without offsets; pass them unchanged, or pad "
+                    f"the IDs and any per_sample_weights to [batch, length]{lines[name]}"
+                )
             if len(args) == 3 and module.mode != "sum" and origins[-1] in ragged:
                 # This bag takes no weights, so those of a feature without entries are not real.
                 args = args if args[2] is None or args[2].numel() else (*args[:2], None)
             rows = forward(module, *args)
+            if is_computable:
+                # Other workers may change the rows, so the result must come from this reading.
+                lookups[name] = Lookup.record(module, args[0], lines[name])
+                rows = result_of(module, lookups[name].rows, *args)
             if isinstance(module, nn.EmbeddingBagCollection):
                 rows = rows.values()
                 found = self._collection_parts(module, args[0], origins[0])
             else:
-                if isinstance(module, nn.EmbeddingBag) and args[1] is not None:
+                if is_flat:
                     ragged.update(origins)
                 found = [self._part(module, args, origins, rows)]
             description = {"kind": "rows", "parts": [part for part, _ in found]}
@@ -283,21 +291,56 @@ class Dense(torch.nn.Module):
             raise UsageError(f"example must have at least 2 samples, got {self.size}")
         for name in (name for name, output in outputs.items() if len(output) != self.size):
             raise UsageError(f"model cannot be exported: {name} must have one row per sample")
+        self._choose_inputs(lookups, lines, ragged)
+        return {name: output.detach() for name, output in outputs.items()}
+
+    def _choose_inputs(
+        self, lookups: dict[str, Lookup], lines: dict[str, str], ragged: set[str | None]
+    ) -> None:
+        """Keeps the inputs that can have the batch as their first dimension."""
         rows = {}
         others = {}
-        for name, (value, description, _) in self.inputs.items():
-            is_batched = isinstance(value, Tensor) and value.shape[:1] == (self.size,)
-            if description["kind"] == "rows":
-                if not is_batched or value.ndim < 2:
-                    raise _not_batched(name)
-                rows[name] = self.inputs[name]
-            elif is_batched and name not in ragged:
-                others[name] = self.inputs[name]
-                if self.derives_schema and not value.is_floating_point():
-                    self._fills.setdefault(name, 0)
+        for name, source in self.inputs.items():
+            value = source.value
+            count = len(value) if isinstance(value, Tensor) and value.ndim else 0
+            if name in lookups and not (count == self.size and _is_column(source, lookups[name])):
+                self.computed[name] = lookup = lookups[name]
+                if len(lookup.ids) % self.size or not len(lookup.ids):
+                    raise _not_batched(name, lines[name])
+                source.description["parts"][0] |= {"pool": "none", "weighted": False}
+                unpooled = lookup.rows.unflatten(0, (self.size, -1))
+                rows[name] = Input(unpooled, source.description, [None])
+            elif source.description["kind"] == "rows":
+                if count != self.size or value.ndim < 2:
+                    raise _not_batched(name, lines[name])
+                rows[name] = source
+            elif name in ragged:
+                continue
+            elif count == self.size:
+                others[name] = source
+            elif self.derives_schema and count and count % self.size == 0:
+                self._flattened.add(name)
+                others[name] = source._replace(value=value.unflatten(0, (self.size, -1)))
         # The graph reads the batch size from its first input, which should not be one of IDs.
         self.inputs = rows | others
-        return {name: output.detach() for name, output in outputs.items()}
+
+    def choose_fills(self) -> None:
+        """Decides what the model receives for the missing values of each integer argument."""
+        example = self.example()
+        paddings = sorted({lookup.padding for lookup in self.computed.values()}, reverse=True)
+        for name, (value, _, _) in self.inputs.items():
+            if not self.derives_schema or value.is_floating_point():
+                continue
+            default = self._fills.get(name, 0)
+            candidates = [default] if name in self._fills else paddings
+            missing = example | {name: torch.full_like(example[name], _native.PADDING)}
+            for fill in candidates if self.computed and name not in self._flattened else ():
+                self._fills[name] = fill
+                if (ids := self.try_ids(missing)) and is_padding(fill, value, self.computed, ids):
+                    self.padded.add(name)
+                    break
+            else:
+                self._fills[name] = default
 
     def _part(
         self, module: Any, args: Any, origins: list[str | None], rows: Tensor
@@ -324,6 +367,8 @@ class Dense(torch.nn.Module):
             return part, None
         if module._padding is not None:
             self._fills[first] = module._padding
+        elif isinstance(module.padding_idx, int):
+            self._fills[first] = module.padding_idx
         elif getattr(args[0], "dtype", None) == torch.int64:
             self._fills.setdefault(first, _native.PADDING)
         return part, Ids(
@@ -373,20 +418,45 @@ class Dense(torch.nn.Module):
 
     def run(self, values: Mapping[str, Tensor]) -> list[Tensor]:
         """Runs the model in PyTorch, on values like those of `example`."""
-        with _replacing(
-            [
-                (variable.tensor, variable.decode(values[name]))
-                for name, variable in self.variables.items()
-            ]
-        ):
+        return self._call(values)[len(self.computed) :]
+
+    def run_fused(self) -> list[Tensor]:
+        """Runs the example as `Job.evaluate` would, where PyTorch may choose fused kernels."""
+        self._is_fused = True
+        try:
+            with torch.no_grad():
+                return self.run(self.example())
+        finally:
+            self._is_fused = False
+
+    def try_ids(self, values: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        """Returns the IDs of each computed lookup, or `None` if the model rejects `values`."""
+        try:
+            results = self._call(values)
+        except (IndexError, RuntimeError, ValueError, AssertionError):
+            return None
+        return {name: ids.cpu() for name, ids in zip(self.computed, results, strict=False)}
+
+    def _call(self, values: Mapping[str, Tensor]) -> list[Tensor]:
+        weights = [
+            (variable.tensor, variable.decode(values[name]).to(variable.tensor))
+            for name, variable in self.variables.items()
+        ]
+        with replacing(weights):
             tensors = [values[name].to(source.value.device) for name, source in self.inputs.items()]
             return [output.detach() for output in self(tensors)]
 
     def forward(self, tensors: list[Tensor]) -> tuple[Tensor, ...]:
+        """Returns the IDs of the computed lookups, and then the model's outputs."""
+        size = tensors[0].shape[0]
+        self.diagnosis.watch(size)
+        computed = []
         given = {}
         for (name, source), tensor in zip(self.inputs.items(), tensors, strict=True):
             if name in self._fills:
                 tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
+            if name in self._flattened:
+                tensor = tensor.flatten(0, 1)
             given[name] = tensor.to(source.value.dtype)
 
         def take(name: str, value: Any, *_: Any) -> Any:
@@ -395,13 +465,21 @@ class Dense(torch.nn.Module):
             return given[name] if name in given else _Hidden(name)
 
         def look_up(name: str, _: Any, module: Any, ids: Any, *args: Any) -> Tensor:
-            # The length of other IDs, such as positions, may equal the example's size by chance.
+            # The length of other IDs, such as positions, may fit the example's size by chance.
+            if name in self.computed:
+                length = given[name].shape[1]
+                if not statically_known_true(ids.numel() == size * length):
+                    raise _not_batched(name, current_line())
+                # The rows return to the shape of `ids`, so the IDs need not be ordered by sample.
+                computed.append(ids.long().reshape(size, length).clone())
+                return result_of(module, given[name], ids, *args)
             is_flat = bool(args) and args[0] is not None
-            if isinstance(ids, Tensor) and not is_flat and ids.shape[0] != given[name].shape[0]:
-                raise _not_batched(name)
+            if isinstance(ids, Tensor) and not is_flat and ids.shape[0] != size:
+                raise _not_batched(name, current_line())
             return given[name]
 
-        return tuple(output.float() for output in self._run(take, look_up).values())
+        outputs = self._run(take, look_up)
+        return (*computed, *(output.float() for output in outputs.values()))
 
 
 _DDP = torch.nn.parallel.DistributedDataParallel
@@ -409,21 +487,25 @@ _DDP = torch.nn.parallel.DistributedDataParallel
 _SETTING = (type(None), int, float, str)
 
 
-def _not_batched(name: str) -> UsageError:
+def _not_batched(name: str, line: str) -> UsageError:
     return UsageError(
-        f"model cannot be exported, because the first dimension of {name} is not the batch; look "
-        "up IDs of shape [batch, ...], and use torch.nn.Embedding for those that samples share"
+        f"model cannot be exported, because {name} does not have a fixed number of IDs per sample; "
+        "look up IDs of shape [batch, ...], and use torch.nn.Embedding, or the `exclude` of "
+        f"downpour.convert, for those that samples share{line}"
     )
 
 
-def is_retrieval(result: Any) -> bool:
-    """Returns True for a dictionary with the vectors `user` and `item`."""
-    if not isinstance(result, Mapping):
-        return False
-    user = result.get("user")
-    item = result.get("item")
-    is_pair = isinstance(user, Tensor) and isinstance(item, Tensor)
-    return is_pair and user.ndim == 2 and user.shape == item.shape  # type: ignore[union-attr]
+def _is_column(source: Input, lookup: Lookup) -> bool:
+    """Returns True if the predictor can take the IDs of a lookup straight from the data."""
+    if source.description["parts"][0]["features"]:
+        return True
+    # The predictor pads with zeros, but a pretrained `padding_idx` may have another row.
+    has_padding_row = lookup.module.padding_idx is not None and lookup.module._padding is None
+    return source.ids[0] is not None and not has_padding_row
+
+
+def ids_output(lookup: str) -> str:
+    return "ids" + lookup.removeprefix("rows")
 
 
 def _is_same(argument: Any, value: Any) -> bool:
@@ -454,7 +536,7 @@ def _len(value: Any) -> Any:
 
 
 def convert(dense: Dense, outputs: list[str]) -> Any:
-    """Returns a `ModelProto` whose inputs are those of `dense` that it uses, then its variables."""
+    """Returns a `ModelProto` whose inputs are those of `dense`, then its variables."""
     example = dense.example()
     tensors = [example[name] for name in dense.inputs]
     shapes = ([{0: torch.export.Dim("batch")}] * len(tensors),)
@@ -468,18 +550,14 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
             decomposed = torch.export.default_decompositions()[attention]
             program = program.run_decompositions({attention: decomposed})
     names = list(dense.inputs)
+    outputs = [*map(ids_output, dense.computed), *outputs]
     converted: Any = torch.onnx.export(
         program, (tensors,), input_names=names, output_names=outputs, verbose=False, optimize=False
     )
     # The optimizer folds constants, so the variables must have become inputs before it runs.
     _replace_variables(dense, program, converted.model.graph)
     converted.optimize()
-    graph = converted.model.graph
-    for value in [
-        value for value in graph.inputs if not value.uses() and not value.is_graph_output()
-    ]:
-        graph.inputs.remove(value)
-    for node in graph.all_nodes():
+    for node in converted.model.graph.all_nodes():
         # These hold stack traces with the paths of this machine.
         node.metadata_props.clear()
     proto = converted.model_proto
@@ -490,6 +568,47 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
             if dim.dim_param == symbol:
                 dim.dim_param = "batch"
     return proto
+
+
+def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, set[str]]:
+    """Returns the part of a `ModelProto` that computes `outputs`, and the inputs that it reads.
+
+    The part takes the batch size from one of `sized`, if possible from one that it reads anyway.
+    """
+    onnxscript = importlib.import_module("onnxscript")
+    model = onnxscript.ir.from_proto(whole)
+    graph = model.graph
+    for value in [value for value in graph.outputs if value.name not in outputs]:
+        graph.outputs.remove(value)
+    onnxscript.optimizer.remove_unused_nodes(model)
+    inputs = {value.name: value for value in graph.inputs}
+    uses = [(name, node) for name, value in inputs.items() for node in value.consumers()]
+    read = {name for name, node in uses if not _is_batch_size(node)}
+    for name, node in uses:
+        if name not in read and sized:
+            node.replace_input_with(0, inputs[max(sized, key=read.__contains__)])
+    for value in inputs.values():
+        if not value.uses() and not value.is_graph_output():
+            graph.inputs.remove(value)
+    part = onnxscript.ir.to_proto(model)
+    del part.graph.value_info[:]
+    return part, read
+
+
+def _is_batch_size(node: Any) -> bool:
+    bounds = {"start": 0} | {name: attribute.value for name, attribute in node.attributes.items()}
+    is_first_size = node.op_type == "Shape" and bounds == {"start": 0, "end": 1}
+    return is_first_size and str(node.inputs[0].shape[0]) == "batch"
+
+
+def start_session(proto: Any) -> Any:
+    runtime = importlib.import_module("onnxruntime")
+    options = runtime.SessionOptions()
+    options.intra_op_num_threads = 1
+    options.log_severity_level = 4
+    return runtime.InferenceSession(
+        proto.SerializeToString(), options, providers=["CPUExecutionProvider"]
+    )
 
 
 def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:

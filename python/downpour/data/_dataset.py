@@ -1,15 +1,16 @@
-"""Reads data files without a cluster."""
+"""Reads files and frames without a cluster."""
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import torch.utils.data
 
 from downpour import _check, _native
 from downpour._environment import worker_count, worker_index
 from downpour.data._batch import Batch
-from downpour.data._schema import Schema, SchemaSource
+from downpour.data._schema import Schema, SchemaSource, sampling_rate
+from downpour.data._source import Data
 from downpour.errors import DataError
 
 
@@ -18,7 +19,7 @@ def _is_error(record: logging.LogRecord) -> bool:
 
 
 class Dataset(torch.utils.data.IterableDataset[Batch]):
-    """Reads Parquet, CSV, TSV or libFM files as `Batch` objects, with the readers of `Job.loader`.
+    """Reads data files or a frame as `Batch` objects, with the readers of `Job.loader`.
 
     It has no connection, so it can be pickled and used in
     `DataLoader(dataset, batch_size=None, num_workers=4)`. Each `DataLoader` worker reads its own
@@ -30,7 +31,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     the dataset was created. With several workers, name the version of a table that is changing.
 
     Args:
-        data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
+        data: A frame, or files, directories, glob patterns or Delta tables, as for `Job.loader`.
         schema: A `Schema`, or its path or dictionary.
         batch_size: Samples per batch. The last batch of a share may be smaller.
         shuffle: Whether to shuffle the rows as `Job.loader` does.
@@ -48,9 +49,12 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         [3, 1]
     """
 
+    #: Whether this process has read sampled negatives, which no job knows of.
+    _has_sampled = False
+
     def __init__(
         self,
-        data: _check.Path | Iterable[_check.Path],
+        data: Data,
         schema: SchemaSource,
         batch_size: int = 1024,
         *,
@@ -59,7 +63,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         shard: bool = True,
     ) -> None:
         self.schema = Schema(schema)
-        self._paths = _check.paths("data", data)
+        self._source = self.schema._source(data)
+        Dataset._has_sampled |= sampling_rate(self.schema._spec) is not None
         self._batch_size = _check.integer("batch_size", batch_size, 1)
         self._shuffle = bool(shuffle)
         self._seed = _check.integer("seed", seed, 0, 2**64 - 1)
@@ -73,7 +78,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         # The processes of a DataLoader must agree on them. Iterating reports an invalid path.
         self._versions: list[int] = []
         with contextlib.suppress(DataError):
-            self._versions = _native.Paths(self._paths, []).versions()
+            self._versions = _native.Paths(self._source.paths, []).versions()
         # A DataLoader starts new processes for every epoch, which only shared memory outlasts.
         self._has_warned = torch.zeros((), dtype=torch.bool, device="cpu")
         with contextlib.suppress(RuntimeError):
@@ -90,7 +95,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             count = count * child.num_workers
             if child.id > 0 or self._has_warned:
                 logging.getLogger("downpour").addFilter(_is_error)
-        paths = _native.Paths(self._paths, self._versions)
+        paths = _native.Paths(self._source.paths, self._versions)
         options = (self._batch_size, self._seed if self._shuffle else None, self._epoch)
         schema = Schema(self.schema._native.with_list_lengths(paths))
         reader = _native.Reader(paths, schema._native, options, (index, count))

@@ -31,19 +31,39 @@ def _is(value: object, module: str, *classes: str) -> bool:
     )
 
 
-def select(frame: Any, names: Sequence[str]) -> Any:
-    """Returns a source of an Arrow stream with the columns `names`, or with their structs."""
+def column_names(frame: Any, argument: str) -> list[Any]:
     if isinstance(frame, pa.Table | pa.RecordBatch):
-        present = frame.schema.names
-    elif _is(frame, "pandas", "DataFrame") or _is(frame, "polars", "DataFrame"):
-        present = list(frame.columns)
-    elif isinstance(frame, Mapping):
-        present = list(frame)
-    else:
-        raise TypeError(
-            "frame must be a pandas or Polars DataFrame, an Arrow Table or RecordBatch, or a "
-            f"dictionary of columns, got {type(frame).__name__}"
-        )
+        return list(frame.schema.names)
+    if _is(frame, "pandas", "DataFrame") or _is(frame, "polars", "DataFrame"):
+        return list(frame.columns)
+    if isinstance(frame, Mapping):
+        return list(frame)
+    raise TypeError(
+        f"{argument} must be a pandas or Polars DataFrame, an Arrow Table or RecordBatch, or a "
+        f"dictionary of columns, got {type(frame).__name__}"
+    )
+
+
+def select(frame: Any, names: Sequence[str], subject: str = "input") -> Any:
+    """Returns a source of an Arrow stream with the columns `names`, or with their structs."""
+    try:
+        return _select(frame, names)
+    except DataError as error:
+        raise DataError(f"{subject}: {error}") from None
+
+
+def records(frame: Any, name: str) -> Any:
+    """Converts a column of Python dictionaries to structs, as pandas does for a Parquet file."""
+    if isinstance(frame, Mapping) or _is(frame, "pandas", "DataFrame"):
+        with suppress(*_NOT_CONVERTIBLE):
+            array = pa.array(frame[name], from_pandas=True)
+            if pa.types.is_struct(getattr(array.type, "value_type", array.type)):
+                return array
+    return None
+
+
+def _select(frame: Any, names: Sequence[str]) -> Any:
+    present = column_names(frame, "frame")
     sources = {name: _source(name, present) for name in names}
     needed = list(dict.fromkeys(sources.values()))
     if isinstance(frame, pa.Table | pa.RecordBatch):
@@ -63,10 +83,10 @@ def select(frame: Any, names: Sequence[str]) -> Any:
                 values = _fields(list(frame[source]), name[len(source) + 1 :])
                 columns[name] = _from_objects(values)
         except _NOT_CONVERTIBLE as error:
-            raise DataError(f"input: column {name!r}: {error}") from None
+            raise DataError(f"column {name!r}: {error}") from None
     lengths = {name: len(array) for name, array in columns.items()}
     if len(set(lengths.values())) > 1:
-        raise DataError(f"input: the columns must have the same length, got {lengths}")
+        raise DataError(f"the columns must have the same length, got {lengths}")
     return pa.table(columns)
 
 
@@ -85,16 +105,20 @@ def like(frame: Any, columns: Mapping[str, Any]) -> Any:
     return type(frame).from_pydict({name: _from_numpy(column) for name, column in columns.items()})
 
 
-def _source(name: str, present: Sequence[Any]) -> str:
+def parent(name: str, present: Sequence[Any]) -> str | None:
     """Returns the column that is `name`, or that has it as a field."""
-    source = name
-    while source not in present and "." in source:
-        source = source.rpartition(".")[0]
-    if source not in present:
+    while name not in present and "." in name:
+        name = name.rpartition(".")[0]
+    return name if name in present else None
+
+
+def _source(name: str, present: Sequence[Any]) -> str:
+    source = parent(name, present)
+    if source is None:
         known = ", ".join(map(str, present[:60])) + (", ..." if len(present) > 60 else "")
-        raise DataError(f"input: no column {name!r}. The frame has: {known}")
+        raise DataError(f"no column {name!r}. The frame has: {known}")
     if present.count(source) > 1:
-        raise DataError(f"input: column {source!r} appears more than once")
+        raise DataError(f"column {source!r} appears more than once")
     return source
 
 
@@ -104,7 +128,7 @@ def _polars_type(dtype: Any) -> Any:
     if str(dtype) in ("Int128", "UInt128", "Null"):
         return polars.String
     if dtype == polars.Object:
-        raise DataError("input: a column has the Polars type Object; convert it to another type")
+        raise DataError("a column has the Polars type Object; convert it to another type")
     if isinstance(dtype, polars.List):
         return polars.List(_polars_type(dtype.inner))
     if isinstance(dtype, polars.Array):

@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-import torch.distributed as dist
 from torch.nn.modules.batchnorm import _BatchNorm
 from tqdm.auto import tqdm
 
@@ -38,7 +37,8 @@ class Validation:
         evaluate: Returns a dictionary of metrics, for example `lambda: job.evaluate(path, schema)`.
         every: The interval, such as "1epoch", "2000steps" or "10m".
         monitor: The metric that decides which model is best. Add ":max" or ":min" to a name that
-            `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression.
+            `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression, or "ndcg@10"
+            for a retrieval model.
         min_delta: The margin by which a score must beat the best one.
         patience: Stops training after this many validations without improvement. Implies
             `keep_best`.
@@ -125,7 +125,7 @@ class Loader:
         progress: bool | None,
     ) -> None:
         self._job = job
-        self._options = options
+        self._options: dict[str, Any] = {**options, "first_epoch": None}
         self._validation = validation
         self._progress = progress
         #: The data of the validations by its paths, so that all of them read the same files.
@@ -138,6 +138,30 @@ class Loader:
         self.best: dict[str, Any] | None = None
         self.stopped_early = False
         self.timing: dict[str, Any] | None = None
+
+    def set_epoch(self, epoch: int) -> None:
+        """Makes the next iteration begin at this epoch of the data, counted from 0.
+
+        A resumed program can then skip its earlier iterations. Epochs that the job has done yield
+        nothing, and a job that has not come so far goes on from where it is.
+        """
+        self._options["first_epoch"] = _check.integer("epoch", epoch)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the number of epochs that this program has completed, and on which data.
+
+        The model's state dict has this too, together with the position within the epoch.
+        """
+        return self._job._passes() if self._options["train"] else {}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Makes the next iteration the one that was due at `state_dict()`.
+
+        Raises:
+            UsageError: The dictionary is not that of a training loader.
+        """
+        if self._options["train"]:
+            self._job._set_passes(state_dict)
 
     def __reduce__(self) -> Any:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
@@ -156,8 +180,7 @@ class Loader:
         if options["train"]:
             if not model.trains:
                 raise ValueError("train must be False, unless job.optimizer() was called first")
-            in_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-            if in_group and not model.shares_dense:
+            if _environment.group_size() > 1 and not model.shares_dense:
                 raise ValueError(
                     "job.loader gives workers different numbers of batches, which deadlocks "
                     "DistributedDataParallel; use a DataLoader with a DistributedSampler, or "
@@ -165,14 +188,17 @@ class Loader:
                 )
             job._close_loop()
             model.start_loop()
-        paths = _native.Paths(options["paths"], self._versions)
-        if job._validation_data is not None:
-            paths = job._validation_data.setdefault(options["paths"], paths)
+        source = options["source"]
+        paths = _native.Paths(source.paths, self._versions)
+        if job._validation_data is not None and not source.is_frame:
+            paths = job._validation_data.setdefault(source.paths, paths)
         self.schema = Schema(self.schema._native.with_list_lengths(paths))
         loop = _native.Loop(model.native, paths, self.schema._native, options)
         self._versions = paths.versions()
         if options["train"]:
+            self._options["first_epoch"] = None
             job._loop = loop
+            job._training_source = source
             job._last_loss = None
             model.loader_device = options["device"]
         return loop

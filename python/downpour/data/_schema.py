@@ -1,11 +1,16 @@
 """Schemas, which map the columns of data files to the inputs of a model."""
 
+import copy
 import json
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from downpour import _check, _native
 from downpour._storage import Storage
+from downpour.data._source import Data, Source
+
+_log = logging.getLogger("downpour")
 
 
 class Feature(NamedTuple):
@@ -36,6 +41,7 @@ class Schema:
         features: The sparse features, in the order of `Batch.sparse`.
         numbers: The name of each column of `Batch.numbers`.
         labels: The names of the labels.
+        storage: The `Storage` of each table for which the schema has settings, by name.
 
     Raises:
         UsageError: The schema is invalid.
@@ -63,12 +69,62 @@ class Schema:
         self._native: _native.Schema = source
         described = json.loads(source.describe())
         self._spec: dict[str, Any] = described["spec"]
-        self._storage = {
+        self.storage = {
             table: Storage(**settings) for table, settings in described["storage"].items()
         }
         self.features = tuple(Feature(**feature) for feature in described["features"])
         self.numbers: tuple[str, ...] = tuple(described["numbers"])
         self.labels: tuple[str, ...] = tuple(described["labels"])
+
+    @classmethod
+    def infer(
+        cls, data: Data, label: str | Sequence[str] | None = None, *, dim: int | None = None
+    ) -> "Schema":
+        """Reads all of the data, and returns the schema that `psctl data inspect` suggests.
+
+        Each guess and each column that is left out is logged as a warning. The result has the means
+        of the numbers, so infer it once, from the training data.
+
+        Args:
+            data: A frame or paths, as for `Job.loader`. Text files need a header line.
+            label: The column or columns to predict. Default: a guess.
+            dim: The dimension of all embeddings. Default: 16.
+
+        Raises:
+            DataError: The data cannot be read.
+            UsageError: A label is unknown or unusable, or none can be guessed.
+
+        Examples:
+            >>> frame = {"item": ["pen", "ink"] * 2, "click": [1, 0, 0, 1]}
+            >>> downpour.Schema.infer(frame, label="click")
+            <downpour.Schema: 1 features, 0 numbers, labels ['click']>
+        """
+        given = () if label is None else label if isinstance(label, list | tuple) else [label]
+        labels = [_check.instance("label", name, str) for name in given]
+        settings = {} if dim is None else {"dim": _check.integer("dim", dim, 1)}
+        source = Source("data", data)
+        native, notes = _native.Schema.infer(source.paths, labels)
+        for note in notes:
+            _log.warning("Schema.infer: %s", note)
+        return cls(cls(native)._spec | settings)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a copy of the settings, which can be changed and passed to `Schema`.
+
+        Examples:
+            >>> settings = downpour.Schema(schema).to_dict()
+            >>> downpour.Schema(settings | {"dim": 32}).features[0].dim
+            32
+        """
+        return copy.deepcopy(self._spec)
+
+    def _source(self, data: Data, *, trains: bool = False, has_labels: bool = True) -> Source:
+        """Opens `data` for this schema. Only a training frame must have the sample weights."""
+        optional = [] if trains else [self._spec.get("weight")]
+        if not has_labels:
+            optional += [label["column"] for label in self._spec.get("label", ())]
+            optional.append(self._spec.get("user"))
+        return Source("data", data, self._native.columns(), optional)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Schema, (self._spec,)
@@ -76,6 +132,11 @@ class Schema:
     def __repr__(self) -> str:
         counts = f"{len(self.features)} features, {len(self.numbers)} numbers"
         return f"<downpour.Schema: {counts}, labels {list(self.labels)}>"
+
+
+def sampling_rate(spec: Mapping[str, Any]) -> float | None:
+    """Returns the `negative_sampling_rate`, which only a schema with one label can have."""
+    return next((label.get("negative_sampling_rate") for label in spec.get("label", ())), None)
 
 
 SchemaSource = Schema | _native.Schema | Mapping[str, Any] | _check.Path

@@ -1,1 +1,1 @@
-"""Adapters to other systems, imported as `downpour.spark`, `downpour.ray` and `downpour.mlflow`."""
+"""Adapters to other systems, each imported from the top level, as in `downpour.spark`."""

@@ -14,7 +14,7 @@ The modules work once the model has been passed to `Job.optimizer` or `Job.attac
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from downpour import _check
 from downpour._storage import Storage
+from downpour._table import checked_rows
 from downpour.data._batch import SparseFeatures
 from downpour.data._keys import Ids, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
@@ -30,7 +31,7 @@ from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
 from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
-from downpour.nn._rows import EmbeddingModule, Found, TableDefinition
+from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
 
 __all__ = [
     "Embedding",
@@ -41,7 +42,13 @@ __all__ = [
 ]
 
 
+_Module = TypeVar("_Module", bound="_SingleTable")
+
+
 class _SingleTable(EmbeddingModule):
+    #: Only a module that replaces a table of PyTorch has this.
+    num_embeddings: int
+
     def __init__(
         self,
         table: TableDefinition,
@@ -54,18 +61,63 @@ class _SingleTable(EmbeddingModule):
         if max_norm is not None:
             raise ValueError("max_norm is not supported; normalize the module's output instead")
         if weight is not None:
-            raise ValueError("_weight is not supported; use job.table(name).write(ids, rows)")
+            raise ValueError("_weight is not supported; use from_pretrained(name, embeddings)")
         super().__init__([table], device, dtype)
         self.name = table.name
         self.embedding_dim = table.dim
         self.padding_idx = padding_idx
-        #: The key of `padding_idx`.
+        #: The key of `padding_idx`, unless that has a row.
         self._padding: int | None = None
         if padding_idx is not None:
             key = to_keys(padding_idx, self.name, "padding_idx")
             if key.ndim:
                 raise TypeError("padding_idx must be one integer or string")
             self._padding = int(key)
+
+    @classmethod
+    def from_pretrained(
+        cls: type[_Module],
+        name: str,
+        embeddings: Any,
+        ids: Ids = None,
+        freeze: bool = True,
+        **options: Any,
+    ) -> _Module:
+        """Creates a module whose table starts with the given rows.
+
+        `Job.optimizer` uploads them if the job does not have the table yet. One worker does so
+        before any trains, and a resumed job keeps its trained rows. They never expire.
+
+        Args:
+            name: The table's name.
+            embeddings: A tensor or an array of finite numbers, with shape `[n, embedding_dim]`.
+            ids: The distinct integers or strings of these rows. Default: 0 to `n - 1`. For integers
+                that a schema hashes, pass `downpour.hash_ids(name, ids)`.
+            freeze: Whether the table stays as it is. The default is that of PyTorch.
+            options: Other arguments of the class. As in PyTorch, the `padding_idx` of an
+                `Embedding` keeps a row that it is given.
+
+        Raises:
+            ValueError: An ID is repeated, or `embeddings` is invalid.
+
+        Examples:
+            >>> vectors = torch.tensor([[1.0, 2.0], [3.0, 4.0]])
+            >>> words = downpour.nn.Embedding.from_pretrained("word", vectors, ["rain", "snow"])
+            >>> optimizer = cluster.job("pretrained").optimizer(words)
+            >>> words(["snow"]).tolist()
+            [[3.0, 4.0]]
+        """
+        _check.instance("name", name, str, "the table's name")
+        if len(shape := np.shape(embeddings)) != 2:
+            raise ValueError(f"embeddings must have shape [n, embedding_dim], got {list(shape)}")
+        keys = to_keys(np.arange(shape[0]) if ids is None else ids, name, "ids")
+        values = checked_rows(keys, embeddings, shape[1], "embeddings")
+        if isinstance(embeddings, Tensor) and embeddings.is_floating_point():
+            options = {"device": embeddings.device, "dtype": embeddings.dtype, **options}
+        arguments: dict[str, Any] = {"name": name, "embedding_dim": shape[1], **options}
+        module = cls(**arguments)
+        module._set_initial(InitialRows(keys, torch.from_numpy(np.require(values, None, "CW"))))
+        return module.requires_grad_(not freeze)
 
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
@@ -132,14 +184,25 @@ class Embedding(_SingleTable):
         self.scale_grad_by_freq = scale_grad_by_freq
         self.requires_grad_(not _freeze)
 
+    def _set_initial(self, rows: InitialRows) -> None:
+        super()._set_initial(rows)
+        if self._padding is not None and rows.values.numpy()[rows.keys == self._padding].any():
+            self._padding = None
+
     @torch.compiler.disable
     def forward(self, input: Ids) -> Tensor:
         found = self._find(input)
         positions = found.positions
         self._count_samples(len(positions) if positions.ndim else 1)
         if self.scale_grad_by_freq:
-            return F.embedding(positions, found.rows, scale_grad_by_freq=True)
-        return pool(found).view(*positions.shape, self.embedding_dim)
+            output = F.embedding(positions, found.rows, scale_grad_by_freq=True)
+        else:
+            output = pool(found).view(*positions.shape, self.embedding_dim)
+        if self.padding_idx is None or self._padding is not None or not output.requires_grad:
+            return output
+        padding = to_keys(self.padding_idx, self.name, "padding_idx")
+        is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding)
+        return torch.where(is_padding.to(output.device)[..., None], output.detach(), output)
 
 
 class EmbeddingBag(_SingleTable):
@@ -357,7 +420,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         """
         schema = Schema(schema)
         features = schema.features
-        storage = schema._storage
+        storage = schema.storage
         pooled = [feature for feature in features if feature.pooling != "padded"]
         configs = [
             EmbeddingBagConfig(

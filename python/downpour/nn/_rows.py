@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.profiler import record_function
 
-from downpour import _check, _device, _native
+from downpour import _check, _device, _native, _stamp
+from downpour._stamp import Stamp
 from downpour._storage import Storage
 from downpour.data._keys import Keys
 from downpour.errors import UsageError
@@ -47,6 +48,19 @@ class TableDefinition(NamedTuple):
         table = TableDefinition(name, dim, init._definition(), settings)
         _native.check_table(table)
         return table
+
+
+class InitialRows(NamedTuple):
+    """The rows that a new job's table starts with: `[n]` keys, and `[n, dim]` values on the CPU."""
+
+    keys: Keys
+    values: Tensor
+
+    def equals(self, other: "InitialRows") -> bool:
+        return np.array_equal(self.keys, other.keys) and self.values.equal(other.values)
+
+    def __deepcopy__(self, memo: object) -> "InitialRows":
+        return self
 
 
 class TableRows:
@@ -121,6 +135,11 @@ class EmbeddingModule(nn.Module):
         #: The tables, by the name of their parameter.
         self._tables = dict(zip(names, tables, strict=True))
         self._model: AttachedModel | None = None
+        self._initial: InitialRows | None = None
+        #: The state that `load_state_dict` has asked of the job that the module joins next.
+        self._loaded: Stamp | None = None
+        #: For a copy of an attached module, the name of the job that has the rows.
+        self._copied_from: str | None = None
         for name, table in self._tables.items():
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
             self.register_parameter(name, nn.Parameter(empty))
@@ -161,15 +180,18 @@ class EmbeddingModule(nn.Module):
             for result, *moved in zip(results, values, positions, strict=True)
         ]
 
-    def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
-        """Fetches the rows of all groups in one round trip. A table may appear only once."""
-        model = self._model
-        if model is None:
+    def _attached(self) -> "AttachedModel":
+        if self._model is None:
             raise UsageError(
                 f"{self} is not attached to a job; pass the model to job.optimizer() or "
                 "job.attach() first. A copy is not attached, and has no rows of its own: to keep "
-                "a version of the model, use job.save()"
+                "a version of the model, copy its state_dict()"
             )
+        return self._model
+
+    def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
+        """Fetches the rows of all groups in one round trip. A table may appear only once."""
+        model = self._attached()
         for group in groups:
             for table, keys, padding in group:
                 model.job._key_kinds.check(table, keys, argument, padding)
@@ -217,38 +239,62 @@ class EmbeddingModule(nn.Module):
         if name in ("weight", "num_embeddings"):
             raise AttributeError(
                 f"{type(self).__name__} has no {name}, because its rows are on the servers; pass "
-                "`init=` to initialize them, and use job.table(name) to read or write them"
+                "`init=` to initialize them, and use job.table(name) to read or write them. If the "
+                "model needs the whole table, add it to the `exclude` of downpour.convert"
             )
         return super().__getattr__(name)
 
     def __getstate__(self) -> dict[str, Any]:
         # A copy leaves the connection behind, and any rows of the current step.
         state = {**super().__getstate__(), "_model": None}
+        if self._model is not None:
+            state["_copied_from"] = self._model.job.name
         state["_parameters"] = {
             name: nn.Parameter(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
         }
         return state
 
-    def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
-        """Saves nothing: the rows are in the job's checkpoints."""
-        if self._model is not None and self._model.is_behind:
-            self._model.catch_up(self)
+    def _set_initial(self, rows: InitialRows) -> None:
+        self._initial = rows
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        key = prefix + _stamp.KEY
+        if self._model is not None and self._loaded is None:
+            self._model.job._state_dicts.add_entry(self._model, destination, key)
+            return
+        stamp = self._loaded or Stamp(self._copied_from)
+        destination[key] = stamp.to_tensor()
+        if self._initial is not None and stamp.job is None:
+            destination[prefix + "weight"] = self._initial.values
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
-        if self._model is not None and self._model.is_live and self._model.shares_dense:
-            raise UsageError(
-                "load_state_dict cannot restore an attached model, because a state dict has no "
-                "rows and the servers own the dense weights. Keep a model with job.save() or "
-                "Validation(keep_best=True), and load it with cluster.open(checkpoint=...)"
-            )
-        # PyTorch treats the last argument as fatal errors, even with `strict=False`.
-        errors: list[str] = args[-1]
+        # PyTorch treats the errors as fatal, even with `strict=False`.
+        *_, missing, _, errors = args
+        entries = {key: value for key, value in state_dict.items() if key.startswith(prefix)}
+        key = prefix + _stamp.KEY
+        if not entries:
+            missing.append(key)
+        stamp = Stamp.from_tensor(key, entries.pop(key)) if key in entries else None
+        model = self._model
+        if model is None or not model.is_live:
+            self._loaded = stamp or self._loaded
+            weight = entries.get(prefix + "weight")
+            if self._initial and weight is not None and weight.shape == self._initial.values.shape:
+                self._set_initial(self._initial._replace(values=weight.detach().cpu().clone()))
+                self._loaded = None
+                del entries[prefix + "weight"]
+        elif stamp is not None and not model.is_loading:
+            if model.shares_dense:
+                raise UsageError(
+                    "load_state_dict cannot restore a part of an attached model; call it on the "
+                    "module that was passed to job.optimizer() or job.attach()"
+                )
+            model.job._state_dicts.load(model, [stamp], {})
         errors.extend(
-            f"{key} cannot be loaded, because the rows of {self} are on the servers; remove it "
-            "from the state dict, and upload it with job.table(name).write(ids, rows)"
-            for key in state_dict
-            if key.startswith(prefix)
+            f"{key} cannot be loaded, because the rows of {self} are on the servers; load it "
+            "before downpour.convert(), or pass it to from_pretrained()"
+            for key in entries
         )
 
 

@@ -16,6 +16,7 @@ from torch.profiler import record_function
 
 from downpour import _check
 from downpour._device import Floats, download
+from downpour._environment import group_size
 from downpour._model import AttachedModel, Definition, Variable
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
@@ -193,18 +194,23 @@ class Optimizer(torch.optim.Optimizer):
         self._is_built = False
         super().__init__([group.entry for group in self._groups], defaults)
         self._is_built = True
+        _keep_freed_memory()
+        model.reattach = partial(self._attach, skip_nonfinite)
+        model.reattach()
+
+    def _attach(self, skip_nonfinite: bool) -> None:
+        model = self._model
         rules: dict[_Member, Definition] = {}
         for group in self._groups:
             rules.update(dict.fromkeys(group.members, group.rule._definition()))
-        _keep_freed_memory()
         model.attach(rules.__getitem__, skip_nonfinite)
         if model.shares_dense:
             _trained_models.add(model)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
-        is_distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
-        model.native.set_lockstep(is_distributed and dense is None)
-        for group in self._groups:
-            group.apply(group.entry, model, force=True)
+        has_all_reduce = group_size() > 0 and not model.shares_dense
+        model.native.set_lockstep(has_all_reduce or model.job._is_lockstep)
+        for group, entry in zip(self._groups, self.param_groups, strict=True):
+            group.apply(entry, model, force=True)
 
     def parameters(self) -> Iterator[nn.Parameter]:
         """Yields the parameters of all groups, for example for `clip_grad_norm_`."""

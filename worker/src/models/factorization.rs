@@ -8,7 +8,7 @@ use tch::{Kind, Tensor};
 
 use super::catalog::is_positive;
 use super::{Catalog, weighted_mean};
-use crate::metrics::{Coverage, Ranking, rank_of};
+use crate::metrics::{Coverage, Ranking, ranks_of};
 use crate::{Error, Job, Result, Step, TableHandle};
 
 /// Matrix factorization trained with Bayesian Personalized Ranking (Rendle et al., 2009,
@@ -172,21 +172,10 @@ impl MatrixFactorization {
                 let mut of_user = vec![0f32; catalog.len()];
                 scores.get(row as i64).f_copy_data(&mut of_user, catalog.len())?;
                 let seen_items: &[usize] = seen.get(user).map_or(&[], Vec::as_slice);
-                let ranks: Vec<usize> = relevant
-                    .iter()
-                    .filter(|&&item| seen_items.binary_search(&item).is_err())
-                    .map(|&item| rank_of(item, &of_user, seen_items))
-                    .collect();
-                ranking.add(&ranks, 1.0);
+                ranking.add(&ranks_of(&of_user, relevant, seen_items), 1.0);
             }
         }
-        let mut values = BTreeMap::new();
-        let all = ranking.value().unwrap_or_default();
-        for (i, k) in ks.iter().enumerate() {
-            values.insert(format!("hr@{k}"), all.get(i).map(|at| at.hit_rate));
-            values.insert(format!("ndcg@{k}"), all.get(i).map(|at| at.ndcg));
-            values.insert(format!("recall@{k}"), all.get(i).map(|at| at.recall));
-        }
+        let values = ranking.by_name();
         Ok(RankingReport {
             users: users.len() as u64,
             items: catalog.len() as u64,

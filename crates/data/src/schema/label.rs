@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::LabelSpec;
+use super::{LabelSpec, SamplingRate};
 use crate::{Error, Result};
 
 /// One column of the label matrix.
@@ -19,6 +19,8 @@ pub struct Label {
     pub positive_weight: f32,
     /// The loss factor of the negative class.
     pub negative_weight: f32,
+    /// See [`LabelSpec::negative_sampling_rate`].
+    pub negative_sampling_rate: Option<SamplingRate>,
     /// See [`LabelSpec::optional`].
     pub optional: Option<bool>,
 }
@@ -93,13 +95,28 @@ impl Label {
             Some(weight) if weight.is_finite() && weight > 0.0 => Ok(weight),
             Some(_) => Err(invalid(&format!("`{option}` must be finite and above 0"))),
         };
+        let mut objective = spec.objective;
+        if spec.negative_sampling_rate.is_some() {
+            if objective.replace(Objective::Binary) == Some(Objective::Regression) {
+                return Err(invalid(
+                    "a regression has no negatives; remove `negative_sampling_rate`",
+                ));
+            }
+            if spec.positive_weight.unwrap_or(1.0) != spec.negative_weight.unwrap_or(1.0) {
+                return Err(invalid(
+                    "class weights would shift the probabilities that `negative_sampling_rate` \
+                     corrects; remove `positive_weight` and `negative_weight`",
+                ));
+            }
+        }
         Ok(Self {
+            negative_sampling_rate: spec.negative_sampling_rate,
             positive_weight: class_weight("positive_weight", spec.positive_weight)?,
             negative_weight: class_weight("negative_weight", spec.negative_weight)?,
             name,
             column: spec.column.clone(),
             rule,
-            objective: spec.objective,
+            objective,
             loss_weight,
             optional: spec.optional,
         })

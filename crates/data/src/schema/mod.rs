@@ -1,6 +1,7 @@
 //! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
 mod label;
+mod sampling;
 mod spec;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::path::Path;
 use downpour_core::model::pattern;
 use downpour_core::model::storage::Storage;
 pub use label::{Label, LabelRule, Objective};
+pub use sampling::{SamplingCheck, SamplingRate};
 use spec::Budget;
 pub use spec::{
     BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
@@ -164,7 +166,17 @@ impl Schema {
                 }));
             }
         }
+        for label in &mut spec.labels {
+            label.negative_sampling_rate.take_if(|rate| *rate == SamplingRate::ALL);
+        }
         let labels = spec.labels.iter().map(Label::new).collect::<Result<Vec<_>>>()?;
+        if labels.len() > 1 && labels.iter().any(|label| label.negative_sampling_rate.is_some()) {
+            return Err(Error::schema(
+                "`negative_sampling_rate` needs a schema with one label, because sampling by one \
+                 label distorts the others; use a `weight` column instead, with 1 / rate in the \
+                 sampled rows and 1 in the rest",
+            ));
+        }
         if labels.iter().map(|label| label.loss_weight).reduce(f32::max) == Some(0.0) {
             return Err(Error::schema("the `loss_weight` of at least one label must be above 0"));
         }
@@ -209,6 +221,18 @@ impl Schema {
     #[must_use]
     pub fn with_weight(&self, column: &str) -> Self {
         Self { spec: Spec { weight: Some(column.into()), ..self.spec.clone() }, ..self.clone() }
+    }
+
+    /// Returns this schema with `label` as its only label, which a row may lack.
+    #[must_use]
+    pub fn with_optional_label(&self, label: &Label) -> Self {
+        Self { labels: vec![Label { optional: Some(true), ..label.clone() }], ..self.clone() }
+    }
+
+    /// Returns the rate at which the training data has kept the negatives of its only label.
+    #[must_use]
+    pub fn negative_sampling_rate(&self) -> Option<SamplingRate> {
+        self.labels.first()?.negative_sampling_rate
     }
 
     /// Returns the embedding features: keys, then buckets, then crosses, each in file order.

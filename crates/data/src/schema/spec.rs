@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Objective, Result};
+use crate::{Error, Objective, Result, SamplingRate};
 
 /// The contents of a schema file. See `docs/reference/schema.md` for each key.
 ///
@@ -276,6 +276,9 @@ pub struct LabelSpec {
     /// The loss factor of the negative class. Default: 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub negative_weight: Option<f32>,
+    /// The share of the negative rows that the training data has kept. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub negative_sampling_rate: Option<SamplingRate>,
     /// Whether the label may be missing. By default, it may be missing in rows that have another
     /// label. A row may lack all labels only if all are optional.
     #[serde(skip_serializing_if = "Option::is_none")]

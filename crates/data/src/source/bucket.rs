@@ -206,7 +206,7 @@ impl Buckets {
 }
 
 fn file(path: String, listed: ObjectMeta) -> Entry {
-    Entry::File(Object { path, size: listed.size, modified: None, e_tag: listed.e_tag })
+    Entry::File(Object { path, size: listed.size, e_tag: listed.e_tag, ..Object::default() })
 }
 
 /// An open file in a bucket.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::source::delta::{Table, TableSchema};
 use crate::source::filter::{self, Partitions};
 use crate::source::format::{FileName, is_hidden, is_marker};
+use crate::source::frame;
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
 use crate::{Error, Result};
@@ -91,6 +92,16 @@ impl Finder {
 
     /// Adds the files of a file, folder, table or pattern.
     pub(crate) fn add(&mut self, text: &str) -> Result<()> {
+        if frame::is_frame(text) {
+            self.found.push(Found {
+                object: Object::of_frame(text, frame::find(text)?),
+                partitions: Partitions::default(),
+                table: None,
+                deleted: Vec::new(),
+                named: true,
+            });
+            return Ok(());
+        }
         let selector = Selector::parse(text)?;
         let path = selector.path;
         let before = self.found.len();

@@ -5,6 +5,7 @@ use std::path::Path;
 use downpour_store::{BucketPath, strip_file_scheme};
 
 use crate::source::filter::{Filter, Partitions};
+use crate::source::frame::is_frame;
 use crate::{Error, Result};
 
 const WHERE: &str = " where ";
@@ -81,7 +82,7 @@ pub fn selected_path(text: &str) -> &str {
 /// canonical paths and their versions.
 #[must_use]
 pub fn permanent_path(text: &str, directory: &Path, tables: &[(String, u64)]) -> String {
-    let is_local = BucketPath::split(text).is_none();
+    let is_local = BucketPath::split(text).is_none() && !is_frame(text);
     let absolute = match is_local {
         true => directory.join(strip_file_scheme(text)).to_string_lossy().into_owned(),
         false => text.to_owned(),

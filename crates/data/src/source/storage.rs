@@ -30,6 +30,14 @@ pub(crate) struct Object {
     pub(crate) modified: Option<SystemTime>,
     /// The entity tag of a file in a bucket, to detect a change.
     pub(crate) e_tag: Option<String>,
+    /// The contents of a [`Frame`](crate::Frame).
+    pub(crate) frame: Option<Bytes>,
+}
+
+impl Object {
+    pub(crate) fn of_frame(name: &str, bytes: Bytes) -> Self {
+        Self { path: name.into(), size: bytes.len() as u64, frame: Some(bytes), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -53,7 +61,7 @@ impl Entry {
             Ok(found) if found.is_file() => {
                 let size = found.len();
                 let modified = found.modified().ok();
-                Self::File(Object { path, size, modified, e_tag: None })
+                Self::File(Object { path, size, modified, ..Object::default() })
             }
             _ => Self::Special(path),
         }
@@ -124,6 +132,9 @@ impl Storage {
 
     /// Opens a file. Reads fail if it has changed since it was listed.
     pub(crate) fn open(&self, object: &Object) -> Result<Handle> {
+        if let Some(bytes) = &object.frame {
+            return Ok(Handle::Memory(bytes.clone()));
+        }
         if BucketPath::split(&object.path).is_some() {
             return Ok(Handle::Remote(Arc::new(self.buckets.open(object)?)));
         }
@@ -173,6 +184,7 @@ fn list_local(folder: &str) -> io::Result<Vec<Entry>> {
 pub(crate) enum Handle {
     Local(Arc<File>, u64),
     Remote(Arc<Remote>),
+    Memory(Bytes),
 }
 
 impl Handle {
@@ -180,6 +192,7 @@ impl Handle {
         match self {
             Self::Local(_, size) => *size,
             Self::Remote(remote) => remote.object.size,
+            Self::Memory(bytes) => bytes.len() as u64,
         }
     }
 
@@ -228,6 +241,9 @@ impl Read for Cursor {
         let count = match &self.handle {
             Handle::Local(file, _) => file.read_at(buffer, position)?,
             Handle::Remote(remote) => remote.read_at(buffer, position)?,
+            Handle::Memory(bytes) => {
+                bytes.get(position as usize..).unwrap_or_default().read(buffer)?
+            }
         };
         self.position.store(position + count as u64, Ordering::Relaxed);
         Ok(count)

@@ -98,7 +98,11 @@ impl Survey<'_> {
                 return Err(Error::file(path, reason));
             }
         };
-        let hash = [&size.to_le_bytes()[..], &head, &tail].into_iter().fold(FNV_OFFSET, fnv1a);
+        let hash = match found.object.frame {
+            // The name covers all values, whereas the bytes also depend on their writer.
+            Some(_) => fnv1a(FNV_OFFSET, path.as_bytes()),
+            None => [&size.to_le_bytes()[..], &head, &tail].into_iter().fold(FNV_OFFSET, fnv1a),
+        };
         let mut file = DataFile {
             found: found.clone(),
             content: Content::Libfm,

@@ -55,6 +55,11 @@ pub(crate) struct RunStart {
 }
 
 impl Optimizers {
+    /// Forgets all variables, because a restored job may number them differently.
+    pub(super) fn clear(&self) {
+        *self.0.lock() = State::default();
+    }
+
     /// Records that this process trains a variable.
     pub(crate) fn declare(&self, variable: VariableId, optimizer: OptimizerSpec) {
         self.0.lock().declared.insert(variable, optimizer);

@@ -428,7 +428,7 @@ pub(crate) async fn start_over(
 
 /// Returns the total steps and tasks reported by the sessions named `name`. It increases only while
 /// one of them is alive.
-fn progress_of(job: &v1::JobStatus, name: &str) -> u64 {
+pub(super) fn progress_of(job: &v1::JobStatus, name: &str) -> u64 {
     let done = |one: &v1::SessionView| {
         let clock = one.progress.as_ref().map_or(0, |progress| progress.clock);
         clock.saturating_add(one.tasks_done)

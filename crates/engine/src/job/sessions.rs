@@ -21,6 +21,10 @@ impl Sessions {
         Self { first: Link { session, next: OnceLock::new() }, options }
     }
 
+    pub(super) fn name(&self) -> &str {
+        &self.options.name
+    }
+
     pub(super) fn current(&self) -> &Session {
         &self.last().session
     }

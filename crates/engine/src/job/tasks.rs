@@ -21,7 +21,7 @@ use std::time::Duration;
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan};
+use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX};
 use downpour_core::setting::Setting;
 use downpour_data::{Dataset, TaskLayout};
 use downpour_proto::v1;
@@ -51,6 +51,9 @@ const WAIT_MS: u64 = 1000;
 /// Timeout of a leaving worker's final report. If it fails, the tasks are released when the session
 /// ends.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of tasks that may wait for one push. It leaves room for the steps in flight.
+const ACCUMULATED_TASKS_MAX: usize = UNPUSHED_MAX - 32;
 
 /// Options for how a worker reads a dataset.
 #[derive(Clone, Copy, Debug)]
@@ -324,6 +327,18 @@ impl Tasks {
     /// call, a step that the caller skips counts at once.
     pub(crate) fn set_look_ahead(&self, batches: usize) {
         self.state().ledger.set_look_ahead(batches);
+    }
+
+    /// Fails if the caller has accumulated more than the job could hand to other workers.
+    pub(crate) fn check_accumulation(&self) -> Result<()> {
+        if self.state().ledger.tasks_without_push() <= ACCUMULATED_TASKS_MAX {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "the gradients of more than {ACCUMULATED_TASKS_MAX} tasks of the loader have \
+             accumulated, and their rows would be skipped if this worker stopped; step the \
+             optimizer more often, or turn gradients off if the loop does not train"
+        )))
     }
 
     /// Returns the batches that were reported early and never pushed to the queue. The session must

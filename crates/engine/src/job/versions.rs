@@ -121,8 +121,16 @@ impl Job {
         }
     }
 
+    /// Returns the paths of the latest training data, if they were recorded.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn training_data(&self) -> Result<Option<Vec<String>>> {
+        self.labels().get(TRAINING_DATA)
+    }
+
     /// Fetches the job's status. It is empty if the job no longer exists.
-    pub(super) fn status(&self) -> Result<downpour_proto::v1::JobStatus> {
+    pub(crate) fn status(&self) -> Result<downpour_proto::v1::JobStatus> {
         let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
         Ok(self.cluster().block_on_interruptible(status)?.unwrap_or_default())

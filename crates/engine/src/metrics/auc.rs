@@ -51,7 +51,9 @@ impl UserAuc {
     /// Returns [`UserAuc::value`] and the users that it covers.
     #[must_use]
     pub fn evaluate(&self) -> (Option<f64>, Coverage) {
-        let mut coverage = Coverage::of("users");
+        let has_weights = self.samples.iter().any(|(_, row)| ![0.0, 1.0].contains(&row.weight));
+        let weighting = Some(if has_weights { "sample_weights" } else { "rows" });
+        let mut coverage = Coverage { weighting, ..Coverage::of("users") };
         let mut samples = self.samples.clone();
         samples.sort_unstable_by(|a, b| a.0.cmp(&b.0).then(a.1.order(&b.1)));
         let mut mean = Mean::default();

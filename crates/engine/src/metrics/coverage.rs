@@ -7,6 +7,9 @@ use serde::Serialize;
 pub struct Coverage {
     /// What is counted: `rows` or `users`.
     pub unit: &'static str,
+    /// For a mean over users who do not count equally, what each is weighted by.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weighting: Option<&'static str>,
     /// Number of rows or users that the metric covers.
     pub covered: u64,
     /// Number of rows or users that it left out.
@@ -29,7 +32,14 @@ impl Coverage {
     /// Creates the coverage of a metric that has seen no rows or users.
     #[must_use]
     pub fn of(unit: &'static str) -> Self {
-        Self { unit, covered: 0, left_out: 0, reasons: BTreeMap::new(), undefined: None }
+        Self {
+            unit,
+            weighting: None,
+            covered: 0,
+            left_out: 0,
+            reasons: BTreeMap::new(),
+            undefined: None,
+        }
     }
 
     /// Counts one row or user as left out.

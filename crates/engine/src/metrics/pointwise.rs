@@ -24,6 +24,51 @@ impl LogLoss {
     }
 }
 
+/// The log loss divided by that of always predicting the mean label (He et al., 2014, "Practical
+/// Lessons from Predicting Clicks on Ads at Facebook"). A useful model is below 1.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NormalizedEntropy {
+    loss: LogLoss,
+    label: Mean,
+}
+
+impl NormalizedEntropy {
+    /// Adds a sample, as [`LogLoss::add`] does.
+    pub fn add(&mut self, logit: f32, label: f32, weight: f32) {
+        self.loss.add(logit, label, weight);
+        self.label.add(label.into(), weight.into());
+    }
+
+    /// Returns the ratio, or `None` unless both classes have positive weight.
+    #[must_use]
+    pub fn value(&self) -> Option<f64> {
+        let mean = self.label.value().filter(|&mean| mean > 0.0 && mean < 1.0)?;
+        let entropy = -mean * mean.ln() - (1.0 - mean) * (-mean).ln_1p();
+        Some(self.loss.value()? / entropy)
+    }
+}
+
+/// The mean predicted probability divided by the mean label. The best value is 1.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Calibration {
+    probability: Mean,
+    label: Mean,
+}
+
+impl Calibration {
+    /// Adds a sample, as [`LogLoss::add`] does.
+    pub fn add(&mut self, logit: f32, label: f32, weight: f32) {
+        self.probability.add(1.0 / (1.0 + f64::from(-logit).exp()), weight.into());
+        self.label.add(label.into(), weight.into());
+    }
+
+    /// Returns the ratio, or `None` if no sample is positive.
+    #[must_use]
+    pub fn value(&self) -> Option<f64> {
+        Some(self.probability.value()? / self.label.value().filter(|&mean| mean > 0.0)?)
+    }
+}
+
 /// Binary classification accuracy. A logit above 0 predicts the positive class.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Accuracy(Mean);

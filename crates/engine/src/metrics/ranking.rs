@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::{Coverage, Mean};
 
 /// Top-k ranking metrics over a full catalog: HR@k, NDCG@k and Recall@k.
@@ -66,6 +68,18 @@ impl Ranking {
         Coverage { undefined, ..self.users.clone() }
     }
 
+    /// Returns the metrics under the names `hr@k`, `ndcg@k` and `recall@k`.
+    #[must_use]
+    pub fn by_name(&self) -> BTreeMap<String, Option<f64>> {
+        let mut values = BTreeMap::new();
+        for (k, means) in &self.at {
+            for (name, mean) in ["hr", "ndcg", "recall"].into_iter().zip(means) {
+                values.insert(format!("{name}@{k}"), mean.value());
+            }
+        }
+        values
+    }
+
     /// Returns the metrics for each cutoff, or `None` if no user has been added.
     #[must_use]
     pub fn value(&self) -> Option<Vec<RankingAt>> {
@@ -85,18 +99,29 @@ fn gain(rank: usize) -> f64 {
     1.0 / (rank as f64 + 2.0).log2()
 }
 
-/// Returns the zero-based rank of `item` in `scores`, ignoring the indices in `excluded`
-/// (ascending).
+/// Returns the zero-based ranks of the `relevant` indices of `scores`, best first, without the
+/// `excluded` ones. Both lists are ascending.
 ///
-/// Ties are broken by index, so the rank is deterministic.
+/// A tie counts against the relevant item, so a constant model cannot profit from the items' order.
 #[must_use]
-pub fn rank_of(item: usize, scores: &[f32], excluded: &[usize]) -> usize {
-    let above = |other: usize| {
-        let order = scores[other].total_cmp(&scores[item]);
-        order.is_gt() || (order.is_eq() && other < item)
+pub fn ranks_of(scores: &[f32], relevant: &[usize], excluded: &[usize]) -> Vec<usize> {
+    let has = |items: &[usize], item: usize| items.binary_search(&item).is_ok();
+    let ranked = relevant.iter().filter(|&&item| !has(excluded, item));
+    let mut own = Vec::from_iter(ranked.filter_map(|&item| scores.get(item).copied()));
+    own.sort_unstable_by(|a, b| b.total_cmp(a));
+    // The number of other items between each relevant one and the one before it.
+    let mut gaps = vec![0; own.len()];
+    for (item, &score) in scores.iter().enumerate() {
+        if let Some(gap) = gaps.get_mut(own.partition_point(|&own| own > score)) {
+            *gap += usize::from(!has(relevant, item) && !has(excluded, item));
+        }
+    }
+    let mut next = 0;
+    let rank = |gap: usize| {
+        next += gap + 1;
+        next - 1
     };
-    let all = (0..scores.len()).filter(|&other| above(other)).count();
-    all - excluded.iter().filter(|&&other| other != item && above(other)).count()
+    gaps.into_iter().map(rank).collect()
 }
 
 #[cfg(test)]
@@ -141,9 +166,9 @@ mod tests {
     #[test]
     fn rank_ignores_excluded_items() {
         let scores = [0.9, 0.5, 0.7, 0.5, 0.1];
-        assert_eq!(rank_of(0, &scores, &[]), 0);
-        assert_eq!(rank_of(3, &scores, &[]), 3, "ties are broken by index");
-        assert_eq!(rank_of(3, &scores, &[0, 1]), 1);
-        assert_eq!(rank_of(1, &scores, &[3]), 2);
+        assert_eq!(ranks_of(&scores, &[0], &[]), [0]);
+        assert_eq!(ranks_of(&scores, &[1], &[]), [3], "a tie counts against the item");
+        assert_eq!(ranks_of(&scores, &[1, 3], &[]), [2, 3]);
+        assert_eq!(ranks_of(&scores, &[0, 3], &[0, 1]), [1]);
     }
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use downpour_data::{Encoded, Schema};
+use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema};
 use serde::Serialize;
 
-use super::{Accuracy, Auc, Coverage, LogLoss, Objective, Rmse, UserAuc};
+use super::{
+    Accuracy, Auc, Calibration, Coverage, LogLoss, NormalizedEntropy, Objective, Rmse, UserAuc,
+};
 use crate::{Error, Result};
 
 /// The result of an evaluation. All metrics are weighted by the sample weights, if there are any.
@@ -13,6 +15,10 @@ use crate::{Error, Result};
 pub struct Report {
     /// Number of evaluated samples, including those that a metric left out.
     pub samples: u64,
+    /// If the schema has a `negative_sampling_rate`, whether the data was taken as sampled. The
+    /// metrics describe complete data either way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sampled: Option<bool>,
     /// The metrics of the first label.
     #[serde(flatten)]
     pub scores: Scores,
@@ -32,6 +38,10 @@ pub struct Scores {
     pub auc: Option<f64>,
     /// Mean binary cross-entropy.
     pub logloss: Option<f64>,
+    /// See [`NormalizedEntropy`].
+    pub normalized_entropy: Option<f64>,
+    /// See [`Calibration`].
+    pub calibration: Option<f64>,
     /// Fraction of samples classified correctly at a probability threshold of 0.5.
     pub accuracy: Option<f64>,
     /// Mean per-user AUC (GAUC). Requires a user column.
@@ -64,7 +74,8 @@ impl Scorer {
     pub fn new(schema: &Schema, default: Option<Objective>) -> Self {
         let labels = schema.labels().iter().map(|label| {
             let objective = label.objective.or(default);
-            (label.name.clone(), Accumulator { objective, ..Accumulator::default() })
+            let rate = label.negative_sampling_rate;
+            (label.name.clone(), Accumulator { objective, rate, ..Accumulator::default() })
         });
         Self { labels: labels.collect(), samples: 0 }
     }
@@ -74,6 +85,20 @@ impl Scorer {
     pub fn expect_probabilities(&mut self, probabilities: &[bool]) {
         for ((_, metrics), &is_probability) in self.labels.iter_mut().zip(probabilities) {
             metrics.is_probability = is_probability;
+        }
+    }
+
+    /// Declares that the data was sampled at the schema's `negative_sampling_rate`.
+    pub(crate) fn expect_sampled_data(&mut self) -> Result<()> {
+        match self.labels.first_mut() {
+            Some((_, metrics)) if metrics.rate.is_some() => {
+                metrics.is_sampled = true;
+                Ok(())
+            }
+            _ => Err(Error::usage(
+                "`sampled` is set, but the schema has no `negative_sampling_rate`; omit `sampled`, \
+                 and give the rows a `weight` column if they are a sample",
+            )),
         }
     }
 
@@ -104,7 +129,11 @@ impl Scorer {
         let labels: Vec<(String, Scores)> = self.labels.iter().map(score).collect();
         let scores = labels.first().map(|(_, scores)| scores.clone()).unwrap_or_default();
         let labels = if labels.len() < 2 { BTreeMap::new() } else { labels.into_iter().collect() };
-        Report { samples: self.samples, scores, labels, warnings: Vec::new() }
+        let first = self.labels.first().map(|(_, metrics)| metrics);
+        let corrected = first.filter(|metrics| metrics.rate.is_some());
+        let sampled = corrected.map(|metrics| metrics.is_sampled);
+        let warnings = Vec::from_iter(corrected.and_then(Accumulator::sampling_warning));
+        Report { samples: self.samples, sampled, scores, labels, warnings }
     }
 }
 
@@ -113,10 +142,17 @@ struct Accumulator {
     objective: Option<Objective>,
     /// True if the model returns probabilities.
     is_probability: bool,
+    /// The rate at which the training data has kept its negatives.
+    rate: Option<SamplingRate>,
+    /// True if that rate applies to the evaluated data too.
+    is_sampled: bool,
+    sampling_check: SamplingCheck,
     rows: Coverage,
     auc: Auc,
     user_auc: UserAuc,
     log_loss: LogLoss,
+    normalized_entropy: NormalizedEntropy,
+    calibration: Calibration,
     accuracy: Accuracy,
     rmse_of_probability: Rmse,
     rmse: Rmse,
@@ -138,11 +174,16 @@ impl Accumulator {
                     "the model returned {output} for a sample in {rows}"
                 )));
             }
-            let logit = if self.is_probability { logit_of(output) } else { output };
-            let weight = batch.weights.get(i).copied().unwrap_or(1.0);
+            // The AUC ranks the uncorrected scores, because rounding could tie the corrected ones.
+            let score = if self.is_probability { logit_of(output) } else { output };
+            let logit = self.rate.map_or(score, |rate| rate.correct_logit(score));
+            let mut weight = batch.weights.get(i).copied().unwrap_or(1.0);
+            if let Some(rate) = self.rate.filter(|_| self.is_sampled) {
+                weight *= rate.weight(target);
+            }
             if let Some(&user) = batch.users.get(i) {
                 // Adding a row that is left out with weight 0 still counts its user.
-                self.user_auc.add(user, logit, target, if target.is_nan() { 0.0 } else { weight });
+                self.user_auc.add(user, score, target, if target.is_nan() { 0.0 } else { weight });
             }
             if target.is_nan() || weight == 0.0 {
                 self.rows.leave_out(if target.is_nan() { "missing_label" } else { "zero_weight" });
@@ -152,13 +193,27 @@ impl Accumulator {
             let probability = 1.0 / (1.0 + (-logit).exp());
             self.has_soft_labels |= target > 0.0 && target < 1.0;
             self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
-            self.auc.add(logit, target, weight);
+            if let Some(rate) = self.rate {
+                self.sampling_check.add(rate, probability, target);
+            }
+            self.auc.add(score, target, weight);
+            self.normalized_entropy.add(logit, target, weight);
+            self.calibration.add(logit, target, weight);
             self.log_loss.add(logit, target, weight);
             self.accuracy.add(logit, target, weight);
             self.rmse_of_probability.add(probability, target, weight);
             self.rmse.add(output, target, weight);
         }
         Ok(())
+    }
+
+    fn sampling_warning(&self) -> Option<String> {
+        let evidence = self.sampling_check.contradiction(self.is_sampled)?;
+        let fix = match self.is_sampled {
+            true => "omit `sampled`",
+            false => "evaluate on complete data, or set the SDK's option `sampled`",
+        };
+        Some(format!("{evidence}; for valid metrics, {fix}"))
     }
 
     fn scores(&self) -> Scores {
@@ -187,13 +242,20 @@ impl Accumulator {
         // Classification metrics do not apply to a regression, so they count nothing.
         let rows = if is_regression { &Coverage::of("rows") } else { &self.rows };
         let auc = self.auc.value();
-        let one_class = auc.is_none().then_some("only one class occurs");
+        let entropy = self.normalized_entropy.value();
+        let calibration = self.calibration.value();
+        let one_class = |value: Option<f64>| value.is_none().then_some("only one class occurs");
+        let no_auc = no_classes.or_else(|| one_class(auc));
+        let no_entropy = no_probabilities.or_else(|| one_class(entropy));
+        let no_calibration = no_probabilities.or_else(|| one_class(calibration));
         let (user_auc, users) =
             if is_regression { (None, Coverage::of("users")) } else { self.user_auc.evaluate() };
         let no_users = (users.covered + users.left_out == 0).then_some("the schema sets no `user`");
         let rmse = if is_regression { &self.rmse } else { &self.rmse_of_probability };
         Scores {
-            auc: metric("auc", auc, rows, no_classes.or(one_class)),
+            auc: metric("auc", auc, rows, no_auc),
+            normalized_entropy: metric("normalized_entropy", entropy, rows, no_entropy),
+            calibration: metric("calibration", calibration, rows, no_calibration),
             logloss: metric("logloss", self.log_loss.value(), rows, no_probabilities),
             accuracy: metric("accuracy", self.accuracy.value(), rows, no_classes),
             user_auc: metric("user_auc", user_auc, &users, no_classes.or(no_users)),

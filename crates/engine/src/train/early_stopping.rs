@@ -97,11 +97,17 @@ impl FromStr for Monitor {
             Some((metric, "min")) => (metric, false),
             _ => match text.rsplit('.').next().and_then(|name| name.split('@').next()) {
                 Some("auc" | "user_auc" | "accuracy" | "ndcg" | "hr" | "recall") => (text, true),
-                Some("logloss" | "rmse" | "loss") => (text, false),
+                Some("logloss" | "normalized_entropy" | "rmse" | "loss") => (text, false),
+                Some("calibration") => {
+                    return Err("calibration is best at 1, which even a constant prediction \
+                                reaches; use normalized_entropy, which penalizes a bad calibration"
+                        .into());
+                }
                 _ => {
                     return Err(format!(
                         "unknown metric {text:?}; use auc, user_auc, accuracy, logloss, rmse, \
-                         ndcg@K, hr@K or recall@K, or add :max or :min to another name"
+                         normalized_entropy, ndcg@K, hr@K or recall@K, or add :max or :min to \
+                         another name"
                     ));
                 }
             },
@@ -116,12 +122,13 @@ impl Monitor {
         // Accuracy is defined for a binary label even if the AUC is not.
         let is_binary =
             |scores: &Value| scores["auc"].is_number() || scores["accuracy"].is_number();
+        let ndcg = names(metrics, |_| true).into_iter().find(|name| name.starts_with("ndcg@"));
         let (metric, maximize) = match () {
             () if labels.clone().any(is_binary) => ("mean.auc", true),
             () if labels.count() > 0 => ("mean.rmse", false),
             () if metrics.get("ndcg@10").is_some() => ("ndcg@10", true),
             () if !is_binary(metrics) && metrics["rmse"].is_number() => ("rmse", false),
-            () => ("auc", true),
+            () => (ndcg.unwrap_or("auc"), true),
         };
         Self { metric: metric.into(), maximize }
     }

@@ -15,7 +15,11 @@ const PIPELINE_DEPTH: usize = 3;
 
 /// A builder for an evaluation, returned by [`Job::evaluation`].
 #[must_use = "call `start`"]
-pub struct EvaluateBuilder(TrainBuilder, Option<Objective>);
+pub struct EvaluateBuilder {
+    steps: TrainBuilder,
+    objective: Option<Objective>,
+    is_sampled: bool,
+}
 
 /// A running evaluation. Its steps create no rows and must be dropped, not pushed.
 pub struct Evaluation {
@@ -27,14 +31,13 @@ pub struct Evaluation {
 impl Job {
     /// Returns a builder for an evaluation of `source` with the given features.
     pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
-        EvaluateBuilder(
-            self.train(source, features)
-                .pipeline_depth(PIPELINE_DEPTH)
-                .checks(CheckOptions::EVALUATION)
-                .batch_size(4096)
-                .shuffle(false),
-            None,
-        )
+        let steps = self
+            .train(source, features)
+            .pipeline_depth(PIPELINE_DEPTH)
+            .checks(CheckOptions::EVALUATION)
+            .batch_size(4096)
+            .shuffle(false);
+        EvaluateBuilder { steps, objective: None, is_sampled: false }
     }
 }
 
@@ -42,18 +45,24 @@ impl EvaluateBuilder {
     /// Sets the objective of labels that name none in the schema. By default, the model's outputs
     /// for such a label are logits if all its values are 0 or 1, and predictions otherwise.
     pub fn objective(self, objective: Objective) -> Self {
-        Self(self.0, Some(objective))
+        Self { objective: Some(objective), ..self }
+    }
+
+    /// Sets whether the data was sampled at the schema's `negative_sampling_rate`, like the
+    /// training data. Each negative then counts `1 / rate` times. Default: the data is complete.
+    pub fn sampled(self, is_sampled: bool) -> Self {
+        Self { is_sampled, ..self }
     }
 
     /// Sets the batch size, in samples. Default: 4096.
     pub fn batch_size(self, samples: usize) -> Self {
-        Self(self.0.batch_size(samples), self.1)
+        Self { steps: self.steps.batch_size(samples), ..self }
     }
 
     /// Sets how the data is checked. Default: [`CheckOptions::EVALUATION`], with which files may
     /// lack the column of sample weights. See [`TrainBuilder::checks`].
     pub fn checks(self, options: CheckOptions) -> Self {
-        Self(self.0.checks(options), self.1)
+        Self { steps: self.steps.checks(options), ..self }
     }
 
     /// Waits until earlier pushes are applied, then starts reading and pulling.
@@ -61,7 +70,7 @@ impl EvaluateBuilder {
     /// # Errors
     /// Returns [`Error::Usage`] if a training step of this job is open.
     pub fn start(self) -> Result<Evaluation> {
-        if self.0.job.open_steps().load(Ordering::Relaxed) > 0 {
+        if self.steps.job.open_steps().load(Ordering::Relaxed) > 0 {
             return Err(Error::usage(
                 "cannot evaluate while a training step is open, because evaluation overwrites \
                  the dense weights; push or drop the step first",
@@ -77,15 +86,18 @@ impl EvaluateBuilder {
     /// Fails if the features are invalid or the data cannot be opened, or if a file lacks a column.
     pub fn start_during_step(mut self) -> Result<Evaluation> {
         // The dense weights are pulled with the first batch and must include all earlier pushes.
-        self.0.job.wait_for_pushes()?;
+        self.steps.job.wait_for_pushes()?;
         // After a stop signal, the first step reports it.
-        if !self.0.job.stopping() {
-            self.0.job.require_whole_model()?;
+        if !self.steps.job.stopping() {
+            self.steps.job.require_whole_model()?;
         }
-        let (layout, data) = self.0.check_data()?;
-        let scorer = Scorer::new(&layout.schema, self.1);
+        let (layout, data) = self.steps.check_data()?;
+        let mut scorer = Scorer::new(&layout.schema, self.objective);
+        if self.is_sampled {
+            scorer.expect_sampled_data()?;
+        }
         Ok(Evaluation {
-            steps: Steps::start(self.0, (layout, data), None, StartPosition::default(), None)?,
+            steps: Steps::start(self.steps, (layout, data), None, StartPosition::default(), None)?,
             scorer,
         })
     }
@@ -120,8 +132,11 @@ impl Evaluation {
     pub fn report(&self) -> Result<Report> {
         let mut report = self.scorer.report();
         let losses = self.steps.context.losses.lock();
+        for warning in &report.warnings {
+            self.steps.job.warning_log().warn(&format!("sampled {:?}", report.sampled), warning);
+        }
         if let Some(data) = &self.steps.data {
-            report.warnings = data.warnings()?;
+            report.warnings.extend(data.warnings()?);
         }
         let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
         report.warnings.extend(loss);

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use downpour_model::labels::DATASETS;
+use serde::{Deserialize, Serialize};
 
 use super::{Steps, TrainBuilder, Validation};
 use crate::{Error, Result};
@@ -11,7 +12,7 @@ use crate::{Error, Result};
 ///
 /// Every worker runs the same sequence of loops, so all of them arrive at the same totals. A worker
 /// that starts late or restarts skips the loops that the job has left behind.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Passes {
     /// The data and the order of the last loop.
     plan: String,
@@ -23,24 +24,42 @@ pub struct Passes {
     epochs: u64,
     /// Whether a loop has trained toward `epochs` and was then left.
     is_interrupted: bool,
+    /// Whether `epochs_done` is known not to exceed the job's count. A saved state may.
+    #[serde(skip)]
+    is_confirmed: bool,
 }
 
 impl Passes {
     /// Starts a loop with dynamic sharding that trains `epochs` more epochs. Returns `None` if the
     /// job has moved on from its data.
     ///
+    /// `first_epoch` replaces the number of epochs that earlier loops have trained on this data.
+    /// A job that has done fewer goes on from where it is.
+    ///
     /// # Errors
     /// Fails as [`TrainBuilder::start`] does, or if a loop that keeps the best model is repeated.
-    pub fn start(&mut self, builder: TrainBuilder, epochs: u64) -> Result<Option<Steps>> {
+    pub fn start(
+        &mut self,
+        builder: TrainBuilder,
+        first_epoch: Option<u64>,
+        epochs: u64,
+    ) -> Result<Option<Steps>> {
         // This selects the versions of the tables, which are part of the plan.
         let builder = builder.dynamic_sharding();
         let keeps_best = builder.options.validation.as_ref().is_some_and(Validation::keeps_best);
         // A loop that fails to start must not count, because the other workers may not run it.
-        let next = self.next(builder.plan_id()?, epochs, keeps_best)?;
-        let job = builder.job.clone();
-        let mut steps = None;
+        let mut next = self.next(builder.plan_id()?, first_epoch);
         let id = next.id();
-        if !job.labels().get(DATASETS)?.is_some_and(|datasets| datasets.has_moved_past(&id)) {
+        let job = builder.job.clone();
+        let status = job.status()?;
+        let datasets = DATASETS.get(&status.labels)?.unwrap_or_default();
+        if !std::mem::replace(&mut next.is_confirmed, true) {
+            let queue = status.task_queue.filter(|_| datasets.is_current(&id));
+            next.epochs_done = next.epochs_done.min(queue.map_or(0, |queue| queue.epoch));
+        }
+        next.add_epochs(epochs, keeps_best)?;
+        let mut steps = None;
+        if !datasets.has_moved_past(&id) {
             steps = Some(builder.epochs(next.epochs).start()?);
             job.labels().update(DATASETS, |datasets| {
                 datasets.get_or_insert_default().record(&id);
@@ -69,22 +88,38 @@ impl Passes {
         self.is_interrupted
     }
 
-    fn next(&self, plan: String, epochs: u64, keeps_best: bool) -> Result<Self> {
+    /// Records that the job has returned to a checkpoint, from which the next loop goes on.
+    pub fn rewind(&mut self) {
+        self.epochs_done = u64::MAX;
+        self.is_interrupted = false;
+        self.is_confirmed = false;
+    }
+
+    fn next(&self, plan: String, first_epoch: Option<u64>) -> Self {
         let mut next = self.clone();
-        next.is_interrupted &= plan == self.plan && !keeps_best;
+        next.is_interrupted &= plan == self.plan && first_epoch.is_none();
         if plan != self.plan {
             *next.visits.entry(plan.clone()).or_default() += 1;
             next.plan = plan;
             next.epochs_done = 0;
         }
-        if keeps_best && epochs <= next.epochs_done {
+        if let Some(epoch) = first_epoch {
+            next.epochs_done = epoch;
+            next.is_confirmed = false;
+        }
+        next
+    }
+
+    fn add_epochs(&mut self, epochs: u64, keeps_best: bool) -> Result<()> {
+        self.is_interrupted &= !keeps_best;
+        if keeps_best && epochs <= self.epochs_done {
             return Err(Error::usage(
                 "epochs: a loader that keeps the best model returns to it at the end of every \
                  iteration; iterate over it once, with `epochs` set to the total",
             ));
         }
-        next.epochs = if keeps_best { epochs } else { next.epochs_done + epochs };
-        Ok(next)
+        self.epochs = if keeps_best { epochs } else { self.epochs_done + epochs };
+        Ok(())
     }
 
     /// Identifies the current plan and visit among all workers.
@@ -97,8 +132,13 @@ impl Passes {
 mod tests {
     use super::*;
 
+    fn started(passes: &Passes, plan: &str, epochs: u64, keeps_best: bool) -> Result<Passes> {
+        let mut next = passes.next(plan.into(), None);
+        next.add_epochs(epochs, keeps_best).map(|()| next)
+    }
+
     fn completed(passes: &Passes, plan: &str, epochs: u64) -> Passes {
-        let mut next = passes.next(plan.into(), epochs, false).unwrap();
+        let mut next = started(passes, plan, epochs, false).unwrap();
         next.complete();
         next
     }
@@ -106,9 +146,9 @@ mod tests {
     #[test]
     fn only_completed_loops_add_to_the_epochs() {
         let passes = completed(&Passes::default(), "a", 2);
-        let left_early = passes.next("a".into(), 1, false).unwrap();
+        let left_early = started(&passes, "a", 1, false).unwrap();
         assert_eq!(left_early.epochs, 3);
-        assert_eq!(left_early.next("a".into(), 1, false).unwrap().epochs, 3);
+        assert_eq!(started(&left_early, "a", 1, false).unwrap().epochs, 3);
         assert_eq!(left_early.id(), passes.id());
     }
 
@@ -123,7 +163,7 @@ mod tests {
     #[test]
     fn a_loop_that_keeps_the_best_model_takes_a_total() {
         let passes = completed(&Passes::default(), "a", 2);
-        assert!(passes.next("a".into(), 2, true).is_err());
-        assert_eq!(passes.next("a".into(), 3, true).unwrap().epochs, 3);
+        assert!(started(&passes, "a", 2, true).is_err());
+        assert_eq!(started(&passes, "a", 3, true).unwrap().epochs, 3);
     }
 }

@@ -239,6 +239,15 @@ impl StepState {
         self.step = step;
     }
 
+    /// Checks that a program that trains may take another batch before its next push.
+    ///
+    /// # Errors
+    /// Fails if the job could not keep track of more batches without a push.
+    pub fn check_accumulation(&self) -> Result<()> {
+        let consumer = self.consumer.as_ref().filter(|consumer| consumer.look_ahead.is_some());
+        consumer.map_or(Ok(()), |consumer| consumer.tasks.check_accumulation())
+    }
+
     /// Returns true from [`StepState::set_step`] until that step is pushed.
     #[must_use]
     pub fn has_step(&self) -> bool {

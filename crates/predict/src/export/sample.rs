@@ -7,7 +7,10 @@ use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Schema, Split, prefetching};
+use downpour_data::{
+    Chunk, Dataset, Encoded, Encoder, Files, SamplingCheck, SamplingRate, Schema, Split,
+    prefetching,
+};
 
 use super::Options;
 use crate::drift::{Profile, round_weights, with_novel_keys};
@@ -22,6 +25,8 @@ const READ_SPLITS_MAX: usize = 256;
 pub(super) struct Data {
     files: Arc<Files>,
     sample: Vec<Encoded>,
+    /// The rate of the schema's label, if the sample has that label.
+    negative_sampling_rate: Option<SamplingRate>,
 }
 
 impl Data {
@@ -47,20 +52,62 @@ impl Data {
         }
     }
 
-    /// Reads the sample weights too, if the data has them. Held-out data often does not.
+    /// Opens `paths` with the columns that weigh their rows. Held-out data often lacks them.
     fn read_weighted(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
-        let trained = model.shared.features.schema()?;
-        if let Some(column) = trained.as_ref().and_then(|schema| schema.spec().weight.as_ref()) {
-            match Self::read(&model.schema().with_weight(column), paths, options) {
-                Err(Error::Data(downpour_data::Error::MissingColumn { .. })) => {}
-                read => return read,
+        let mut schema = Schema::clone(model.schema());
+        let files = downpour_data::open(paths, &schema)?;
+        let has_column = |column: &&String| {
+            files.files().all(|file| files.present(file).is_ok_and(|names| names.contains(column)))
+        };
+        if let Some(trained) = model.shared.features.schema()? {
+            if let Some(column) = trained.spec().weight.as_ref().filter(has_column) {
+                schema = schema.with_weight(column);
+            }
+            if let [label] = trained.labels()
+                && label.negative_sampling_rate.is_some()
+                && (options.is_sampled() || has_column(&&label.column))
+            {
+                schema = schema.with_optional_label(label);
             }
         }
-        Self::read(model.schema(), paths, options)
+        if options.sampled && schema.negative_sampling_rate().is_none() {
+            let problem = "the schema has no `negative_sampling_rate`; omit the option";
+            return Err(Error::model("`sampled`", problem));
+        }
+        Self::read(files.with_schema(&schema)?.into(), &schema, options)
     }
 
-    fn read(schema: &Schema, paths: &[String], options: &Options) -> Result<Self> {
-        let files = Arc::new(downpour_data::open(paths, schema)?);
+    /// Makes sampled data stand for complete data. Returns a warning if the given data does not
+    /// look as it was declared.
+    pub(super) fn correct_for_sampling(
+        &mut self,
+        model: &Predictor,
+        options: &Options,
+    ) -> Result<Option<String>> {
+        let Some(rate) = self.negative_sampling_rate else { return Ok(None) };
+        let mut outputs = model.outputs().iter();
+        let corrected = outputs.position(|output| output.negative_sampling_rate.is_some());
+        let mut check = SamplingCheck::default();
+        for batch in &mut self.sample {
+            if let Some(output) = corrected.filter(|_| options.data.is_some()) {
+                let predictions = model.run(&[batch])?;
+                for (&probability, &label) in predictions.values[output].iter().zip(&batch.labels) {
+                    check.add(rate, probability, label);
+                }
+            }
+            if options.is_sampled() {
+                batch.weights.resize(batch.rows(), 1.0);
+                for (weight, &label) in batch.weights.iter_mut().zip(&batch.labels) {
+                    *weight *= rate.weight(label);
+                }
+            }
+        }
+        Ok(check.contradiction(options.is_sampled()).map(|evidence| {
+            format!("{evidence}; for a valid drift profile, correct the export's `sampled` option")
+        }))
+    }
+
+    fn read(files: Arc<Files>, schema: &Schema, options: &Options) -> Result<Self> {
         let encoder = Encoder::new(schema.clone());
         let all = files.splits()?;
         let count = all.len().min(READ_SPLITS_MAX);
@@ -99,7 +146,7 @@ impl Data {
                 }
             }
         }
-        Ok(Self { files, sample })
+        Ok(Self { files, sample, negative_sampling_rate: schema.negative_sampling_rate() })
     }
 
     /// Counts how often the key of each row occurs in all of the data, for the tables that features
@@ -117,7 +164,7 @@ impl Data {
         for (done, split) in (0..).zip(prefetching(self.files.clone(), splits).map(Arc::new)) {
             options.advance("counted the keys of", done, total, "splits")?;
             for chunk in self.files.open(&split)? {
-                let batch = encoder.encode(&split, &chunk?)?;
+                let batch = model.with_computed_features(encoder.encode(&split, &chunk?)?)?;
                 for &(feature, table) in &uses {
                     let rows = &model.tables[table];
                     let counts = counts.entry(table).or_insert_with(|| vec![0; rows.keys().len()]);
@@ -145,6 +192,8 @@ impl Data {
         let score = |model: &Predictor, sample: &[Encoded]| {
             sample.iter().map(|batch| model.run(&[batch])).collect::<Result<Vec<_>>>()
         };
+        let extended = self.sample.into_iter().map(|batch| model.with_computed_features(batch));
+        self.sample = extended.collect::<Result<_>>()?;
         let mut scores = score(model, &self.sample)?;
         let mut changes = Vec::new();
         for (a, b) in

@@ -150,7 +150,14 @@ impl<'a> Towers<'a> {
             .unzip();
         let batch = RecordBatch::try_new(arrow_schema::Schema::new(fields).into(), arrays);
         let batch = batch.map_err(|error| self.error(error))?;
-        Ok(self.encoder.encode(&rows.split, &Chunk { batch, rows: rows.chunk.rows.clone() })?)
+        let chunk = Chunk { batch, rows: rows.chunk.rows.clone() };
+        let mut encoded = self.encoder.encode(&rows.split, &chunk)?;
+        if let Some(ids) = &self.model.ids {
+            ids.fill(&mut encoded, |name| {
+                chunk.batch.column_by_name(name).is_some_and(|array| array.data_type().is_null())
+            });
+        }
+        Ok(encoded)
     }
 
     /// Runs the model on the columns of `rows` that pass the test.

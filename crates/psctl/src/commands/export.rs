@@ -71,6 +71,9 @@ pub(crate) struct Args {
     /// Data for the drift profile and for --min-count [default: the job's latest training data]
     #[arg(long, value_name = "PATH", num_args = 1..)]
     data: Option<Vec<String>>,
+    /// Take --data as sampled at the schema's `negative_sampling_rate`, and not as complete
+    #[arg(long, requires = "data")]
+    sampled: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -84,6 +87,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         unseen: args.unseen,
         min_count: args.min_count,
         data: args.data.clone(),
+        sampled: args.sampled,
         progress: Some(Arc::new(move |verb, done, total, unit| shown.set(verb, done, total, unit))),
         ..Options::default()
     };

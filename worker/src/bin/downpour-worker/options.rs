@@ -257,9 +257,9 @@ pub(crate) struct Options {
     /// --keep-best [default: never]
     #[arg(long, value_name = "COUNT", help_heading = "Evaluation")]
     pub(crate) patience: Option<NonZeroU32>,
-    /// Metric that decides which model is best: auc, user_auc, accuracy, logloss, rmse, ndcg@K,
-    /// hr@K or recall@K. With several labels, use LABEL.METRIC or mean.METRIC [default: auc,
-    /// ndcg@10 or rmse; with several labels, the mean]
+    /// Metric that decides which model is best: auc, user_auc, accuracy, logloss, rmse,
+    /// normalized_entropy, ndcg@K, hr@K or recall@K. With several labels, use LABEL.METRIC or
+    /// mean.METRIC [default: auc, ndcg@10 or rmse; with several labels, the mean]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
     #[arg(long, value_name = "METRIC", help_heading = "Evaluation")]
     pub(crate) monitor: Option<String>,

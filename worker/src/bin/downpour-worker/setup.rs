@@ -261,6 +261,9 @@ impl Setup {
     /// Writes one line per row, in file order, with one prediction per label.
     pub(crate) fn scores(&self, data: &Paths, mut out: impl Write) -> anyhow::Result<()> {
         let mut written: std::io::Result<()> = Ok(());
+        let has_logits = matches!(self.builtin, BuiltinModel::Predictor { .. });
+        let rate = self.schema.negative_sampling_rate().filter(|_| has_logits);
+        let text = |score: f32| rate.map_or(score, |rate| rate.correct_logit(score)).to_string();
         // The whole schema has been compared with the job's already.
         let schema = self.data.schema_to_read(&self.schema)?;
         let features = Features::from_schema(&schema, self.tables.clone()).unchecked();
@@ -273,7 +276,7 @@ impl Setup {
             })?;
             let scores = scores.f_to_device(Device::Cpu)?.f_view([step.len() as i64, -1])?;
             for row in Vec::<Vec<f32>>::try_from(scores)? {
-                let row: Vec<String> = row.iter().map(ToString::to_string).collect();
+                let row: Vec<String> = row.into_iter().map(text).collect();
                 if written.is_ok() {
                     written = writeln!(out, "{}", row.join(" "));
                 }

@@ -79,9 +79,17 @@ impl Ledger {
         let batches = Vec::from_iter(self.waiting.drain(..));
         let done = self.count(&batches);
         self.released.extend(batches);
-        // A program that only looks at its batches never pushes.
-        self.released.drain(..self.released.len().saturating_sub(UNPUSHED_MAX));
+        // Only a program that looks at its batches and never pushes gets beyond the limit.
+        let ends = self.released.iter().enumerate().filter(|(_, batch)| batch.ends_task);
+        if let Some((last_surplus, _)) = ends.rev().nth(UNPUSHED_MAX - 1) {
+            self.released.drain(..=last_surplus);
+        }
         done
+    }
+
+    /// Returns the number of whole tasks that wait for a push.
+    pub(super) fn tasks_without_push(&self) -> usize {
+        self.released.iter().chain(&self.waiting).filter(|batch| batch.ends_task).count()
     }
 
     fn count(&mut self, batches: &[TaskRows]) -> Vec<v1::TaskProgress> {
@@ -152,6 +160,19 @@ mod tests {
         assert_eq!(train(None, [Skipped, Pushed, Skipped]).1, [10, 20, 30]);
         assert_eq!(train(Some(0), [Skipped, Pushed, Skipped]).1, [0, 20, 20]);
         assert_eq!(train(Some(1), [Skipped, Pushed, Pushed]).1, [0, 10, 20]);
+    }
+
+    #[test]
+    fn long_accumulation_is_reopened_whole() {
+        let mut ledger = Ledger { look_ahead: Some(0), ..Ledger::default() };
+        for end in 1..=1000 {
+            let rows = end - 1..end;
+            ledger.admit(TaskRows { epoch: 0, position: 5, rows, ends_task: end == 1000 });
+            ledger.end_step(Skipped, 0);
+        }
+        ledger.release();
+        let task = v1::UnpushedTask { epoch: 0, position: 5, offset: 0, rows: 1000 };
+        assert_eq!(ledger.unpushed(), [task]);
     }
 
     #[test]

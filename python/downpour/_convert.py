@@ -1,0 +1,234 @@
+"""Converts models between PyTorch's embedding modules and those of `downpour.nn`."""
+
+import copy
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from downpour import _check, _model
+from downpour._job import Job
+from downpour.errors import UsageError
+from downpour.nn import Embedding, EmbeddingBag
+from downpour.nn._rows import EmbeddingModule
+from downpour.optim._optimizer import Optimizer
+
+_Model = TypeVar("_Model", bound=nn.Module)
+_Plain = nn.Embedding | nn.EmbeddingBag
+
+#: Hashed IDs are nearly always larger, and so large a `weight` would not fit in memory.
+_INDEX_MAX = 2**31
+
+
+def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model:
+    """Replaces the `nn.Embedding` and `nn.EmbeddingBag` modules of a model, in place.
+
+    Each table is named after the first module that uses it, such as "towers.user". Shared weights,
+    `padding_idx`, `requires_grad` and the values are kept. `Job.optimizer` uploads the values if
+    the job does not have the table yet, so a resumed job keeps its trained rows. A weight on the
+    meta device has no values, and its rows start as `downpour.init.Normal()`.
+
+    Args:
+        model: The model, after its constructor has initialized it.
+        exclude: The modules to leave as they are, with all that they contain. A string is a name as
+            in `named_modules()`, in which `*` matches any text. Exclude tables of positions, and
+            those whose `weight` the model reads. They become dense weights.
+
+    Returns:
+        `model`, or its replacement if it is an embedding module itself.
+
+    Raises:
+        ValueError: A module cannot be replaced, or there is none. The model is unchanged.
+        UsageError: In a later backward pass, if the loss still uses a replaced `weight`.
+
+    Examples:
+        >>> tables = {"item": torch.nn.Embedding(100, 8), "position": torch.nn.Embedding(10, 8)}
+        >>> model = downpour.convert(torch.nn.ModuleDict(tables), exclude=["position"])
+        >>> optimizer = cluster.job("converted").optimizer(model)
+        >>> model["item"](torch.tensor(7)).equal(tables["item"].weight[7])
+        True
+    """
+    _check.instance("model", model, nn.Module, "a torch.nn.Module")
+    modules = dict(model.named_modules(remove_duplicate=False))
+    excluded = _excluded(modules, [exclude] if isinstance(exclude, str | nn.Module) else exclude)
+    chosen = {
+        path: module
+        for path, module in modules.items()
+        if isinstance(module, _Plain) and module not in excluded
+    }
+    if not chosen and not any(isinstance(module, EmbeddingModule) for module in modules.values()):
+        raise ValueError("model has no nn.Embedding or nn.EmbeddingBag that is not excluded")
+    users: dict[Tensor, dict[str, nn.Module]] = defaultdict(dict)
+    for path, module in modules.items():
+        for parameter in module.parameters(recurse=False):
+            users[parameter][path] = module
+    for path, module in chosen.items():
+        if obstacle := _obstacle(module, users[module.weight].keys() - chosen.keys()):
+            raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
+    names = _table_names(chosen, modules.values())
+    replacements = {
+        module: _replacement(module, names[module.weight], users[module.weight].values())
+        for module in chosen.values()
+    }
+    for weight, name in names.items():
+        if weight.requires_grad:
+            weight.register_hook(partial(_reject_gradient, name))
+    for path, module in chosen.items():
+        if path:
+            parent, _, attribute = path.rpartition(".")
+            setattr(modules[parent], attribute, replacements[module])
+    return cast(_Model, replacements[chosen[""]]) if "" in chosen else model
+
+
+def _excluded(modules: dict[str, nn.Module], exclude: Iterable[str | nn.Module]) -> set[nn.Module]:
+    excluded: set[nn.Module] = set()
+    for entry in exclude:
+        matches = [
+            module
+            for path, module in modules.items()
+            if module is entry or (isinstance(entry, str) and fnmatchcase(path, entry))
+        ]
+        if not matches:
+            tables = [path for path, module in modules.items() if isinstance(module, _Plain)]
+            raise ValueError(f"exclude: {entry!r} matches no module; the tables are {tables}")
+        excluded.update(child for module in matches for child in module.modules())
+    return excluded
+
+
+def _obstacle(module: _Plain, other_users: set[str]) -> str | None:
+    """Returns why a replacement would compute something else."""
+    if type(module).forward not in (nn.Embedding.forward, nn.EmbeddingBag.forward):
+        return f"its class {type(module).__name__} has a forward of its own"
+    if list(module.state_dict()) != ["weight"]:
+        return "it has other tensors than a plain weight"
+    hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks)
+    if any(hooks) or module.weight._backward_hooks:
+        return "it has hooks"
+    if other_users:
+        return f"{min(other_users) or 'the model'} shares its weight"
+    if module.max_norm is not None:
+        return "the servers do not apply max_norm"
+    if isinstance(module, nn.EmbeddingBag) and module.scale_grad_by_freq:
+        return "an EmbeddingBag does not support scale_grad_by_freq"
+    return None
+
+
+def _table_names(chosen: dict[str, _Plain], modules: Iterable[nn.Module]) -> dict[Tensor, str]:
+    present = [module for module in modules if isinstance(module, EmbeddingModule)]
+    taken = {table.name for module in present for table in module._tables.values()}
+    names = {}
+    for path, module in chosen.items():
+        if module.weight not in names:
+            name = re.sub(r"[^A-Za-z0-9._-]", "_", path.replace("_orig_mod.", "")) or "embedding"
+            while name in taken:
+                name += "_"
+            taken.add(name)
+            names[module.weight] = name
+    return names
+
+
+def _options(module: Any) -> dict[str, Any]:
+    """Returns the arguments that both kinds of module have."""
+    is_bag = isinstance(module, nn.EmbeddingBag | EmbeddingBag)
+    names = ["mode", "include_last_offset"] if is_bag else ["scale_grad_by_freq"]
+    return {name: getattr(module, name) for name in ("padding_idx", *names)}
+
+
+def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Module:
+    kind = Embedding if isinstance(module, nn.Embedding) else EmbeddingBag
+    weight = module.weight
+    if weight.is_meta:
+        new = kind(name, module.embedding_dim, dtype=weight.dtype, **_options(module))
+    else:
+        new = kind.from_pretrained(name, weight, **_options(module))
+    if isinstance(new, Embedding) and any(user.padding_idx != new.padding_idx for user in users):
+        # Another module trains the row that this one takes for padding.
+        new._padding = None
+    new.num_embeddings = module.num_embeddings
+    return cast(nn.Module, new.requires_grad_(weight.requires_grad).train(module.training))
+
+
+def _reject_gradient(table: str, _: Tensor) -> None:
+    raise UsageError(
+        f"the loss uses the weight of {table}, which downpour.convert has replaced, so that term "
+        "trains nothing. If it is a library's L2 penalty on embeddings, set that to 0 and use the "
+        "weight_decay of the sparse rule; otherwise add the module to `exclude`"
+    )
+
+
+def to_torch(model: _Model) -> _Model:
+    """Returns a copy of an attached model in plain PyTorch, with the job's current weights.
+
+    Row `i` of each `weight` is that of ID `i`. A table has the size that it had before `convert`,
+    or else ends at its largest trained ID. The copy needs neither a cluster nor this package.
+
+    Raises:
+        UsageError: The model is not attached, it has an `EmbeddingBagCollection`, or a table has
+            hashed or negative IDs. `Job.export` handles such models.
+
+    Examples:
+        >>> model = downpour.convert(torch.nn.Sequential(torch.nn.Embedding(100, 8)))
+        >>> optimizer = cluster.job("returned").optimizer(model)
+        >>> downpour.to_torch(model)[0].weight.shape
+        torch.Size([100, 8])
+    """
+    _check.instance("model", model, nn.Module, "a torch.nn.Module")
+    # Model libraries keep their optimizer in an attribute.
+    attributes = (value for module in model.modules() for value in vars(module).values())
+    copies: dict[int, Any] = {
+        id(value): None for value in attributes if isinstance(value, Optimizer | Job)
+    }
+    weights: dict[tuple[Job, str], nn.Parameter] = {}
+    for module in model.modules():
+        if not isinstance(module, EmbeddingModule):
+            continue
+        if not isinstance(module, Embedding | EmbeddingBag):
+            raise UsageError(f"PyTorch has no module like {module}; use job.export() instead")
+        job = module._attached().job
+        if not any(job is known for known, _ in weights):
+            module._attached().refresh()
+        if (job, module.name) not in weights:
+            weights[job, module.name] = _weight(job, module)
+        copies[id(module)] = _plain(module, weights[job, module.name])
+    copied = copy.deepcopy(model, copies)
+    for module in copied.modules():
+        _model.remove_load_hooks(module)
+    return copied
+
+
+def _weight(job: Job, module: Embedding | EmbeddingBag) -> nn.Parameter:
+    table = job.table(module.name)
+    keys = np.append(table.to_numpy()[0], module._padding or 0)
+    if keys.min() < 0 or keys.max() >= _INDEX_MAX:
+        raise UsageError(
+            f"table {module.name!r} has hashed, negative or huge IDs, which cannot index a weight; "
+            f"use job.export(), or job.table({module.name!r}).to_numpy()"
+        )
+    size = max(getattr(module, "num_embeddings", 0), int(keys.max()) + 1)
+    rows = module.get_parameter("rows")
+    values = torch.from_numpy(table.read(np.arange(size))).to(rows)
+    if isinstance(module, Embedding) and module._padding is not None:
+        sharers = [
+            other for other in module._attached().embeddings if other._tables == module._tables
+        ]
+        if all(other.padding_idx == module.padding_idx for other in sharers):
+            values[module._padding] = 0
+    return nn.Parameter(values, rows.requires_grad)
+
+
+def _plain(module: Embedding | EmbeddingBag, weight: nn.Parameter) -> nn.Module:
+    kind = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
+    if kind is nn.Embedding and module._padding is not None and weight[module._padding].any():
+        raise UsageError(
+            f"{module} embeds its padding to zeros, but another module uses that row, which "
+            "PyTorch cannot express; give all modules of the table the same padding_idx"
+        )
+    plain = kind(len(weight), module.embedding_dim, device="meta", **_options(module))
+    plain.weight = weight
+    return plain.train(module.training)

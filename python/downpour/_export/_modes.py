@@ -1,0 +1,99 @@
+"""Makes a model run as its export will: in evaluation mode, and without mixed precision."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor
+from torch.nn.modules import transformer
+from torch.overrides import TorchFunctionMode
+
+from downpour._model import AttachedModel
+from downpour._outputs import tracing_lock
+
+
+@contextmanager
+def evaluating(model: AttachedModel) -> Iterator[None]:
+    """Prepares the model and PyTorch, and undoes that and what forward passes change."""
+    with tracing_lock, torch.inference_mode(False), ExitStack() as undo:
+        for module in model.module.modules():
+            undo.callback(setattr, module, "training", module.training)
+        model.module.eval()
+        values = [(buffer, widen(buffer.clone())) for buffer in model.module.buffers()]
+        values += [(weight, widen(weight.data)) for weight in model.module.parameters()]
+        undo.enter_context(replacing(values))
+        undo.enter_context(torch.random.fork_rng(devices=[]))
+        undo.enter_context(torch.compiler.set_stance("force_eager"))
+        undo.enter_context(torch.enable_grad())
+        for device in {"cpu", model.device.type}:
+            if torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device):
+                undo.enter_context(torch.autocast(device, enabled=False))
+        # The model may enter autocast itself, which no outer context can prevent.
+        for name in ("__enter__", "__exit__"):
+            skipping = _skipped_in_this_thread(getattr(torch.autocast, name))
+            undo.enter_context(patch.object(torch.autocast, name, skipping))
+        undo.enter_context(patch.object(transformer, "_detect_is_causal_mask", _is_declared_causal))
+        yield
+
+
+def _skipped_in_this_thread(method: Callable[..., Any]) -> Callable[..., Any]:
+    thread = threading.get_ident()
+    return lambda *args: None if threading.get_ident() == thread else method(*args)
+
+
+def _is_declared_causal(mask: Any, is_causal: bool | None = None, size: Any = None) -> bool:
+    """Replaces a branch on the values of a transformer's mask, which only selects a kernel."""
+    return bool(is_causal)
+
+
+@contextmanager
+def replacing(values: list[tuple[Tensor, Tensor]]) -> Iterator[None]:
+    with ExitStack() as undo:
+        for tensor, value in values:
+            undo.callback(setattr, tensor, "data", tensor.data)
+            tensor.data = value
+        yield
+
+
+def widen(tensor: Tensor) -> Tensor:
+    """Replaces bfloat16, for which ONNX Runtime lacks most operators on the CPU."""
+    return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
+
+
+class Portable(TorchFunctionMode):
+    """Rewrites the calls that ONNX Runtime cannot run, or would run differently.
+
+    Like any such mode, it also keeps PyTorch's transformers off their fused kernels.
+    """
+
+    def __init__(self, observe: Callable[[str], None]) -> None:
+        super().__init__()
+        self._observe = observe
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self._observe(getattr(func, "__name__", ""))
+        args = [torch.float32 if arg is torch.bfloat16 else arg for arg in args]
+        kwargs = dict(kwargs or {})
+        if kwargs.get("dtype") is torch.bfloat16:
+            kwargs["dtype"] = torch.float32
+        return _REWRITES.get(func, func)(*args, **kwargs)
+
+
+def _squeeze(input: Tensor, *dims: Any, dim: Any = None, axis: Any = None) -> Tensor:
+    """ONNX fails for a dimension that is not 1, and without any it squeezes a batch of one."""
+    given = [entry for entry in (*dims, dim, axis) if entry is not None] or range(input.ndim)
+    chosen = given[0] if given and isinstance(given[0], tuple | list) else given
+    for index in sorted({index % input.ndim for index in chosen if input.ndim}, reverse=True):
+        if isinstance(input.shape[index], int) and input.shape[index] == 1:
+            input = input.squeeze(index)
+    return input
+
+
+_REWRITES: dict[Any, Any] = {
+    torch.squeeze: _squeeze,
+    Tensor.squeeze: _squeeze,
+    Tensor.bfloat16: Tensor.float,
+}

@@ -1,0 +1,217 @@
+"""The training loop of `Job.fit`, and the loss that a schema defines."""
+
+import dataclasses
+import logging
+import math
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from downpour import _outputs
+from downpour._model import AttachedModel
+from downpour.data._batch import Batch
+from downpour.data._loader import Loader, Validation
+from downpour.data._schema import Schema, SchemaSource
+from downpour.errors import DataError, UsageError
+from downpour.optim._optimizer import Optimizer
+
+if TYPE_CHECKING:
+    from downpour._job import Job
+
+_log = logging.getLogger("downpour")
+
+
+def fit(
+    job: "Job",
+    module: Any,
+    data: Any,
+    schema: SchemaSource | None,
+    validation: Any,
+    loss: Callable[[Batch], Tensor] | None,
+    outputs: _outputs.Outputs,
+    options: dict[str, Any],
+) -> dict[str, Any]:
+    for name in options.keys() & {"dense", "groups", "lr", "optimizer", "sparse"}:
+        raise TypeError(f"fit has no argument {name!r}; call job.optimizer(model, ...) before it")
+    if isinstance(loss, torch.nn.Module) or not (loss is None or callable(loss)):
+        raise TypeError("loss must be a function that takes a batch and calls the model")
+    loss = loss or getattr(module, "training_loss", None)
+    if loss is not None and outputs is not None:
+        raise ValueError("outputs applies only to the schema's loss; pass it to job.evaluate")
+    optimizer = _optimizer(job, module)
+    model = job._attached()
+    if schema is None:
+        schema = getattr(module, "schema", None)
+    run = Run()
+    if validation is not None:
+        if not isinstance(validation, Validation):
+            validation = Validation(partial(job.evaluate, validation, schema))
+        validation = run.recording(validation)
+    options = {"device": model.device, **options}
+    loader = job.loader(data, schema, train=True, validation=validation, **options)
+    if hasattr(module, "scan_items"):
+        module.scan_items(data)
+    # A model in training mode may have parts that the user has put into evaluation mode.
+    if not module.training:
+        module.train()
+    return run.train(loader, optimizer, loss or SchemaLoss(module, model, loader.schema, outputs))
+
+
+def _optimizer(job: "Job", module: torch.nn.Module) -> Optimizer:
+    """Returns the optimizer that the user has made for the module, or else a default one."""
+    model = job._model
+    if job._optimizer is None or model is None or not model.trains:
+        return job.optimizer(module)
+    if _uncompiled(model.module) is not _uncompiled(module):
+        return job.optimizer(module)
+    if not model.shares_dense:
+        raise UsageError("job.fit cannot train the dense weights with dense=None; pass a rule")
+    return job._optimizer
+
+
+def _uncompiled(module: torch.nn.Module) -> object:
+    return getattr(module, "_orig_mod", module)
+
+
+class Run:
+    """One call of `Job.fit`, which records this worker's losses and validations."""
+
+    def __init__(self) -> None:
+        self._epoch: int | None = None
+        self._epochs: dict[int, dict[str, float]] = {}
+        self._validations: list[dict[str, Any]] = []
+
+    def recording(self, validation: Validation) -> Validation:
+        """Returns a validation like the given one, whose results are recorded."""
+        validation._options()
+
+        def evaluate() -> Mapping[str, Any]:
+            metrics = validation.evaluate()
+            if isinstance(metrics, Mapping):
+                self._validations.append({**metrics, "epoch": self._epoch})
+            return metrics
+
+        return dataclasses.replace(validation, evaluate=evaluate)
+
+    def train(
+        self, loader: Loader, optimizer: Optimizer, loss_of: Callable[[Batch], Tensor]
+    ) -> dict[str, Any]:
+        with torch.enable_grad(), closing(iter(loader)) as batches:
+            for batch in batches:
+                optimizer.zero_grad()
+                loss = loss_of(batch)
+                loss.backward()
+                optimizer.step(loss=loss)
+                # The step has copied the loss to the host, together with the gradients.
+                self._record(batch, loader._job._last_loss)
+        return {
+            "train": list(self._epochs.values()),
+            "validation": self._validations,
+            "best": loader.best,
+            "stopped_early": loader.stopped_early,
+        }
+
+    def _record(self, batch: Batch, loss: float | None) -> None:
+        self._epoch = epoch = batch.epoch
+        if loss is not None and math.isfinite(loss):
+            entry = self._epochs.setdefault(epoch, {"epoch": epoch, "samples": 0, "loss": 0.0})
+            entry["samples"] += len(batch)
+            entry["loss"] += (loss - entry["loss"]) * len(batch) / entry["samples"]
+
+
+class SchemaLoss:
+    """The weighted sum of the labels' mean losses (docs/reference/schema.md#label)."""
+
+    def __init__(
+        self,
+        predict: Callable[[Batch], Any],
+        model: AttachedModel,
+        schema: Schema,
+        outputs: _outputs.Outputs,
+    ) -> None:
+        if not schema.labels:
+            raise UsageError("the schema has no label to compute a loss from; pass `loss`")
+        _outputs.check(outputs)
+        for name in outputs.keys() - set(schema.labels) if isinstance(outputs, Mapping) else ():
+            raise ValueError(f"outputs names {name!r}, but the labels are {list(schema.labels)}")
+        self._predict = predict
+        self._model = model
+        self._schema = schema
+        #: What the result for each label is. The first batch decides where it is `None`.
+        self._kinds: list[str | None] = []
+        for name, spec in zip(schema.labels, schema._spec["label"], strict=True):
+            if spec.get("objective") == "regression":
+                self._kinds.append("values")
+            else:
+                kind = model.declared_kind(name, outputs, True)
+                self._kinds.append(None if kind == "values" else kind)
+
+    def __call__(self, batch: Batch) -> Tensor:
+        results = self._run(batch) if all(self._kinds) else self._run_and_classify(batch)
+        labels = batch.labels.reshape(results.shape).to(results)
+        weights = (~labels.isnan()).to(results)
+        if batch.weights is not None:
+            weights = weights * batch.weights.to(results).unsqueeze(1)
+        weights = weights / weights.sum(0).clamp(min=torch.finfo(weights.dtype).tiny)
+        labels = labels.nan_to_num()
+        losses = [
+            self._losses(index, results[:, index], labels[:, index])
+            for index in range(len(self._kinds))
+        ]
+        return (torch.stack(losses, 1) * weights).sum()
+
+    def _run(self, batch: Batch) -> Tensor:
+        results = self._predict(batch)
+        shape = (len(batch), len(self._kinds))
+        if not isinstance(results, Tensor) or results.shape not in (shape, batch.labels.shape):
+            got = list(results.shape) if isinstance(results, Tensor) else type(results).__name__
+            raise UsageError(
+                f"model must return a tensor of the labels' shape {list(batch.labels.shape)}, got "
+                f"{got}; for other results, pass `loss`"
+            )
+        return results.reshape(shape).float()
+
+    def _run_and_classify(self, batch: Batch) -> Tensor:
+        with _outputs.tracing() as trace:
+            results = self._run(batch)
+        for index, name in enumerate(self._schema.labels):
+            if self._kinds[index] is None:
+                finding = trace.classify(results[:, index])
+                kind: Any = "logits" if finding.is_guess else finding.kind
+                if finding.is_guess:
+                    _log.warning("%s", _outputs.describe_guess(name, kind))
+                # Evaluations and exports must read the results as the loss did.
+                self._kinds[index] = self._model.declared_kind(name, kind, True)
+        return results
+
+    def _losses(self, index: int, results: Tensor, labels: Tensor) -> Tensor:
+        """Returns the loss of each sample for one label, with its class and loss weights."""
+        spec = self._schema._spec["label"][index]
+        factor: float = spec.get("loss_weight", 1.0)
+        if self._kinds[index] == "values":
+            return factor * F.mse_loss(results, labels, reduction="none")
+        self._check_binary(index, labels)
+        # With class weights, the loss is a multiple of the cross-entropy of another target.
+        positive: Tensor = spec.get("positive_weight", 1.0) * labels
+        total: Tensor = positive + spec.get("negative_weight", 1.0) * (1 - labels)
+        if self._kinds[index] == "logits":
+            losses = F.binary_cross_entropy_with_logits(results, positive / total, reduction="none")
+        else:
+            losses = F.binary_cross_entropy(results, positive / total, reduction="none")
+        return factor * total * losses
+
+    def _check_binary(self, index: int, labels: Tensor) -> None:
+        name = self._schema.labels[index]
+        if self._model.is_binary[name]:
+            return
+        is_declared = _outputs.is_binary(self._schema, index, self._model.is_binary)
+        if not is_declared or ((labels < 0) | (labels > 1)).any():
+            raise DataError(
+                f"label {name!r} has values other than 0 and 1; in the schema, set `objective = "
+                '"regression"` or a `threshold`, or `objective = "binary"` for values from 0 to 1'
+            )

@@ -1,0 +1,231 @@
+"""Ranks all items for each user of a retrieval model (docs/reference/evaluation.md)."""
+
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from downpour import _native, metrics
+from downpour._model import AttachedModel
+from downpour.data._batch import Batch
+from downpour.data._dataset import Dataset
+from downpour.data._schema import Schema
+from downpour.data._source import Data
+from downpour.errors import DataError, UsageError
+
+_log = logging.getLogger("downpour")
+
+#: The number of scores that are computed at a time.
+_SCORES_MAX = 1 << 24
+
+
+class Options(NamedTuple):
+    """The arguments of `Job.evaluate` that apply only to a retrieval model."""
+
+    items: Data | None
+    exclude: Data | None
+    item_feature: str | None
+
+
+class Retrieval:
+    """Collects the vectors of the evaluated rows, and ranks their items at the end."""
+
+    def __init__(
+        self,
+        model: AttachedModel,
+        schema: Schema,
+        predict: Callable[[Batch], Mapping[str, Tensor]],
+        options: Options,
+        batch_size: int,
+    ) -> None:
+        if options.exclude is not None and "user" not in schema._spec:
+            raise UsageError("exclude needs the column of user IDs; set `user` in the schema")
+        self._model = model
+        self._schema = schema
+        self._predict = predict
+        self._options = options
+        self._batch_size = batch_size
+        self._item = _item_feature(schema, model.module, options.item_feature)
+        self._rows: dict[str, list[Tensor]] = defaultdict(list)
+        #: The vector of each candidate, by its key.
+        self._catalog: dict[int, Any] = {}
+        #: The keys that occur in histories.
+        self._mentioned: set[int] = set()
+        #: The batch with the most items, in which other items can take their place.
+        self._template: Batch | None = None
+        self._tolerance = 1e-3
+        self._warnings: list[str] = []
+
+    def add(self, batch: Batch, vectors: Mapping[str, Tensor]) -> None:
+        """Adds a batch of the evaluated data, with the model's result for it."""
+        self._tolerance = max(self._tolerance, 4 * torch.finfo(vectors["user"].dtype).eps)
+        self._rows["user"].append(_finite(vectors, "user"))
+        self._rows["item"].append(_finite(vectors, "item"))
+        self._rows["keys"].append(self._keys(batch).clone())
+        self._rows["is_positive"].append(self._is_positive(batch))
+        if batch.users is not None:
+            self._rows["users"].append(batch.users.cpu())
+        self._note_histories(batch)
+
+    def report(self, cutoffs: Sequence[int], warnings: Sequence[str]) -> dict[str, Any]:
+        """Returns the report, which starts with the `warnings` about the data."""
+        rows = {name: torch.cat(parts) for name, parts in self._rows.items()}
+        self._rows.clear()
+        self._read_catalog(rows["keys"], rows["item"])
+        index_of = {key: index for index, key in enumerate(self._catalog)}
+        queries = torch.arange(len(rows["keys"]))
+        users = rows.get("users", queries)
+        # A vector that follows a history or a context makes every row a query of its own.
+        is_per_user = "users" in rows and self._agree(rows["user"], rows["user"][_first(users)])
+        if is_per_user:
+            queries = _first(users)
+        relevant = defaultdict(set)
+        for query, key in torch.stack([queries, rows["keys"]], 1)[rows["is_positive"]].tolist():
+            relevant[query].add(index_of[key])
+        excluded = self._excluded(set(users.tolist()), index_of)
+        items = torch.from_numpy(np.stack(list(self._catalog.values())))
+        ranking = _native.Ranking(cutoffs)
+        for chunk in queries.unique().split(max(1, _SCORES_MAX // len(items))):
+            with torch.autocast("cpu", enabled=False):
+                scores = (rows["user"][chunk] @ items.T).numpy()
+            for query, user, own in zip(chunk.tolist(), users[chunk].tolist(), scores, strict=True):
+                ranking.add(own, sorted(relevant[query]), excluded.get(user, ()))
+        report = metrics._ranking_report(ranking, "users" if is_per_user else "rows")
+        if warnings or self._warnings:
+            report["warnings"] = [*warnings, *self._warnings]
+        return {"samples": len(queries), "items": len(items), **report}
+
+    def _keys(self, batch: Batch) -> Tensor:
+        return batch[self._item].cpu()
+
+    def _is_positive(self, batch: Batch) -> Tensor:
+        is_positive = self._keys(batch) != _native.PADDING
+        if batch.labels.numel():
+            is_positive &= batch.labels.cpu().reshape(len(batch), -1)[:, 0] > 0
+        return is_positive if batch.weights is None else is_positive & (batch.weights.cpu() > 0)
+
+    def _histories(self, batch: Batch) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields the keys and lengths of the lists that share a table with only the item."""
+        features = self._schema.features
+        [table] = (feature.table for feature in features if feature.name == self._item)
+        is_list = {
+            feature.name: bool(feature.max_len) or feature.pooling != "sum" or longest > 1
+            for feature, longest in zip(features, batch._longest, strict=True)
+            if feature.table == table and feature.name != self._item
+        }
+        for name in is_list if all(is_list.values()) else ():
+            _, span, lengths = batch._find(name)
+            yield batch.sparse.values()[span].cpu(), lengths.cpu()
+
+    def _note_histories(self, batch: Batch) -> None:
+        for keys, _ in self._histories(batch):
+            self._mentioned.update(keys.unique().tolist())
+        count = len(batch.bags(self._item).input)
+        if count > (0 if self._template is None else len(self._template.bags(self._item).input)):
+            self._template = batch
+
+    def _read(self, argument: str, data: Data) -> Iterator[Batch]:
+        try:
+            yield from Dataset(data, self._schema, self._batch_size, shard=False)
+        except DataError as error:
+            fix = f"pass data with the schema's columns as `{argument}`"
+            raise DataError(f"{argument}: {str(error).removeprefix('data: ')}; {fix}") from None
+
+    def _item_vectors(self, batch: Batch) -> Tensor:
+        return _finite(self._predict(self._model.as_input(batch)), "item")
+
+    def _add_items(self, keys: Tensor, vectors: Tensor) -> None:
+        for key, vector in zip(keys.tolist(), vectors.numpy(), strict=True):
+            if key not in self._catalog and key != _native.PADDING:
+                self._catalog[key] = vector.copy()
+
+    def _read_catalog(self, own_keys: Tensor, own_vectors: Tensor) -> None:
+        data = self._options.items
+        if data is None and (data := self._model.native.training_data()) is None:
+            raise UsageError("items is required, because no loader has trained this job")
+        for batch in self._read("items", data):
+            self._note_histories(batch)
+            keys = self._keys(batch)
+            if any(key not in self._catalog for key in keys[keys != _native.PADDING].tolist()):
+                self._add_items(keys, self._item_vectors(batch))
+        self._add_items(own_keys, own_vectors)
+        if self._template is None:
+            raise DataError(f"feature {self._item!r} has no value; check its column")
+        has_item = own_keys != _native.PADDING
+        if not self._agree(own_vectors[has_item], own_vectors[_first(own_keys)][has_item]):
+            self._warn(
+                f"rows with the same {self._item!r} have different `item` vectors, so the first "
+                "one was ranked; check `item_feature`, and that the vector ignores the user"
+            )
+        if keys_without_row := sorted(self._mentioned - self._catalog.keys()):
+            self._add_by_key(self._template, torch.tensor(keys_without_row))
+
+    def _add_by_key(self, template: Batch, keys: Tensor) -> None:
+        """Adds the items that only histories have, if an item's key alone decides its vector."""
+        _, span, lengths = template._find(self._item)
+        count = span.stop - span.start
+
+        def vectors_of(chunk: Tensor) -> Tensor:
+            batch = template._map(Tensor.clone)
+            batch.sparse.values()[span].copy_(chunk[torch.arange(count) % len(chunk)])
+            return self._item_vectors(batch)[lengths.cpu() > 0]
+
+        repeated = vectors_of(keys[:1])
+        if not self._agree(repeated, repeated[:1]):
+            self._warn(
+                f"{len(keys)} items were not ranked, because they occur only in histories and "
+                "their other features are unknown; pass data with a row for each as `items`"
+            )
+            return
+        for chunk in keys.split(count):
+            self._add_items(chunk, vectors_of(chunk)[: len(chunk)])
+
+    def _excluded(self, wanted: set[int], index_of: Mapping[int, int]) -> dict[int, list[int]]:
+        """Returns the ascending indices of the items that each `wanted` user has in `exclude`."""
+        excluded = defaultdict(set)
+        data = self._options.exclude
+        for batch in () if data is None else self._read("exclude", data):
+            assert batch.users is not None
+            is_positive = self._is_positive(batch)
+            own = (self._keys(batch)[is_positive], is_positive.long())
+            for keys, lengths in (own, *self._histories(batch)):
+                users = batch.users.repeat_interleave(lengths)
+                for user, key in zip(users.tolist(), keys.tolist(), strict=True):
+                    if user in wanted and key in index_of:
+                        excluded[user].add(index_of[key])
+        return {user: sorted(indices) for user, indices in excluded.items()}
+
+    def _agree(self, vectors: Tensor, others: Tensor) -> bool:
+        """Compares vectors up to rounding, which depends on a row's place in its batch."""
+        return bool(((vectors - others).norm(dim=1) <= self._tolerance * others.norm(dim=1)).all())
+
+    def _warn(self, message: str) -> None:
+        self._warnings.append(message)
+        _log.warning("%s", message)
+
+
+def _item_feature(schema: Schema, module: torch.nn.Module, given: str | None) -> str:
+    names = [feature.name for feature in schema.features if feature.pooling != "padded"]
+    usual = (name for name in names if re.fullmatch("item[_.-]?(id)?", name.lower()))
+    name = given or getattr(module, "item_feature", None) or next(usual, None)
+    if name not in names:
+        raise UsageError(f"item_feature must name the feature with the item's ID, one of {names}")
+    return str(name)
+
+
+def _finite(vectors: Mapping[str, Tensor], side: str) -> Tensor:
+    values = vectors[side].to("cpu", torch.float32, copy=True)
+    if not values.isfinite().all():
+        raise UsageError(f"the model's `{side}` vector is not finite; check its inputs and weights")
+    return values
+
+
+def _first(keys: Tensor) -> Tensor:
+    """Returns for each key the index of its first occurrence."""
+    _, first, inverse = np.unique(keys.numpy(), return_index=True, return_inverse=True)
+    return torch.from_numpy(first[inverse])

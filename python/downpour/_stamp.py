@@ -1,0 +1,69 @@
+"""The entry that stands for an embedding module's rows in a state dict.
+
+It is JSON in a tensor of bytes, because safetensors and many trainers accept only tensors.
+"""
+
+import json
+import zlib
+from dataclasses import asdict, dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from downpour._device import floats
+from downpour.errors import UsageError
+
+#: The entry's name after the module's prefix.
+KEY = "downpour_state"
+
+
+class Checkpoint(NamedTuple):
+    uri: str
+    job: str
+    name: str
+
+
+@dataclass(frozen=True)
+class Stamp:
+    """Identifies one state of a job's model. That of a model without a job has no `job`."""
+
+    job: str | None = None
+    life: str | None = None
+    step: int | None = None
+    #: Equal versions have equal weights. `None` if the state is unknown, as in a model's copy.
+    version: int | None = None
+    checkpoint: Checkpoint | None = None
+    #: The state of the training loaders, which trainers do not restore reliably (see findings/).
+    passes: dict[str, Any] | None = None
+    #: The `checksum` of each dense tensor, which ties the rest of the state dict to this state.
+    checksums: list[int] = field(default_factory=list)
+
+    @staticmethod
+    def from_json(text: str | bytes) -> "Stamp":
+        fields: dict[str, Any] = json.loads(text)
+        checkpoint = fields.pop("checkpoint")
+        return Stamp(**fields, checkpoint=checkpoint and Checkpoint(**checkpoint))
+
+    @staticmethod
+    def from_tensor(key: str, tensor: Tensor) -> "Stamp":
+        try:
+            return Stamp.from_json(bytes(map(int, tensor.tolist())))
+        except (AttributeError, KeyError, TypeError, ValueError):
+            raise UsageError(
+                f"the entry {key} of the state dict was changed. It names the job that has the "
+                "rows, so it cannot be averaged or edited; load the state dict as it was taken"
+            ) from None
+
+    def to_tensor(self) -> Tensor:
+        fields = {**asdict(self), "checkpoint": self.checkpoint and self.checkpoint._asdict()}
+        return torch.tensor(list(json.dumps(fields).encode()), dtype=torch.uint8, device="cpu")
+
+    def is_same_state(self, other: "Stamp") -> bool:
+        if self.checkpoint and other.checkpoint and self.checkpoint.name == other.checkpoint.name:
+            return True
+        return self.version is not None and self.version == other.version
+
+
+def checksum(path: str, tensor: Tensor) -> int:
+    return zlib.crc32(floats(tensor).data, zlib.crc32(path.encode()))

@@ -1,0 +1,136 @@
+"""Copies a frame into a Parquet file in memory, so that it is read exactly as a file is."""
+
+import hashlib
+import io
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from downpour.data import _frames
+from downpour.errors import DataError
+
+_log = logging.getLogger("downpour")
+
+#: The rows of a row group. They decide the splits, and so are part of a job's position.
+_GROUP_ROWS = 1 << 16
+_TEXT_TYPES = {pa.string(), pa.large_string(), pa.string_view()}
+_TEXT_TYPES |= {pa.binary(), pa.large_binary(), pa.binary_view()}
+
+
+def take(
+    argument: str, frame: Any, names: Sequence[str] | None, optional: Collection[str | None]
+) -> tuple[int, bytes]:
+    """Returns a hash of the values of the columns `names`, or of all, and their Parquet file."""
+    present = _frames.column_names(frame, argument)
+    try:
+        if names is None:
+            table = _all_columns(argument, frame, present)
+        else:
+            absent = {name for name in names if _frames.parent(name, present) is None}
+            wanted = [name for name in names if name not in absent or name not in optional]
+            table = _table(argument, frame, wanted)
+        if not table.num_rows:
+            raise DataError(f"{argument}: the frame has no rows")
+        return _write(table.replace_schema_metadata())
+    except pa.ArrowException as error:
+        fix = "convert that column to numbers, text or lists"
+        raise DataError(f"{argument}: the frame cannot be read ({error}); {fix}") from None
+
+
+def _table(argument: str, frame: Any, names: Sequence[str]) -> Any:
+    selected = _frames.select(frame, names, argument)
+    # Unlike its stream, the `to_arrow` of Polars avoids types that older Parquet writers lack.
+    return selected.to_arrow() if hasattr(selected, "to_arrow") else pa.table(selected)
+
+
+def _all_columns(argument: str, frame: Any, present: Sequence[Any]) -> Any:
+    columns = {}
+    for name in present:
+        if not isinstance(name, str):
+            raise DataError(f"{argument}: the frame's column {name!r} must have a string as name")
+        try:
+            column = _frames.records(frame, name)
+            columns[name] = _table(argument, frame, [name])[0] if column is None else column
+        except DataError as error:
+            _log.warning("left out %r: %s", name, error)
+    return pa.table(columns)
+
+
+def _write(table: Any) -> tuple[int, bytes]:
+    digest = hashlib.sha256(repr(table.column_names).encode())
+    file = io.BytesIO()
+    schema = _decoded(table.slice(0, 1)).schema
+    with pq.ParquetWriter(file, schema, write_statistics=False) as writer:
+        for start in range(0, table.num_rows, _GROUP_ROWS):
+            group = _decoded(table.slice(start, _GROUP_ROWS))
+            writer.write_table(group)
+            for column in group.columns:
+                for part in _contents(column.combine_chunks()):
+                    digest.update(memoryview(part).nbytes.to_bytes(8))
+                    digest.update(part)
+    return int.from_bytes(digest.digest()[:8]), file.getvalue()
+
+
+def _decoded(table: Any) -> Any:
+    """Expands categorical columns, whose whole dictionary Parquet would repeat in every group."""
+    for index, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
+        if pa.types.is_dictionary(field.type):
+            kind = field.type.value_type
+            # pyarrow cannot select from string views.
+            kind = pa.large_string() if kind == pa.string_view() else kind
+            chunks = [chunk.dictionary.cast(kind).take(chunk.indices) for chunk in column.chunks]
+            table = table.set_column(index, field.name, pa.chunked_array(chunks))
+    return table
+
+
+def _contents(array: Any) -> Iterator[Any]:
+    """Yields buffers that depend on the values of an array, but not on how they are stored."""
+    if isinstance(array, pa.ExtensionArray):
+        yield array.type.extension_name.encode()
+        array = array.storage
+    if isinstance(array, pa.DictionaryArray):
+        array = _plain(array.dictionary).take(array.indices)
+    array = _plain(array)
+    kind = array.type
+    is_missing = array.is_null(nan_is_null=True)
+    yield is_missing.to_numpy(zero_copy_only=False)
+    if pa.types.is_struct(kind):
+        for field, values in zip(kind, array.flatten(), strict=True):
+            yield field.name.encode()
+            yield from _contents(values)
+    elif pa.types.is_nested(kind):
+        yield pc.list_value_length(array).drop_null().to_numpy().astype(np.int64)
+        yield from _contents(array.flatten())
+    elif len(values := array.filter(pc.invert(is_missing))):
+        yield from _values(values)
+
+
+def _plain(array: Any) -> Any:
+    kind = array.type
+    if pa.types.is_map(kind):
+        return array.cast(pa.list_(pa.struct([("key", kind.key_type), ("value", kind.item_type)])))
+    return array.cast(pa.large_binary()) if kind in _TEXT_TYPES else array
+
+
+def _values(array: Any) -> Iterator[Any]:
+    """Like `_contents`, for a new, flat array without missing values."""
+    if pa.types.is_boolean(array.type):
+        yield array.to_numpy(zero_copy_only=False)
+    elif pa.types.is_integer(array.type):
+        integers = array.to_numpy()
+        yield b"signed" if integers.min() < 0 else b"unsigned"
+        yield integers.astype(np.int64)
+    elif pa.types.is_large_binary(array.type):
+        _, offsets, text = array.buffers()
+        offsets = np.frombuffer(offsets, np.int64, len(array) + 1, 8 * array.offset)
+        yield np.diff(offsets)
+        yield text[offsets[0] : offsets[-1]]
+    else:
+        width = array.type.byte_width
+        yield str(array.type).encode()
+        yield array.buffers()[1].slice(width * array.offset, width * len(array))

@@ -1,0 +1,5 @@
+"""The adapter for Lightning (docs/guides/trainers.md)."""
+
+from downpour.integrations.lightning import Strategy
+
+__all__ = ["Strategy"]

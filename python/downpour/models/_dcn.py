@@ -1,0 +1,73 @@
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from downpour import Batch, Schema
+from downpour.models._layers import (
+    SchemaSource,
+    label_count,
+    like_labels,
+    mlp,
+    numbers,
+    pooled_tables,
+)
+
+
+class DCNv2(nn.Module):
+    """A cross network, whose layers compute `x0 * (W x + b) + x`, and an MLP.
+
+    Source: Wang et al., "DCN V2: Improved Deep & Cross Network and Practical Lessons for Web-scale
+    Learning to Rank Systems", WWW 2021.
+
+    Args:
+        schema: A `Schema`, or its path or dictionary.
+        cross_layers: The number of cross layers.
+        rank: The rank of each matrix `W`. Default: full rank.
+        stacked: Whether the MLP follows the cross network. By default, they are parallel.
+        hidden: The widths of the MLP's hidden layers.
+        dropout: The probability of dropping a hidden unit.
+
+    Shape:
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+
+    Raises:
+        ValueError: The schema has no label or no feature.
+
+    Examples:
+        >>> model = downpour.models.DCNv2(schema, cross_layers=3, rank=4)
+        >>> history = cluster.job("dcn-v2").fit(model, "clicks.csv")
+    """
+
+    def __init__(
+        self,
+        schema: SchemaSource,
+        *,
+        cross_layers: int = 2,
+        rank: int | None = None,
+        stacked: bool = False,
+        hidden: Sequence[int] = (128, 64),
+        dropout: float = 0.0,
+    ) -> None:
+        super().__init__()
+        self.schema = schema = Schema(schema)
+        self.stacked = stacked
+        self.tables = pooled_tables(schema)
+        width = self.tables.output_dim + len(schema.numbers)
+        self.cross = nn.ModuleList(
+            nn.Linear(width, width)
+            if rank is None
+            else nn.Sequential(nn.Linear(width, rank, bias=False), nn.Linear(rank, width))
+            for _ in range(cross_layers)
+        )
+        self.deep = mlp(width, hidden, dropout=dropout)
+        deep_width = hidden[-1] if hidden else width
+        self.top = nn.Linear(deep_width if stacked else width + deep_width, label_count(schema))
+
+    def forward(self, batch: Batch) -> Tensor:
+        inputs = torch.cat([self.tables(batch.sparse).values(), numbers(self.schema, batch)], 1)
+        crossed = inputs  # [batch, width]
+        for layer in self.cross:
+            crossed = inputs * layer(crossed) + crossed
+        last = self.deep(crossed) if self.stacked else torch.cat([crossed, self.deep(inputs)], 1)
+        return like_labels(self.top(last))

@@ -1,0 +1,68 @@
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from downpour import Batch, Schema
+from downpour.models._layers import SchemaSource, common_dim, mlp, numbers, pooled_tables
+
+
+class DeepFM(nn.Module):
+    """The sum of a factorization machine and an MLP, which share their embeddings.
+
+    A table's row has `1 + dim` floats: the linear weight of the key, and then its embedding.
+    Numbers enter the linear term and the MLP.
+
+    Source: Guo et al., "DeepFM: A Factorization-Machine based Neural Network for CTR Prediction",
+    IJCAI 2017.
+
+    Args:
+        schema: A `Schema` with one label, or its path or dictionary.
+        dim: The width of all embeddings. Default: that of the schema's features.
+        hidden: The widths of the MLP's hidden layers.
+        dropout: The probability of dropping a hidden unit.
+
+    Shape:
+        - Output: `[batch]`.
+
+    Raises:
+        ValueError: There is not exactly one label, or the widths differ and `dim` is not given.
+
+    Examples:
+        >>> job = cluster.job("deepfm")
+        >>> history = job.fit(downpour.models.DeepFM(schema, hidden=[16]), "clicks.csv")
+        >>> job.table("item").dim
+        5
+    """
+
+    def __init__(
+        self,
+        schema: SchemaSource,
+        *,
+        dim: int | None = None,
+        hidden: Sequence[int] = (128, 64),
+        dropout: float = 0.0,
+    ) -> None:
+        super().__init__()
+        self.schema = schema = Schema(schema)
+        if len(schema.labels) != 1:
+            raise ValueError(
+                f"DeepFM predicts one label, but the schema has {len(schema.labels)}; give it one, "
+                "or use MMoE for several"
+            )
+        self.dim = common_dim(schema, dim)
+        self.tables = pooled_tables(schema, dim=1 + self.dim)
+        self.number_weights = nn.Parameter(torch.zeros(len(schema.numbers)))
+        self.deep = mlp(len(schema.features) * self.dim + len(schema.numbers), hidden, 1, dropout)
+
+    def forward(self, batch: Batch) -> Tensor:
+        dense = numbers(self.schema, batch)
+        rows: Tensor = self.tables(batch.sparse).values().unflatten(1, (-1, 1 + self.dim))
+        linear = rows[..., 0].sum(1)
+        if self.schema.numbers:
+            linear = linear + (dense * self.number_weights).sum(1)
+        vectors = rows[..., 1:]  # [batch, features, dim]
+        # This is the sum of the dot products of all pairs, in linear time.
+        pairs = 0.5 * (vectors.sum(1).square().sum(1) - vectors.square().sum((1, 2)))
+        deep: Tensor = self.deep(torch.cat([vectors.flatten(1), dense], 1))
+        return linear + pairs + deep.squeeze(1)

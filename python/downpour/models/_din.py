@@ -1,0 +1,110 @@
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from downpour import Batch, Schema
+from downpour.models._layers import (
+    SchemaSource,
+    label_count,
+    like_labels,
+    mlp,
+    numbers,
+    pooled_tables,
+)
+from downpour.nn import Embedding
+
+
+class Dice(nn.Module):
+    """The paper's activation: a smooth PReLU that bends at the mean of each unit's input."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.norm = nn.BatchNorm1d(width, eps=1e-8, affine=False)
+        self.slope = nn.Parameter(torch.zeros(width))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        gate: Tensor = self.norm(inputs.flatten(0, -2)).sigmoid().view_as(inputs)
+        return inputs * (gate + (1 - gate) * self.slope)
+
+
+class DIN(nn.Module):
+    """An MLP that gets each history as a sum, weighted by the items' relevance to the candidate.
+
+    A history is a feature with `pool = "padded"`, and its candidate is a feature of the same table.
+    Each history has its own attention unit. As in the paper, the weights have no softmax.
+
+    Source: Zhou et al., "Deep Interest Network for Click-Through Rate Prediction", KDD 2018.
+
+    Args:
+        schema: A `Schema`, or its path or dictionary.
+        histories: The name of each history's candidate, by the history's name. Default: all padded
+            features that share their table with a feature that is not padded.
+        attention: The widths of each attention unit's hidden layers.
+        hidden: The widths of the MLP's hidden layers.
+        dropout: The probability of dropping a hidden unit of the MLP.
+
+    Shape:
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+
+    Raises:
+        ValueError: There is no label or no history, or a history's candidate is ambiguous.
+
+    Examples:
+        >>> seen = {"column": "seen", "table": "item", "pool": "padded", "max_len": 20}
+        >>> downpour.models.DIN({**schema, "key": [{"column": "item"}, seen]}).histories
+        {'seen': 'item'}
+    """
+
+    def __init__(
+        self,
+        schema: SchemaSource,
+        *,
+        histories: Mapping[str, str] | None = None,
+        attention: Sequence[int] = (36,),
+        hidden: Sequence[int] = (128, 64),
+        dropout: float = 0.0,
+    ) -> None:
+        super().__init__()
+        self.schema = schema = Schema(schema)
+        self.histories = _histories(schema, histories)
+        self.tables = pooled_tables(schema, exclude=self.histories)
+        self.sequences = nn.ModuleList()
+        self.attention = nn.ModuleList()
+        for feature in schema.features:
+            if feature.name in self.histories:
+                storage = schema.storage.get(feature.table)
+                self.sequences.append(Embedding(feature.table, feature.dim, storage=storage))
+                self.attention.append(mlp(4 * feature.dim, attention, 1, activation=Dice))
+        width = sum(feature.dim for feature in schema.features) + len(schema.numbers)
+        self.top = mlp(width, hidden, label_count(schema), dropout, Dice)
+
+    def forward(self, batch: Batch) -> Tensor:
+        pooled = self.tables(batch.sparse)
+        inputs = [pooled.values(), numbers(self.schema, batch)]
+        for index, (history, candidate) in enumerate(self.histories.items()):
+            keys = self.sequences[index](batch[history])  # [batch, max_len, dim]
+            query = pooled[candidate].unsqueeze(1).expand_as(keys)
+            weights = self.attention[index](torch.cat([query, keys, query - keys, query * keys], 2))
+            # Padding embeds to zeros, so it needs no mask.
+            inputs.append((weights * keys).sum(1))
+        return like_labels(self.top(torch.cat(inputs, 1)))
+
+
+def _histories(schema: Schema, chosen: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns the candidate of each history, in the order of the schema."""
+    possible = [
+        (history.name, candidate.name)
+        for history in schema.features
+        for candidate in schema.features
+        if history.table == candidate.table and history.pooling == "padded" != candidate.pooling
+    ]
+    if not possible:
+        raise ValueError(
+            'DIN needs a history; give a list column `pool = "padded"`, a `max_len` and the '
+            "`table` of the candidate item in the schema"
+        )
+    pairs = [pair for pair in possible if chosen is None or pair in chosen.items()]
+    if len(dict(pairs)) != len(chosen or possible):
+        raise ValueError(f"histories must map each history to one candidate, out of {possible}")
+    return dict(pairs)

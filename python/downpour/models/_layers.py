@@ -1,0 +1,86 @@
+"""The layers and the checks that several models share."""
+
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from downpour import Batch, Schema
+from downpour.init import Initializer
+from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
+
+SchemaSource = Schema | Mapping[str, Any] | str | os.PathLike[str]
+
+
+def pooled_tables(
+    schema: Schema,
+    *,
+    exclude: Collection[str] = (),
+    dim: int | None = None,
+    init: Initializer | None = None,
+) -> EmbeddingBagCollection:
+    """Returns a module that gives one vector per feature. It sums a padded feature."""
+    configs = [
+        EmbeddingBagConfig(
+            feature.table,
+            feature.dim if dim is None else dim,
+            [feature.name],
+            "sum" if feature.pooling == "padded" else feature.pooling,
+            init,
+            schema.storage.get(feature.table),
+        )
+        for feature in schema.features
+        if feature.name not in exclude
+    ]
+    if not configs:
+        raise ValueError("schema has no feature to embed; add a `key` or a `bucket`")
+    # Only the data tells whether a column has weights. A batch without any is accepted too.
+    return EmbeddingBagCollection(configs, is_weighted=True)
+
+
+def common_dim(schema: Schema, dim: int | None) -> int:
+    """Returns the width of all embeddings, for a model that multiplies them with each other."""
+    dims = sorted({feature.dim for feature in schema.features}) if dim is None else [dim]
+    if len(dims) != 1:
+        raise ValueError(f"the model needs features of one width, got {dims}; pass `dim`")
+    return dims[0]
+
+
+def label_count(schema: Schema) -> int:
+    if not schema.labels:
+        raise ValueError("schema has no label, which a ranking model needs; add a `label`")
+    return len(schema.labels)
+
+
+def like_labels(results: Tensor) -> Tensor:
+    """Gives `[batch, labels]` results the shape of `Batch.labels`."""
+    # Unlike PyTorch, ONNX refuses to squeeze a dimension that is longer than 1.
+    return results.squeeze(1) if results.shape[1] == 1 else results
+
+
+def numbers(schema: Schema, batch: Batch) -> Tensor:
+    """Returns `batch.numbers`, whose width a schema with a list column may not know."""
+    if batch.numbers.shape[1] != len(schema.numbers):
+        raise ValueError(
+            f"the batch has {batch.numbers.shape[1]} numbers, but the model's schema has "
+            f"{len(schema.numbers)}; set `length` for each `number` column that holds lists"
+        )
+    return batch.numbers
+
+
+def mlp(
+    width: int,
+    hidden: Sequence[int],
+    outputs: int | None = None,
+    dropout: float = 0.0,
+    activation: Callable[[int], nn.Module] = lambda width: nn.ReLU(),
+) -> nn.Sequential:
+    """Returns hidden layers, and after them a linear layer if `outputs` is given."""
+    layers: list[nn.Module] = []
+    for size in hidden:
+        layers += [nn.Linear(width, size), activation(size), nn.Dropout(dropout)]
+        width = size
+    if outputs is not None:
+        layers.append(nn.Linear(width, outputs))
+    return nn.Sequential(*layers)

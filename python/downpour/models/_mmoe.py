@@ -1,0 +1,72 @@
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from downpour import Batch, Schema
+from downpour.models._layers import (
+    SchemaSource,
+    label_count,
+    like_labels,
+    mlp,
+    numbers,
+    pooled_tables,
+)
+
+
+class MMoE(nn.Module):
+    """A multi-task model. Each label has a tower, and a gate that mixes shared experts for it.
+
+    Source: Ma et al., "Modeling Task Relationships in Multi-task Learning with Multi-gate
+    Mixture-of-Experts", KDD 2018.
+
+    Args:
+        schema: A `Schema`, or its path or dictionary. It may mix binary labels and regressions.
+        experts: The number of experts.
+        hidden: The widths of each expert's layers.
+        tower: The widths of each tower's hidden layers.
+        dropout: The probability of dropping a hidden unit.
+
+    Shape:
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+
+    Raises:
+        ValueError: The schema has no label or no feature, or there is no expert layer.
+
+    Examples:
+        >>> labels = [{"column": "click"}, {"column": "price", "objective": "regression"}]
+        >>> model = downpour.models.MMoE({**schema, "number": [], "label": labels})
+        >>> job = cluster.job("mmoe")
+        >>> history = job.fit(model, "clicks.csv")
+        >>> sorted(job.evaluate("clicks.csv")["labels"])
+        ['click', 'price']
+    """
+
+    def __init__(
+        self,
+        schema: SchemaSource,
+        *,
+        experts: int = 4,
+        hidden: Sequence[int] = (64,),
+        tower: Sequence[int] = (32,),
+        dropout: float = 0.0,
+    ) -> None:
+        super().__init__()
+        if experts < 1 or not hidden:
+            raise ValueError("experts must be at least 1, and hidden must have at least one layer")
+        self.schema = schema = Schema(schema)
+        self.tables = pooled_tables(schema)
+        width = self.tables.output_dim + len(schema.numbers)
+        tasks = range(label_count(schema))
+        self.experts = nn.ModuleList(mlp(width, hidden, dropout=dropout) for _ in range(experts))
+        self.gates = nn.ModuleList(nn.Linear(width, experts, bias=False) for _ in tasks)
+        self.towers = nn.ModuleList(mlp(hidden[-1], tower, 1, dropout) for _ in tasks)
+
+    def forward(self, batch: Batch) -> Tensor:
+        inputs = torch.cat([self.tables(batch.sparse).values(), numbers(self.schema, batch)], 1)
+        experts = torch.stack([expert(inputs) for expert in self.experts], 1)
+        results = []
+        for gate, tower in zip(self.gates, self.towers, strict=True):
+            shares = gate(inputs).softmax(1).unsqueeze(2)  # [batch, experts, 1]
+            results.append(tower((shares * experts).sum(1)))
+        return like_labels(torch.cat(results, 1))

@@ -1,0 +1,138 @@
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from downpour import PADDING, Batch, Schema
+from downpour.init import Normal
+from downpour.models import _sampling
+from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables
+
+
+class Tower(nn.Module):
+    """Maps the features and numbers of one side to unit vectors."""
+
+    def __init__(
+        self, schema: Schema, exclude: Collection[str], hidden: Sequence[int], output_dim: int
+    ) -> None:
+        super().__init__()
+        self.tables = pooled_tables(schema, exclude=exclude, init=Normal(std=0.1))
+        #: The indices of this side's columns in `Batch.numbers`.
+        self.columns = [index for index, name in enumerate(schema.numbers) if name not in exclude]
+        self.mlp = mlp(self.tables.output_dim + len(self.columns), hidden, output_dim)
+
+    def forward(self, sparse: Any, dense: Tensor) -> Tensor:
+        inputs = self.tables(sparse).values()
+        if self.columns:
+            inputs = torch.cat([inputs, dense.to(inputs)], 1)
+        return F.normalize(self.mlp(inputs), dim=1)
+
+
+class TwoTower(nn.Module):
+    """A retriever whose score is the cosine of a user's and an item's vector, over a temperature.
+
+    Each sample is a user and an item that the user chose. If the schema has labels, that holds only
+    where the first one is above 0. The loss is a softmax over the items of the batch and uniformly
+    drawn ones. The log-Q correction removes the bias against items that are often among those.
+
+    Sources: Yi et al., "Sampling-Bias-Corrected Neural Modeling for Large Corpus Item
+    Recommendations", RecSys 2019, and Yang et al., "Mixed Negative Sampling for Learning Two-tower
+    Neural Networks in Recommendations", WWW 2020.
+
+    Args:
+        schema: A `Schema`, or its path or dictionary.
+        item: The names of the item's features and numbers. The first is the feature with its ID.
+            All other inputs belong to the user.
+        hidden: The widths of each tower's hidden layers.
+        output_dim: The width of the vectors.
+        temperature: The divisor of the cosine. The user's vector includes it.
+        uniform_negatives: The number of items that are drawn for each batch. Their rows cost a
+            round trip, which 0 avoids.
+        log_q: Whether to apply the correction.
+        scanned_samples: The number of samples after which `scan_items` stops.
+
+    Shape:
+        - Output: a dictionary with `user` and `item`, both `[batch, output_dim]`.
+
+    Raises:
+        ValueError: `item` has an unknown name, or a side has no feature.
+
+    Examples:
+        >>> model = downpour.models.TwoTower(schema, item=["item", "price"], output_dim=8)
+        >>> history = cluster.job("towers").fit(model, "clicks.csv")
+        >>> [batch] = downpour.Dataset("clicks.csv", schema)
+        >>> model.eval()(batch)["user"].shape
+        torch.Size([4, 8])
+    """
+
+    def __init__(
+        self,
+        schema: SchemaSource,
+        item: str | Sequence[str],
+        *,
+        hidden: Sequence[int] = (128,),
+        output_dim: int = 64,
+        temperature: float = 0.15,
+        uniform_negatives: int = 128,
+        log_q: bool = True,
+        scanned_samples: int = 10_000_000,
+    ) -> None:
+        super().__init__()
+        self.schema = schema = Schema(schema)
+        item = [item] if isinstance(item, str) else list(item)
+        features = [feature.name for feature in schema.features]
+        inputs = {*features, *schema.numbers}
+        if not item or item[0] not in features or not inputs.issuperset(item):
+            raise ValueError(
+                f"item must name the feature with the item's ID and then its other inputs, got "
+                f"{item}; the schema has {sorted(inputs)}"
+            )
+        if set(features) <= set(item):
+            raise ValueError("item names all features of the schema; leave one for the user")
+        if temperature <= 0 or uniform_negatives < 0:
+            raise ValueError("temperature must be above 0, and uniform_negatives at least 0")
+        self.item_feature = item[0]
+        self.temperature = temperature
+        self.uniform_negatives = uniform_negatives
+        self.log_q = log_q
+        self.scanned_samples = scanned_samples
+        self.user = Tower(schema, item, hidden, output_dim)
+        self.item = Tower(schema, inputs - set(item), hidden, output_dim)
+        self._item_features = [name for name in dict.fromkeys(item) if name in features]
+        self._catalog: _sampling.Catalog | None = None
+
+    def forward(self, batch: Batch) -> dict[str, Tensor]:
+        dense = numbers(self.schema, batch)
+        return {
+            "user": self.user(batch.sparse, dense[:, self.user.columns]) / self.temperature,
+            "item": self.item(batch.sparse, dense[:, self.item.columns]),
+        }
+
+    def scan_items(self, data: Any) -> None:
+        """Reads the items and their frequencies from the training data. `Job.fit` calls this."""
+        batches = _sampling.read_sample(data, self.schema, self.scanned_samples)
+        self._catalog = _sampling.Catalog(batches, self._item_features, self.item.columns)
+
+    def training_loss(self, batch: Batch) -> Tensor:
+        """Returns the mean loss of a batch. Raises `UsageError` before `scan_items`."""
+        catalog = self._catalog
+        if catalog is None:
+            raise _sampling.not_scanned()
+        vectors = self(batch)
+        items = vectors["item"]
+        keys = batch[self.item_feature].cpu()
+        weights = _sampling.positive_weights(batch, keys)
+        if self.uniform_negatives:
+            drawn = _sampling.draw(len(catalog.keys), self.uniform_negatives, keys, batch.epoch)
+            drawn_keys, sparse, dense = catalog.take(drawn)
+            keys = torch.cat([keys, drawn_keys])
+            items = torch.cat([items, self.item(sparse, dense)])
+        offsets = torch.where(keys == PADDING, -1e9, 0.0)
+        if self.log_q:
+            uniform = self.uniform_negatives / len(catalog.keys)
+            offsets -= (len(batch) * catalog.frequency(keys) + uniform).log()
+        # Other copies of a sample's item are not masked, because the correction counts on them.
+        logits = vectors["user"] @ items.T + offsets.to(items.device)  # [batch, candidates]
+        return _sampling.weighted_mean(-logits.log_softmax(1).diagonal(), weights)
