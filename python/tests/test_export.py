@@ -42,6 +42,12 @@ def assert_close(actual, expected, tolerance=1e-5):
     np.testing.assert_allclose(actual.flatten(), expected.detach().flatten(), atol=tolerance)
 
 
+def dense_state(model):
+    """Leaves out the entries that name the job and its checkpoint."""
+    entries = model.state_dict().items()
+    return {name: value.clone() for name, value in entries if not name.endswith("downpour_state")}
+
+
 def network(path):
     return json.loads((path / "features.json").read_text())["onnx"]
 
@@ -150,11 +156,11 @@ def test_raw_rows_score_like_the_live_model(job, data, tmp_path):
     train(job, model, data)
     model.top[2].eval()
     modes = [module.training for module in model.modules()]
-    state = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    state = dense_state(model)
     exported = job.export(tmp_path / "model")
     assert exported["predictions"] == {"click": "the sigmoid of the model's result"}
     assert modes == [module.training for module in model.modules()]
-    torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
+    torch.testing.assert_close(dense_state(model), state, rtol=0, atol=0)
     assert __file__.encode() not in (tmp_path / "model/dense.onnx").read_bytes()
     names = ["rows.item", "rows.item#2", "rows.tables", "rows.tags", "numbers", "keys.seen"]
     assert [entry["name"] for entry in network(tmp_path / "model")["inputs"]] == names
@@ -181,7 +187,7 @@ def test_checkpoints_have_sparse_and_complex_buffers(cluster, job, tmp_path):
     job.save(tmp_path)
     with cluster.open(job.name, checkpoint=tmp_path) as saved:
         saved.attach(restored := new_model(torch.eye(3)))
-    torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(dense_state(restored), dense_state(model), rtol=0, atol=0)
 
 
 def test_checkpoints_have_buffers_of_every_type(cluster, job, tmp_path):
@@ -210,7 +216,7 @@ def test_checkpoints_have_buffers_of_every_type(cluster, job, tmp_path):
     assert_close(actual, expected)
     with cluster.open(job.name, checkpoint=tmp_path / "checkpoints") as saved:
         saved.attach(restored := new_model())
-        torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(dense_state(restored), dense_state(model), rtol=0, atol=0)
 
 
 @pytest.mark.full
@@ -307,7 +313,7 @@ def test_arguments_become_columns(job, tmp_path):
 
 
 @pytest.mark.full
-def test_changed_ids_cannot_be_scored(job, data, tmp_path, caplog):
+def test_changed_ids_of_a_batch_are_scored(job, data, tmp_path):
     def forward(self, batch):
         keys, offsets, _ = batch.bags("tags")
         rows = self.item(batch["seen"].flip(1))[:, 0] + self.item(batch["item"] + 1)
@@ -315,14 +321,10 @@ def test_changed_ids_cannot_be_scored(job, data, tmp_path, caplog):
         return (rows + self.user(batch["user"][:, None])[:, 0]).sum(1)
 
     modules = {name: Embedding(name, 4) for name in ("user", "item")}
-    train(job, Model(forward, tags=EmbeddingBag("tags", 4), **modules), data)
+    train(job, model := Model(forward, tags=EmbeddingBag("tags", 4), **modules), data)
     job.export(tmp_path / "model")
-    parts = {entry["name"]: entry["parts"][0] for entry in network(tmp_path / "model")["inputs"]}
-    assert [part["features"] for part in parts.values()] == [None, None, ["tags"], ["user"]]
-    assert not parts["rows.tags"]["weighted"]
-    assert "the IDs of rows.item#2 do not come unchanged" in caplog.text
-    with pytest.raises(downpour.DownpourError, match=r"rows\.item"):
-        score(tmp_path / "model", data, "click")
+    batch = next(iter(downpour.Dataset(data, SCHEMA, 40)))
+    assert_close(score(tmp_path / "model", data, "click"), model.eval()(batch).sigmoid())
 
 
 @pytest.mark.full
@@ -394,6 +396,7 @@ REFUSED = {
         (IDS, IDS.double() + 1.7e9),
         "would round to float32",
     ),
+    "rounded IDs": (lambda m, ids: m.item(ids.long()), (IDS + 2.0**24,), "share rows"),
     "NaN": (
         lambda m, ids, x: m.item(ids) * x.isnan()[:, None],
         (IDS, torch.full(IDS.shape, torch.nan)),
@@ -421,10 +424,10 @@ REFUSED = {
         "must not branch",
     ),
     "fixed size": (lambda m, ids: m.item(ids).view(4, 4), (IDS,), "must not branch"),
-    "shared IDs": (lambda m, ids: m.item(ids) + m.item(IDS).sum(0), (IDS,), "cannot be exported"),
+    "masked IDs": (lambda m, ids: m.item(ids[ids > 0]), (IDS,), "fixed number of IDs"),
     "learned weights": (
-        lambda m, ids: m.bag(ids, None, m.top(torch.ones(4, 4))),
-        (IDS.repeat(4, 1),),
+        lambda m, ids, offsets: m.bag(ids, offsets, m.top(torch.ones(4))),
+        (IDS, OFFSETS),
         "per_sample_weights",
     ),
     "in place": (lambda m, ids: m.item(ids.add_(1)), (IDS.clone(),), "in place"),

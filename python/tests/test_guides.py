@@ -15,8 +15,10 @@ CHECKED = {
     "guides/end-to-end.md",
     "guides/from-pytorch.md",
     "guides/from-torchrec.md",
+    "guides/model-libraries.md",
     "guides/predict.md",
     "guides/python-sdk.md",
+    "guides/trainers.md",
 }
 #: These pages run only in the full tier, by prefix.
 SLOW = (

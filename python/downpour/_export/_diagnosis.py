@@ -14,7 +14,9 @@ from typing import Any
 
 import torch
 
-from downpour.errors import DownpourError, UsageError
+from downpour.errors import UsageError
+
+_Frames = Iterable[tuple[FrameType, int]]
 
 _log = logging.getLogger("downpour")
 
@@ -35,22 +37,29 @@ _ALTERNATIVES = {
 }
 
 
-def _model_line(frames: Iterable[tuple[FrameType, int]]) -> str | None:
-    """Formats the first of the frames, from the innermost, that belongs to the model."""
+def _model_frame(frames: _Frames) -> tuple[FrameType, int] | None:
+    """Returns the first of the frames, from the innermost, that belongs to the model."""
     for frame, number in frames:
         module = frame.f_globals.get("__name__", "torch")
         if module == "downpour._export._graph":
             break
         if module.partition(".")[0] not in _FRAMEWORKS:
-            path = frame.f_code.co_filename
-            source = linecache.getline(path, number).strip()
-            return f'\n  File "{path}", line {number}, in {frame.f_code.co_name}\n    {source}'
+            return frame, number
     return None
+
+
+def _model_line(frames: _Frames) -> str:
+    if (found := _model_frame(frames)) is None:
+        return ""
+    frame, number = found
+    path = frame.f_code.co_filename
+    source = linecache.getline(path, number).strip()
+    return f'\n  File "{path}", line {number}, in {frame.f_code.co_name}\n    {source}'
 
 
 def current_line() -> str:
     """Returns the line that the model is running, in the form of a traceback."""
-    return _model_line(traceback.walk_stack(sys._getframe())) or ""
+    return _model_line(traceback.walk_stack(sys._getframe()))
 
 
 class _Guards(list[Any]):
@@ -74,9 +83,15 @@ class Diagnosis:
         #: The distinct lines that call each operation.
         self._lines: dict[str, dict[str, None]] = defaultdict(dict)
         self._guards = _Guards()
+        #: The globals of the functions that take the `len` of a tensor.
+        self.len_scopes: list[dict[str, Any]] = []
 
     def observe(self, operation: str) -> None:
         self._lines[operation.strip("_")][current_line()] = None
+        if operation == "__len__" and (
+            found := _model_frame(traceback.walk_stack(sys._getframe()))
+        ):
+            self.len_scopes.append(found[0].f_globals)
 
     def watch(self, batch_size: Any) -> None:
         if isinstance(batch_size, torch.SymInt):
@@ -89,13 +104,15 @@ class Diagnosis:
         try:
             with _quiet():
                 yield
-        except DownpourError:
-            raise
+        except UsageError as error:
+            # The traceback has dozens of the tracer's frames.
+            raise UsageError(*error.args) from None
         except Exception as error:
             _log.debug("the conversion to ONNX failed", exc_info=True)
             raise UsageError(f"model cannot be exported, because {self._explain(error)}") from None
 
-    def _calls(self, operation: str) -> str:
+    def calls(self, operation: str) -> str:
+        """Returns the first lines of the model that call `operation`."""
         return "".join(list(self._lines.get(operation, ()))[:_LINES_MAX])
 
     def _explain(self, error: BaseException) -> str:
@@ -107,7 +124,7 @@ class Diagnosis:
             # A packed sequence fails later, in the layer that receives it.
             is_cause = operation in text or operation == "pack_padded_sequence"
             if is_cause and operation in self._lines:
-                return f"ONNX has no {operation}; {fix}{self._calls(operation)}"
+                return f"ONNX has no {operation}; {fix}{self.calls(operation)}"
         if self._guards.line:
             return (
                 "it works only for some batch sizes; it must not branch on the batch size, loop "
@@ -121,8 +138,8 @@ class Diagnosis:
                 f"of a tensor, so compute all cases and select with torch.where or a mask{line}"
             )
         # The exporter names an operator of PyTorch, and ONNX Runtime a node that is named after it.
-        names = re.findall(r"(?:aten[.:]+|node_)_*(\w+?)(?:_\d+)?\b", text)
-        line = line or next(filter(None, map(self._calls, names)), "")
+        names = re.findall(r"(?:aten[.:]+|prims[.:]+|node_)_*(\w+?)(?:_\d+)?\b", text)
+        line = line or next(filter(None, map(self.calls, names)), "")
         cause = text.partition("\n")[0][:_CAUSE_CHARACTERS_MAX]
         return (
             f"an operation has no working equivalent in ONNX ({cause}); write it with simpler "

@@ -19,7 +19,7 @@ from downpour import _outputs
 from downpour._export import _onnx
 from downpour._export._columns import derive_schema
 from downpour._export._ids import IdGraph
-from downpour._export._modes import evaluating
+from downpour._export._modes import LastOfTies, evaluating
 from downpour._export._sampling import rate_to_correct
 from downpour._model import AttachedModel, ExactBuffer
 from downpour.errors import UsageError
@@ -46,6 +46,7 @@ def build(
         with _outputs.tracing() as trace:
             results = dense.record()
         with dense.diagnosis.explaining():
+            dense.arrange_lookups()
             dense.choose_fills()
             whole = _onnx.convert(dense, list(results))
             proto, _ = _onnx.extract(whole, list(results), list(dense.inputs))
@@ -56,7 +57,14 @@ def build(
                 session.verify_numbers(results)
             if ids:
                 ids.verify()
+            may_tie = session.verify_ties()
             session.verify(results)
+        if may_tie:
+            _log.warning(
+                "the model takes the topk of whole numbers, and the export may select other ones "
+                "among equals than PyTorch; break ties, for example by position%s",
+                dense.diagnosis.calls("topk"),
+            )
         session.warn_of_nested_tensors()
         predictions, notes = _predictions(model, dense, trace, results, outputs, predict is None)
         check = session.check()
@@ -168,6 +176,21 @@ class _Session:
                 "model cannot be exported, because the graph would keep a copy of its current "
                 "weights; read parameters as attributes of their modules, in every forward pass"
             )
+
+    def verify_ties(self) -> bool:
+        """Refuses ties that matter in the example. Returns whether other rows may have some."""
+        if not (lines := self.dense.diagnosis.calls("topk")):
+            return False
+        with LastOfTies() as ties:
+            expected = self.dense.run(self._example)
+        # Another choice among ties may change the scores of a young model only slightly.
+        if not self._agrees(self._example, expected, self._tolerance / 50):
+            raise UsageError(
+                "model cannot be exported, because its scores depend on which of equal values topk "
+                "selects, and ONNX Runtime selects others than PyTorch; break ties, for example by "
+                f"adding a small multiple of the position{lines}"
+            )
+        return bool(ties.ranks_integers)
 
     def verify_numbers(self, results: Values) -> None:
         """Refuses arguments that a column cannot supply: it gives float32, and 0 for NaN."""

@@ -32,14 +32,10 @@ class IdGraph:
         self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
         self.features = _distinct_outputs(dense, whole, lookups)
         self._outputs = list(dict.fromkeys(self.features.values()))
-        columns = [
-            name
-            for name, source in dense.inputs.items()
-            if source.description["kind"] != "rows" and source.value.numel()
-        ]
+        rows = {name for name, source in dense.inputs.items() if "parts" in source.description}
+        columns = [_onnx.SAMPLES, *(name for name in dense.inputs if name not in rows)]
         self._proto, used = _onnx.extract(whole, self._outputs, columns)
         self.names = [value.name for value in self._proto.graph.input]
-        rows = dense.inputs.keys() - columns
         for name in lookups if rows.intersection(self.names) else ():
             own, _ = _onnx.extract(whole, [self.features[name]], columns)
             if any(value.name in rows for value in own.graph.input):

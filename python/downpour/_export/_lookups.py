@@ -45,7 +45,7 @@ def result_of(
     module: Any, rows: Tensor, ids: Tensor, offsets: None = None, weights: Tensor | None = None
 ) -> Tensor:
     """Returns what `module` does for these arguments, given the row of each ID."""
-    rows = rows.reshape(*ids.shape, module.embedding_dim)
+    rows = rows.flatten().view(*ids.shape, module.embedding_dim)
     if isinstance(module, nn.Embedding):
         return rows
     if module.mode == "sum":

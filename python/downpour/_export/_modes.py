@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import torch
 from torch import Tensor
+from torch.amp.autocast_mode import is_autocast_available
 from torch.nn.modules import transformer
 from torch.overrides import TorchFunctionMode
 
@@ -29,7 +30,7 @@ def evaluating(model: AttachedModel) -> Iterator[None]:
         undo.enter_context(torch.compiler.set_stance("force_eager"))
         undo.enter_context(torch.enable_grad())
         for device in {"cpu", model.device.type}:
-            if torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device):
+            if is_autocast_available(device) and torch.is_autocast_enabled(device):
                 undo.enter_context(torch.autocast(device, enabled=False))
         # The model may enter autocast itself, which no outer context can prevent.
         for name in ("__enter__", "__exit__"):
@@ -80,6 +81,28 @@ class Portable(TorchFunctionMode):
         if kwargs.get("dtype") is torch.bfloat16:
             kwargs["dtype"] = torch.float32
         return _REWRITES.get(func, func)(*args, **kwargs)
+
+
+class LastOfTies(TorchFunctionMode):
+    """Makes `topk` prefer the last of equal values. ONNX takes the first, and PyTorch any."""
+
+    #: Whether `topk` has selected whole numbers, among which ties are likely.
+    ranks_integers = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func not in (torch.topk, Tensor.topk):
+            return func(*args, **(kwargs or {}))
+        result = _last_topk(*args, **(kwargs or {}))
+        self.ranks_integers |= bool((result.values % 1 == 0).all())
+        return result
+
+
+def _last_topk(
+    input: Tensor, k: int, dim: int = -1, largest: bool = True, sorted: bool = True
+) -> Any:
+    order = input.argsort(dim=dim, descending=not largest, stable=True)
+    indices = order.flip(dim).narrow(dim, 0, k)
+    return torch.return_types.topk((input.gather(dim, indices), indices))
 
 
 def _squeeze(input: Tensor, *dims: Any, dim: Any = None, axis: Any = None) -> Tensor:

@@ -14,7 +14,8 @@ import inspect
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -38,6 +39,9 @@ from downpour.nn._rows import EmbeddingModule
 
 Json = dict[str, Any]
 
+#: An input without values, which tells the batch size to a graph that reads no other.
+SAMPLES = "samples"
+
 
 def require_packages() -> None:
     for name in ("onnx", "onnxruntime", "onnxscript"):
@@ -48,6 +52,10 @@ def require_packages() -> None:
                 f"an export of the network needs the onnx extra ({error}); run "
                 "`pip install onnx onnxruntime onnxscript`"
             ) from error
+
+
+class _IdsKnown(BaseException):
+    """Ends a forward pass after its last computed lookup."""
 
 
 class _Hidden:
@@ -162,6 +170,8 @@ class Dense(torch.nn.Module):
         #: The inputs that the model takes with the shape `[batch * length, ...]`.
         self._flattened: set[str] = set()
         self.computed: dict[str, Lookup] = {}
+        #: The computed lookups whose IDs are the same for all samples.
+        self._shared: set[str] = set()
         self.padded: set[str] = set()
         self._is_fused = False
         self.diagnosis = Diagnosis()
@@ -172,7 +182,7 @@ class Dense(torch.nn.Module):
         # The tracer wraps a module that has two names in a proxy, which shares its attributes.
         paths = {
             id(module._tables): name.replace("_orig_mod.", "")
-            for name, module in self.model.named_modules()
+            for name, module in reversed(list(self.model.named_modules()))
             if isinstance(module, EmbeddingModule)
         }
         calls: Counter[str] = Counter()
@@ -204,8 +214,9 @@ class Dense(torch.nn.Module):
                 undo.callback(setattr, kind, "forward", kind.forward)
                 kind.forward = intercept(kind.forward)  # type: ignore[method-assign]
             # The built-in len() returns a plain integer, which would fix the batch size.
-            for function in self._functions:
-                scope = getattr(inspect.unwrap(function), "__globals__", {})
+            functions = map(inspect.unwrap, self._functions)
+            scopes = [getattr(function, "__globals__", {}) for function in functions]
+            for scope in scopes + self.diagnosis.len_scopes:
                 package = scope.get("__name__", "").partition(".")[0]
                 if "len" not in scope and package not in ("torch", "downpour"):
                     scope["len"] = _len
@@ -305,11 +316,11 @@ class Dense(torch.nn.Module):
             count = len(value) if isinstance(value, Tensor) and value.ndim else 0
             if name in lookups and not (count == self.size and _is_column(source, lookups[name])):
                 self.computed[name] = lookup = lookups[name]
-                if len(lookup.ids) % self.size or not len(lookup.ids):
+                if not len(lookup.ids):
                     raise _not_batched(name, lines[name])
                 source.description["parts"][0] |= {"pool": "none", "weighted": False}
-                unpooled = lookup.rows.unflatten(0, (self.size, -1))
-                rows[name] = Input(unpooled, source.description, [None])
+                # `arrange_lookups` gives these rows their shape.
+                rows[name] = Input(lookup.rows, source.description, [None])
             elif source.description["kind"] == "rows":
                 if count != self.size or value.ndim < 2:
                     raise _not_batched(name, lines[name])
@@ -323,6 +334,48 @@ class Dense(torch.nn.Module):
                 others[name] = source._replace(value=value.unflatten(0, (self.size, -1)))
         # The graph reads the batch size from its first input, which should not be one of IDs.
         self.inputs = rows | others
+        if self.computed:
+            nothing = {"kind": "numbers", "range": [0, 0]}
+            self.inputs[SAMPLES] = Input(torch.empty(self.size, 0), nothing)
+
+    def arrange_lookups(self) -> None:
+        """Finds the computed IDs that all samples share, such as positions, by doubling the batch.
+
+        Each sample gets all rows of such a lookup, and an equal part of those of any other.
+        """
+        counts = {}
+
+        def doubled(name: str) -> Tensor:
+            return torch.cat([self.inputs[name].value] * 2)
+
+        def look_up(name: str, _: Any, module: Any, ids: Any, *args: Any) -> Tensor:
+            if name not in self.computed:
+                return doubled(name)
+            counts[name] = ids.numel()
+            return result_of(module, self.computed[name].rows[0].repeat(ids.numel()), ids, *args)
+
+        given = {name: doubled(name) for name in self.inputs.keys() - self.computed.keys()}
+        if self.computed:
+            # The trace explains better why a model cannot take another batch size.
+            with suppress(IndexError, RuntimeError, ValueError, AssertionError):
+                self._run(partial(self._take, given), look_up)
+        for name, lookup in self.computed.items():
+            if counts.get(name) == len(lookup.ids):
+                self._shared.add(name)
+                ids = lookup.ids.repeat(self.size)
+                lookup = lookup._replace(ids=ids, rows=lookup.rows.repeat(self.size, 1))
+                self.computed[name] = lookup
+            if len(lookup.ids) % self.size:
+                raise _not_batched(name, lookup.line)
+            rows = lookup.rows.unflatten(0, (self.size, -1))
+            self.inputs[name] = self.inputs[name]._replace(value=rows)
+
+    def _take(self, given: Mapping[str, Tensor], name: str, value: Any, *_: Any) -> Any:
+        if isinstance(value, _SETTING):
+            return value
+        if name not in given:
+            return _Hidden(name)
+        return given[name].flatten(0, 1) if name in self._flattened else given[name]
 
     def choose_fills(self) -> None:
         """Decides what the model receives for the missing values of each integer argument."""
@@ -431,54 +484,61 @@ class Dense(torch.nn.Module):
 
     def try_ids(self, values: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
         """Returns the IDs of each computed lookup, or `None` if the model rejects `values`."""
+        if any(source.value.is_cuda for source in self.inputs.values()):
+            # An index that is out of range would make the device unusable for the whole process.
+            return None
         try:
-            results = self._call(values)
+            results = self._call(values, only_ids=True)
         except (IndexError, RuntimeError, ValueError, AssertionError):
             return None
-        return {name: ids.cpu() for name, ids in zip(self.computed, results, strict=False)}
+        return {name: ids.cpu() for name, ids in zip(self.computed, results, strict=True)}
 
-    def _call(self, values: Mapping[str, Tensor]) -> list[Tensor]:
+    def _call(self, values: Mapping[str, Tensor], only_ids: bool = False) -> list[Tensor]:
         weights = [
             (variable.tensor, variable.decode(values[name]).to(variable.tensor))
             for name, variable in self.variables.items()
         ]
         with replacing(weights):
             tensors = [values[name].to(source.value.device) for name, source in self.inputs.items()]
-            return [output.detach() for output in self(tensors)]
+            return [output.detach() for output in self(tensors, only_ids)]
 
-    def forward(self, tensors: list[Tensor]) -> tuple[Tensor, ...]:
+    def forward(self, tensors: list[Tensor], only_ids: bool = False) -> tuple[Tensor, ...]:
         """Returns the IDs of the computed lookups, and then the model's outputs."""
         size = tensors[0].shape[0]
+        for tensor in tensors:
+            torch._check(tensor.shape[0] == size)
         self.diagnosis.watch(size)
         computed = []
         given = {}
         for (name, source), tensor in zip(self.inputs.items(), tensors, strict=True):
             if name in self._fills:
                 tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
-            if name in self._flattened:
-                tensor = tensor.flatten(0, 1)
             given[name] = tensor.to(source.value.dtype)
 
-        def take(name: str, value: Any, *_: Any) -> Any:
-            if isinstance(value, _SETTING):
-                return value
-            return given[name] if name in given else _Hidden(name)
-
         def look_up(name: str, _: Any, module: Any, ids: Any, *args: Any) -> Tensor:
-            # The length of other IDs, such as positions, may fit the example's size by chance.
             if name in self.computed:
-                length = given[name].shape[1]
-                if not statically_known_true(ids.numel() == size * length):
+                rows = given[name]
+                length = rows.shape[1]
+                flat = ids.long().clone(memory_format=torch.contiguous_format).flatten()
+                if name in self._shared:
+                    rows = rows[0]
+                    flat = flat.repeat(size)
+                if not statically_known_true(flat.numel() == size * length):
                     raise _not_batched(name, current_line())
                 # The rows return to the shape of `ids`, so the IDs need not be ordered by sample.
-                computed.append(ids.long().reshape(size, length).clone())
-                return result_of(module, given[name], ids, *args)
+                computed.append(flat.view(size, length))
+                if only_ids and len(computed) == len(self.computed):
+                    raise _IdsKnown
+                return result_of(module, rows, ids, *args)
+            # The length of other IDs may equal the example's size by chance.
             is_flat = bool(args) and args[0] is not None
             if isinstance(ids, Tensor) and not is_flat and ids.shape[0] != size:
                 raise _not_batched(name, current_line())
             return given[name]
 
-        outputs = self._run(take, look_up)
+        outputs = {}
+        with suppress(_IdsKnown):
+            outputs = self._run(partial(self._take, given), look_up)
         return (*computed, *(output.float() for output in outputs.values()))
 
 
@@ -490,8 +550,7 @@ _SETTING = (type(None), int, float, str)
 def _not_batched(name: str, line: str) -> UsageError:
     return UsageError(
         f"model cannot be exported, because {name} does not have a fixed number of IDs per sample; "
-        "look up IDs of shape [batch, ...], and use torch.nn.Embedding, or the `exclude` of "
-        f"downpour.convert, for those that samples share{line}"
+        f"look up a tensor of shape [batch, ...], and mask the rows afterward{line}"
     )
 
 
@@ -573,19 +632,26 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
 def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, set[str]]:
     """Returns the part of a `ModelProto` that computes `outputs`, and the inputs that it reads.
 
-    The part takes the batch size from one of `sized`, if possible from one that it reads anyway.
+    The part takes the batch size from one of `sized` that it reads anyway, or else the first.
     """
     onnxscript = importlib.import_module("onnxscript")
     model = onnxscript.ir.from_proto(whole)
     graph = model.graph
     for value in [value for value in graph.outputs if value.name not in outputs]:
         graph.outputs.remove(value)
+    for node in reversed(graph):
+        if not any(value.uses() or value.is_graph_output() for value in node.outputs):
+            # The optimizer would keep the values that the body of an unused loop reads.
+            for inner in onnxscript.ir.traversal.RecursiveGraphIterator([node]):
+                for index in range(len(inner.inputs)):
+                    inner.replace_input_with(index, None)
+            graph.remove(node)
     onnxscript.optimizer.remove_unused_nodes(model)
     inputs = {value.name: value for value in graph.inputs}
     uses = [(name, node) for name, value in inputs.items() for node in value.consumers()]
     read = {name for name, node in uses if not _is_batch_size(node)}
     for name, node in uses:
-        if name not in read and sized:
+        if name not in read:
             node.replace_input_with(0, inputs[max(sized, key=read.__contains__)])
     for value in inputs.values():
         if not value.uses() and not value.is_graph_output():

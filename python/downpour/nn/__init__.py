@@ -116,7 +116,9 @@ class _SingleTable(EmbeddingModule):
             options = {"device": embeddings.device, "dtype": embeddings.dtype, **options}
         arguments: dict[str, Any] = {"name": name, "embedding_dim": shape[1], **options}
         module = cls(**arguments)
-        module._set_initial(InitialRows(keys, torch.from_numpy(np.require(values, None, "CW"))))
+        module._set_initial(
+            InitialRows(keys, torch.from_numpy(np.require(values, None, ["C", "W"])))
+        )
         return module.requires_grad_(not freeze)
 
     def _find(self, input: Ids) -> Found:
