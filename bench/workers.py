@@ -72,21 +72,16 @@ class Run:
     steps: int | None = None
 
 
-class Model(torch.nn.Module):
-    """DeepFM with its tables on the servers. Column 0 of a row is its linear weight."""
-
-    def __init__(self, run):
-        super().__init__()
-        schema = downpour.Schema(run.schema)
-        self.tables = downpour.nn.EmbeddingBagCollection.from_schema(schema)
-        self.width = next(self.tables.parameters()).shape[1]
-        fields = self.tables.output_dim // self.width
-        options = {"numbers": len(schema.numbers), "batch_norm": run.adam}
-        self.deep = deepfm.DeepFM(1, fields, self.width - 1, HIDDEN, **options).deep
-
-    def forward(self, batch):
-        rows = self.tables(batch.sparse).values().unflatten(1, (-1, self.width))
-        return deepfm.logits(rows[..., 1:], rows[..., :1], batch.numbers, self.deep)
+def build_model(run):
+    """Returns DeepFM with the baseline's MLP. The schema's `dim` includes the linear weight."""
+    schema = downpour.Schema(run.schema)
+    dim = schema.features[0].dim - 1
+    options = {"numbers": len(schema.numbers), "batch_norm": run.adam}
+    baseline = deepfm.DeepFM(1, len(schema.features), dim, HIDDEN, **options)
+    model = downpour.models.DeepFM(schema, dim=dim)
+    model.deep = baseline.deep
+    model.number_weights.requires_grad_(False)
+    return model
 
 
 def generate(directory, rows):
@@ -140,7 +135,7 @@ def work(index, address, run):
     torch.manual_seed(run.seed)
     with downpour.connect(address) as cluster:
         job = cluster.job("clicks", shards=4, seed=run.seed, worker=index)
-        model = Model(run)
+        model = build_model(run)
         rule = downpour.optim.Adam if run.adam else downpour.optim.Adagrad
         optimizer = job.optimizer(model, sparse=rule(lr=run.rate))
         options = {"epochs": run.epochs, "seed": run.seed, "progress": False}
@@ -158,7 +153,7 @@ def work(index, address, run):
 def scorer(cluster, run):
     """Returns a function that computes the test AUC of the job as it is at that time."""
     job = cluster.open("clicks")
-    model = Model(run).eval()
+    model = build_model(run).eval()
     job.attach(model)
     batches = list(downpour.Dataset(run.data / "test.parquet", run.schema, batch_size=TEST_ROWS))
     labels = torch.cat([batch.labels for batch in batches])

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -15,8 +16,10 @@ from torch import Tensor
 from downpour import _outputs
 from downpour._model import AttachedModel
 from downpour.data._batch import Batch
+from downpour.data._dataset import Dataset
 from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._source import Data
 from downpour.errors import DataError, UsageError
 from downpour.optim._optimizer import Optimizer
 
@@ -29,9 +32,9 @@ _log = logging.getLogger("downpour")
 def fit(
     job: "Job",
     module: Any,
-    data: Any,
+    data: Data,
     schema: SchemaSource | None,
-    validation: Any,
+    validation: Validation | Data | None,
     loss: Callable[[Batch], Tensor] | None,
     outputs: _outputs.Outputs,
     options: dict[str, Any],
@@ -59,7 +62,14 @@ def fit(
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
-    return run.train(loader, optimizer, loss or SchemaLoss(module, model, loader.schema, outputs))
+    loss = loss or SchemaLoss(module, model, loader.schema, outputs)
+    history = run.train(loader, optimizer, loss)
+    if model.batch is None:
+        # An earlier run or the other workers have done all the work, but an export needs a batch.
+        for batch in islice(Dataset(data, loader.schema, shard=False), 1):
+            model.batch = batch
+            model.observe(loader.schema, batch.labels.numpy().ravel())
+    return history
 
 
 def _optimizer(job: "Job", module: torch.nn.Module) -> Optimizer:
@@ -82,7 +92,7 @@ class Run:
     """One call of `Job.fit`, which records this worker's losses and validations."""
 
     def __init__(self) -> None:
-        self._epoch: int | None = None
+        self._epoch = 0
         self._epochs: dict[int, dict[str, float]] = {}
         self._validations: list[dict[str, Any]] = []
 
@@ -117,7 +127,8 @@ class Run:
         }
 
     def _record(self, batch: Batch, loss: float | None) -> None:
-        self._epoch = epoch = batch.epoch
+        # `Loader.best` counts epochs from 1 too.
+        self._epoch = epoch = batch.epoch + 1
         if loss is not None and math.isfinite(loss):
             entry = self._epochs.setdefault(epoch, {"epoch": epoch, "samples": 0, "loss": 0.0})
             entry["samples"] += len(batch)

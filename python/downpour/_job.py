@@ -206,10 +206,10 @@ class Job:
     def fit(
         self,
         model: torch.nn.Module,
-        data: Any,
+        data: Data,
         schema: SchemaSource | None = None,
         *,
-        validation: Any = None,
+        validation: Validation | Data | None = None,
         loss: Callable[[Batch], torch.Tensor] | None = None,
         outputs: Outputs = None,
         **options: Any,
@@ -234,7 +234,8 @@ class Job:
         Returns:
             `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this
             call. `validation` has the metrics of the validations that this worker ran, each with
-            its last `epoch`. `best` and `stopped_early` cover the whole job, as in `Loader`.
+            the last `epoch` that it trained, or 0. `best` and `stopped_early` cover the whole job,
+            as in `Loader`. All of them count epochs from 1.
 
         Raises:
             UsageError: The model's results do not fit the labels, or it has `dense=None`.
@@ -244,7 +245,7 @@ class Job:
             >>> job = cluster.job("fitted")
             >>> history = job.fit(Net(), "clicks.csv", schema, epochs=2, validation="clicks.csv")
             >>> [(entry["epoch"], entry["samples"]) for entry in history["validation"]]
-            [(0, 4), (1, 4)]
+            [(1, 4), (2, 4)]
         """
         return _fit.fit(self, model, data, schema, validation, loss, outputs, options)
 

@@ -3,7 +3,7 @@
     python dcn.py
     psctl local --workers 2 -- python dcn.py --checkpoints checkpoints
 
-`job.loader` shares the data among any number of workers, and resumes after a restart.
+`job.fit` shares the data among any number of workers, and resumes after a restart.
 
 Source: Wang et al., "DCN V2: Improved Deep & Cross Network and Practical Lessons for Web-scale
 Learning to Rank Systems", WWW 2021. This is the stacked structure with low-rank cross layers.
@@ -13,37 +13,10 @@ import argparse
 from pathlib import Path
 
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
 
 import downpour
 
 DATASETS = Path(__file__).resolve().parent.parent.parent / "data" / "datasets"
-
-
-class DCN(nn.Module):
-    def __init__(self, schema: downpour.Schema, layers: int = 2, rank: int = 32) -> None:
-        super().__init__()
-        self.embeddings = downpour.nn.EmbeddingBagCollection.from_schema(schema)
-        width = self.embeddings.output_dim + len(schema.numbers)
-        self.cross = nn.ModuleList(
-            nn.Sequential(nn.Linear(width, rank, bias=False), nn.Linear(rank, width))
-            for _ in range(layers)
-        )
-        self.deep = nn.Sequential(
-            nn.Linear(width, 64, bias=False),
-            nn.BatchNorm1d(64),
-            nn.ReLU(),
-            nn.Linear(64, 32),
-            nn.ReLU(),
-            nn.Linear(32, 1),
-        )
-
-    def forward(self, batch: downpour.Batch) -> Tensor:
-        x = x0 = torch.cat([self.embeddings(batch.sparse).values(), batch.numbers], dim=1)
-        for layer in self.cross:
-            x = x0 * layer(x) + x
-        return self.deep(x).squeeze(1)
 
 
 def main(argv: list[str] | None = None) -> dict[str, float] | None:
@@ -61,22 +34,12 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     torch.set_num_threads(1)  # The model is small, and a local cluster needs a core too.
     torch.manual_seed(0)
     schema = downpour.Schema(args.schema)
-    model = DCN(schema)
+    model = downpour.models.DCNv2(schema, rank=32, stacked=True, hidden=[64, 32])
 
     with downpour.connect() as cluster:
         job = cluster.job(args.job, checkpoints=args.checkpoints)
-        optimizer = job.optimizer(
-            model, sparse=downpour.optim.Adagrad(lr=0.05), dense=downpour.optim.Adam(lr=2e-3)
-        )
-        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
-        for batch in job.loader(args.train, schema, batch_size=512, epochs=args.epochs):
-            loss = F.binary_cross_entropy_with_logits(model(batch), batch.labels, batch.weights)
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step(loss=loss)
-            # The schedule follows the job's epoch, so a worker that joins late catches up.
-            while scheduler.last_epoch < batch.epoch:
-                scheduler.step()
+        job.optimizer(model, downpour.optim.Adagrad(lr=0.05), downpour.optim.Adam(lr=2e-3))
+        job.fit(model, args.train, batch_size=512, epochs=args.epochs)
         if not job.is_chief:
             return None
         result = job.evaluate(args.test, schema)

@@ -9,33 +9,21 @@ softmax over uniformly sampled negatives, as in Klenitskiy and Vasilev, RecSys 2
 
 import argparse
 
+import pyarrow as pa
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch import Tensor
 
 import downpour
 
 LENGTH = 20
 GENRE_SIZE = 10
-
-
-class SASRec(nn.Module):
-    def __init__(self, dim: int = 32) -> None:
-        super().__init__()
-        self.items = downpour.nn.Embedding("item", dim, init=downpour.init.Normal(std=0.1))
-        self.positions = nn.Parameter(0.02 * torch.randn(LENGTH, dim))
-        self.block = nn.TransformerEncoderLayer(
-            dim, nhead=2, dim_feedforward=2 * dim, dropout=0.0, batch_first=True, norm_first=True
-        )
-        self.norm = nn.LayerNorm(dim)
-
-    def forward(self, history: Tensor) -> Tensor:
-        """Maps `[batch, length]` items to `[batch, length, dim]` queries for the next item."""
-        # `downpour.PADDING` embeds to zeros. It comes last, so the causal mask also hides it.
-        x = self.items(history) + self.positions[: history.shape[1]]
-        mask = nn.Transformer.generate_square_subsequent_mask(history.shape[1], x.device)
-        return self.norm(self.block(x, mask, is_causal=True))
+SCHEMA = {
+    "dim": 32,
+    "key": [
+        {"column": "item"},
+        {"column": "history", "table": "item", "pool": "padded", "max_len": LENGTH, "keep": "last"},
+    ],
+}
 
 
 def synthetic_histories(users: int, items: int) -> Tensor:
@@ -48,6 +36,12 @@ def synthetic_histories(users: int, items: int) -> Tensor:
         histories[:, step] = torch.where(dice > 0.9, torch.randint(items, (users,)), chosen)
     lengths = torch.randint(5, LENGTH + 1, (users, 1))
     return histories.masked_fill(torch.arange(LENGTH) >= lengths, downpour.PADDING)
+
+
+def table(histories: Tensor) -> pa.Table:
+    """Returns one row per user, with the last item and those before it."""
+    rows = [[item for item in row if item != downpour.PADDING] for row in histories.tolist()]
+    return pa.table({"history": [row[:-1] for row in rows], "item": [row[-1] for row in rows]})
 
 
 def hit_rate(scores: Tensor, targets: Tensor) -> float:
@@ -67,41 +61,22 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     torch.set_num_threads(1)  # The model is small, and a local cluster needs a core too.
     torch.manual_seed(0)  # All workers must make the same data.
     test, train = synthetic_histories(args.users, args.items).tensor_split([args.users // 10])
-    sampler = DistributedSampler(train, downpour.worker_count(), downpour.worker_index())
-    torch.manual_seed(downpour.worker_index())  # Each worker draws its own negatives.
-    model = SASRec()
+    model = downpour.models.SASRec(SCHEMA, layers=1, heads=2, dropout=0.0)
 
     with downpour.connect() as cluster:
         job = cluster.job(args.job)
-        optimizer = job.optimizer(
-            model, sparse=downpour.optim.Adagrad(lr=0.1), dense=downpour.optim.Adam(lr=5e-3)
-        )
-        for epoch in range(args.epochs):
-            sampler.set_epoch(epoch)
-            for history in DataLoader(train, batch_size=128, sampler=sampler):
-                is_item = history[:, 1:] != downpour.PADDING
-                queries, targets = model(history[:, :-1])[is_item], history[:, 1:][is_item]
-                sampled = torch.randint(args.items, (128,))
-                positive = (queries * model.items(targets)).sum(1, keepdim=True)
-                negative = queries @ model.items(sampled).T
-                negative = negative.masked_fill(targets[:, None] == sampled, -torch.inf)
-                loss = -F.log_softmax(torch.cat([positive, negative], 1), 1)[:, 0].mean()
-                optimizer.zero_grad()
-                loss.backward()
-                optimizer.step(loss=loss)
+        job.optimizer(model, downpour.optim.Adagrad(lr=0.1), downpour.optim.Adam(lr=5e-3))
+        job.fit(model, table(train), batch_size=128, epochs=args.epochs)
         if not job.is_chief:
             return None
-        job.wait_for_workers()
-        model.eval()
-        rows, last = torch.arange(len(test)), (test != downpour.PADDING).sum(1) - 1
-        with torch.no_grad():
-            scores = model(test)[rows, last - 1] @ model.items(torch.arange(args.items)).T
+        result = job.evaluate(table(test), k=10)["hr@10"]
 
     # The baseline is a Markov chain, which counts how often each item follows each other one.
     pairs = train.unfold(1, 2, 1)[train[:, 1:] != downpour.PADDING]
     follows = torch.zeros(args.items, args.items)
     follows.index_put_(pairs.unbind(1), torch.tensor(1.0), accumulate=True)
-    result = hit_rate(scores, test[rows, last])
+    rows = torch.arange(len(test))
+    last = (test != downpour.PADDING).sum(1) - 1
     baseline = hit_rate(follows[test[rows, last - 1]], test[rows, last])
     print(f"SASRec:       hit rate@10 {result:.3f}\nMarkov chain: hit rate@10 {baseline:.3f}")
     return {"hit_rate": result, "baseline_hit_rate": baseline}

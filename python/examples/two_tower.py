@@ -1,4 +1,4 @@
-"""Trains a two-tower retriever with in-batch negatives and the logQ correction.
+"""Trains a two-tower retriever with in-batch and uniform negatives and the log-Q correction.
 
     python two_tower.py --export models/two-tower
     psctl local --workers 2 -- python two_tower.py --data ml-100k/u.data
@@ -10,39 +10,14 @@ RecSys 2019.
 import argparse
 
 import numpy as np
+import pyarrow as pa
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch import Tensor
 
 import downpour
 
-TEMPERATURE = 0.15
+SCHEMA = {"dim": 32, "user": "user", "key": [{"columns": ["user", "item"]}]}
 K = 20
-
-
-class Tower(nn.Module):
-    """Maps IDs to unit vectors. Further features would be concatenated before the MLP."""
-
-    def __init__(self, table: str, dim: int = 32) -> None:
-        super().__init__()
-        self.embedding = downpour.nn.Embedding(table, dim, init=downpour.init.Normal(std=0.1))
-        self.mlp = nn.Sequential(nn.Linear(dim, 2 * dim), nn.ReLU(), nn.Linear(2 * dim, dim))
-
-    def forward(self, ids: Tensor) -> Tensor:
-        x = self.embedding(ids)
-        return F.normalize(x + self.mlp(x), dim=-1)
-
-
-class TwoTowers(nn.Module):
-    """Returns the vectors under the names that make an export a retrieval model."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.user, self.item = Tower("user"), Tower("item")
-
-    def forward(self, user: Tensor, item: Tensor) -> dict[str, Tensor]:
-        return {"user": self.user(user), "item": self.item(item)}
 
 
 def synthetic_pairs(users: int, items: int) -> Tensor:
@@ -53,14 +28,19 @@ def synthetic_pairs(users: int, items: int) -> Tensor:
     return torch.stack([torch.arange(users).repeat_interleave(40), chosen.flatten()], dim=1)
 
 
-def recall(scores: Tensor, users: Tensor, catalog: Tensor, train: Tensor, test: Tensor) -> float:
-    """Returns the mean recall@K among unseen items. `scores` has the shape `[users, catalog]`."""
-    total = 0.0
-    for user, row in zip(users, scores, strict=True):
-        seen, wanted = train[train[:, 0] == user, 1], test[test[:, 0] == user, 1]
-        top = row.masked_fill(torch.isin(catalog, seen), -torch.inf).argsort(descending=True)[:K]
-        total += torch.isin(wanted, catalog[top]).float().mean().item()
-    return total / len(users)
+def table(pairs: Tensor) -> pa.Table:
+    return pa.table({"user": pairs[:, 0].numpy(), "item": pairs[:, 1].numpy()})
+
+
+def popularity_recall(train: Tensor, test: Tensor) -> float:
+    """Returns the mean recall@K of the most popular items that each user has not seen."""
+    items, counts = train[:, 1].unique(return_counts=True)
+    ranked = items[counts.argsort(descending=True)]
+    recalls = []
+    for user in test[:, 0].unique():
+        top = ranked[~torch.isin(ranked, train[train[:, 0] == user, 1])][:K]
+        recalls.append(torch.isin(test[test[:, 0] == user, 1], top).float().mean())
+    return torch.stack(recalls).mean().item()
 
 
 def main(argv: list[str] | None = None) -> dict[str, float] | None:
@@ -81,36 +61,19 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     else:
         pairs = synthetic_pairs(args.users, args.items)
     test, train = pairs[torch.randperm(len(pairs))].tensor_split([len(pairs) // 10])
-    catalog, index, counts = train[:, 1].unique(return_inverse=True, return_counts=True)
-    dataset = TensorDataset(train[:, 0], train[:, 1], (counts / len(train)).log()[index])
-    sampler = DistributedSampler(dataset, downpour.worker_count(), downpour.worker_index())
+    # A tower that gets only an ID needs no hidden layer.
+    model = downpour.models.TwoTower(SCHEMA, item="item", hidden=[], output_dim=32)
 
     with downpour.connect() as cluster:
-        job, model = cluster.job(args.job), TwoTowers()
-        optimizer = job.optimizer(model, sparse=downpour.optim.Adagrad(lr=0.1))
-        for epoch in range(args.epochs):
-            sampler.set_epoch(epoch)
-            for user, item, log_q in DataLoader(dataset, batch_size=512, sampler=sampler):
-                # The other items of the batch are the negatives. Popular items are there more
-                # often, and subtracting the log of their frequency removes that bias.
-                logits = model.user(user) @ model.item(item).T / TEMPERATURE - log_q
-                is_duplicate = (item[:, None] == item).fill_diagonal_(False)
-                logits = logits.masked_fill(is_duplicate, -torch.inf)
-                loss = F.cross_entropy(logits, torch.arange(len(item)))
-                optimizer.zero_grad()
-                loss.backward()
-                optimizer.step(loss=loss)
+        job = cluster.job(args.job)
+        job.optimizer(model, sparse=downpour.optim.Adagrad(lr=0.1))
+        job.fit(model, table(train), batch_size=512, epochs=args.epochs)
         if not job.is_chief:
             return None
-        job.wait_for_workers()
-        model.eval()
-        users = test[:, 0].unique()[:1000]  # A sample of the users keeps the evaluation short.
-        with torch.no_grad():
-            scores = model.user(users) @ model.item(catalog).T
+        result = job.evaluate(table(test), k=K, exclude=table(train))[f"recall@{K}"]
         if args.export:
-            job.export(args.export, example=(train[:8, 0], train[:8, 1]))
-    result = recall(scores, users, catalog, train, test)
-    baseline = recall(counts.float().expand_as(scores), users, catalog, train, test)
+            job.export(args.export)
+    baseline = popularity_recall(train, test)
     print(f"Two towers: recall@{K} {result:.3f}\nPopularity: recall@{K} {baseline:.3f}")
     return {"recall": result, "baseline_recall": baseline}
 

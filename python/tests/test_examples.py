@@ -63,7 +63,7 @@ def test_help_has_a_command_and_the_source(name: str, capsys: pytest.CaptureFixt
 
 
 def test_dcn_learns_and_is_restored(run: Run, cluster: downpour.Cluster) -> None:
-    # The last batch has one sample, which BatchNorm rejects.
+    # The last batch has one sample.
     for part, rows in (("train", 24 * 512 + 1), ("test", 2000)):
         table = pq.read_table(ROOT / f"data/datasets/census-income/{part}.parquet")
         pq.write_table(table.slice(0, rows), f"{part}.parquet")

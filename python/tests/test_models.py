@@ -1,0 +1,244 @@
+"""Tests `downpour.models`. bench/models.py compares their quality with that of other libraries."""
+
+import itertools
+import json
+import subprocess
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+import torch
+from support import DEVICE, in_two_workers, write_parquet
+from test_serve import call, serve
+
+import downpour
+from downpour.models import DIN, DLRM, DCNv2, DeepFM, MMoE, SASRec, TwoTower
+from downpour.optim import Adagrad, Adam
+
+SEEN = {"column": "seen", "table": "item", "pool": "padded", "max_len": 4, "keep": "last"}
+SCHEMA = {
+    "dim": 4,
+    "key": [{"columns": ["user", "item"]}, SEEN, {"column": "tags", "pool": "mean"}],
+    "number": [{"column": "price"}],
+    "label": [{"column": "click"}],
+    "table": [{"names": "item", "max_rows": 100_000}],
+}
+TASKS = {**SCHEMA, "label": [{"column": "click"}, {"column": "stars", "objective": "regression"}]}
+SEQUENCES = {"dim": 8, "key": [{"column": "item"}, SEEN]}
+PAIRS = {"dim": 8, "key": [{"columns": ["user", "item"]}]}
+MODELS = {
+    "DeepFM": lambda: DeepFM(SCHEMA, hidden=[8]),
+    "DCNv2": lambda: DCNv2(SCHEMA, rank=2, hidden=[8]),
+    "DLRM": lambda: DLRM(SCHEMA, bottom=[4], hidden=[8]),
+    "DIN": lambda: DIN(SCHEMA, attention=[4], hidden=[8]),
+    "MMoE": lambda: MMoE(TASKS, experts=2, hidden=[8], tower=[4]),
+    "TwoTower": lambda: TwoTower(SCHEMA, ["item", "tags", "price"], hidden=[8], output_dim=4),
+    "SASRec": lambda: SASRec(SEQUENCES, layers=1, heads=2, dropout=0.0),
+}
+#: Rows to score, with missing values, unseen keys, and histories that are empty or too long.
+ROWS = {
+    "user": [1, 2, 99, 3],
+    "item": [1, 3, 4, 99],
+    "seen": [[1, 3], [], [0, 2, 4, 6, 8, 10], [99]],
+    "tags": [[0, 1], [], [2], [1]],
+    "price": [0.5, None, 0.25, 1.0],
+}
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    random = np.random.default_rng(0)
+    users = random.integers(0, 6, 300)
+    items = 2 * users + random.integers(0, 2, 300)
+    return write_parquet(
+        tmp_path_factory.mktemp("models") / "train.parquet",
+        user=users,
+        item=items,
+        seen=[2 * user + random.integers(0, 2, random.integers(0, 7)) for user in users],
+        tags=[list(range(item % 3)) for item in items],
+        price=items / 12,
+        click=items % 2,
+        stars=items / 4,
+    )
+
+
+def fit(job, name, data, epochs, seed=0):
+    torch.manual_seed(seed)
+    model = MODELS[name]()
+    job.optimizer(model, Adagrad(0.2), Adam(0.03))
+    history = job.fit(model, data, batch_size=50, epochs=epochs)
+    return model, {entry["epoch"]: entry["loss"] for entry in history["train"]}
+
+
+@torch.no_grad()
+def results(model, path):
+    [batch] = downpour.Dataset(path, model.schema)
+    return model.eval()(batch)
+
+
+def predictions(model, path):
+    """Returns what an export must predict, by name."""
+    found = results(model, path)
+    if isinstance(found, dict):
+        return {"score": (found["user"] * found["item"]).sum(1)}
+    if found.ndim == 2:
+        return {"click": found[:, 0].sigmoid(), "stars": found[:, 1]}
+    return {"click": found.sigmoid()}
+
+
+def served(directory, name):
+    inputs = [
+        {
+            "name": column,
+            "datatype": "INT64" if kind == "key" else "FP64",
+            "shape": [4],
+            "data": ROWS[column],
+        }
+        for column, kind, _ in downpour.load(directory / "model").inputs
+    ]
+    with serve(directory / "log", f"--model={directory}/model") as addresses:
+        body = json.dumps({"inputs": inputs}).encode()
+        response = json.loads(call(addresses[-1], f"/v2/models/{name}/infer", body))
+    return {output["name"]: torch.tensor(output["data"]) for output in response["outputs"]}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_model_trains_resumes_exports_and_serves(cluster, job, data, tmp_path, name):
+    rows = write_parquet(tmp_path / "rows.parquet", **ROWS, click=[0, 1] * 2, stars=[1, 2] * 2)
+    model, losses = fit(job, name, data, epochs=3)
+    assert losses[3] < losses[1] - 0.2
+    expected = predictions(model, rows)
+
+    with cluster.job(name, shards=4, checkpoints=tmp_path / "saved") as first:
+        fit(first, name, data, epochs=1)
+    cluster.delete_job(name)
+    with cluster.job(name, shards=4, checkpoints=tmp_path / "saved") as resumed:
+        model, later = fit(resumed, name, data, epochs=3, seed=1)
+        assert later == pytest.approx({2: losses[2], 3: losses[3]})
+        torch.testing.assert_close(predictions(model, rows), expected)
+        resumed.export(tmp_path / "model")
+    cluster.delete_job(name)
+    torch.testing.assert_close(served(tmp_path, name), expected, atol=1e-5, rtol=1e-4)
+
+    if "score" in expected:
+        command = ["psctl", "recommend", "--model=model", f"--data={data}", "--user-id=user"]
+        subprocess.run(
+            [*command, "--include-seen", "-k1", "--to=top.csv"], cwd=tmp_path, check=True
+        )
+        assert len((tmp_path / "top.csv").read_text().splitlines()) == 1 + 6
+
+
+@pytest.mark.parametrize("kind", [DeepFM, pytest.param(DLRM, marks=pytest.mark.full)])
+def test_a_finished_job_without_numbers_exports(cluster, job, data, tmp_path, kind):
+    schema = {**SCHEMA, "number": []}
+    table = pq.read_table(data)
+    job.fit(kind(schema), table)
+    job.close()
+    with cluster.job(job.name) as again:
+        model = kind(schema)
+        assert again.fit(model, table)["train"] == []
+        again.export(tmp_path)
+        scores = downpour.load(tmp_path).predict(table)["click"].to_pylist()
+        assert scores == pytest.approx(predictions(model, data)["click"].tolist(), abs=1e-5)
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("name", MODELS)
+def test_model_trains_and_validates_on_its_device(job, data, name):
+    history = job.fit(MODELS[name]().to(DEVICE), data, validation=data)
+    assert history["best"]["value"] > 0
+
+
+@pytest.mark.parametrize("name", ["TwoTower", "SASRec"])
+def test_two_synchronous_workers_draw_negatives(cluster, job, data, name):
+    def work(job, barrier):
+        barrier.wait()
+        return fit(job, name, data, epochs=4)[1]
+
+    job.consistency = "sync"
+    first, second = in_two_workers(cluster, job, work)
+    losses = first | second
+    assert losses[4] < losses[1] - 0.2
+
+
+def test_deepfm_sums_the_products_of_all_pairs(job, data):
+    schema = {**SCHEMA, "key": [{"columns": ["user", "item"]}, {"column": "click", "dim": 2}]}
+    model = DeepFM(schema, dim=3, hidden=[])
+    job.fit(model, data, batch_size=50)
+    [batch] = downpour.Dataset(data, schema)
+    rows = [torch.tensor(job.table(name).read(batch[name])) for name in ("user", "item", "click")]
+    vectors = [row[:, 1:] for row in rows]
+    expected = sum(row[:, 0] for row in rows) + batch.numbers @ model.number_weights
+    expected += sum((left * right).sum(1) for left, right in itertools.combinations(vectors, 2))
+    expected += model.deep(torch.cat([*vectors, batch.numbers], 1))[:, 0]
+    torch.testing.assert_close(results(model, data), expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"uniform_negatives": 0}, [0.7, 0.2, 0.1]),
+        ({"uniform_negatives": 200}, [0.7, 0.2, 0.1]),
+        ({"uniform_negatives": 0, "log_q": False}, [1 / 3] * 3),
+    ],
+)
+def test_log_q_recovers_the_probabilities_of_the_items(job, tmp_path, options, expected):
+    items = np.repeat([0, 1, 2], [140, 40, 20])
+    path = write_parquet(tmp_path / "pairs.parquet", user=0 * items, item=items)
+    model = TwoTower(PAIRS, "item", hidden=[], output_dim=4, temperature=0.5, **options)
+    job.fit(model, [path], batch_size=200, epochs=40, allow_unlearnable=True)
+    scores = predictions(model, path)["score"][[0, 140, 180]]
+    assert scores.softmax(0).tolist() == pytest.approx(expected, abs=0.02)
+
+
+def test_drawn_items_have_their_own_features(job, data):
+    model, _ = fit(job, "TwoTower", data, epochs=1)
+    [batch] = downpour.Dataset(data, SCHEMA)
+    vectors = dict(zip(batch["item"].tolist(), results(model, data)["item"], strict=True))
+    keys, sparse, numbers = model._catalog.take(torch.arange(24).flip(0) % 12)
+    assert set(keys.tolist()) == set(vectors)
+    expected = torch.stack([vectors[key] for key in keys.tolist()])
+    torch.testing.assert_close(model.item(sparse, numbers), expected)
+
+
+def test_only_positive_samples_with_an_item_are_learned(job, tmp_path):
+    columns = {"item": [1, 2, None, 3], "click": [1, 0, 1, 1], "weight": [1, 1, 1, 0]}
+    path = write_parquet(tmp_path / "pairs.parquet", user=list("abcd"), **columns)
+    model = TwoTower({**PAIRS, "label": SCHEMA["label"], "weight": "weight"}, "item")
+    job.optimizer(model)
+    before = job.table("user").read(list("abcd"))
+    job.fit(model, path)
+    moved = (job.table("user").read(list("abcd")) != before).any(1)
+    assert moved.tolist() == [True, False, False, False]
+
+
+def test_sasrec_learns_the_order_inside_of_histories(job, tmp_path):
+    # The column `item` has only the items 0 and 4.
+    path = write_parquet(
+        tmp_path / "train.parquet", seen=[[0, 1, 2, 3], [4, 5, 6]] * 500, item=[4, 0] * 500
+    )
+    model, _ = fit(job, "SASRec", path, epochs=2)
+    seen = [[4, 5, 6], [0], [0, 1], [0, 1, 2], [0, 1, 2, 3], [4], [4, 5]]
+    vectors = results(model, write_parquet(tmp_path / "test.parquet", seen=seen, item=range(7)))
+    assert (vectors["user"] @ vectors["item"].T).argmax(1).tolist() == list(range(7))
+
+
+@pytest.mark.parametrize(
+    ("build", "message"),
+    [
+        (lambda: DeepFM(TASKS), "use MMoE"),
+        (lambda: DCNv2(PAIRS), "no label"),
+        (lambda: DLRM({**SCHEMA, "key": [SEEN, {"column": "user", "dim": 2}]}), "pass `dim`"),
+        (lambda: DIN(PAIRS), "needs a history"),
+        (lambda: DIN(SCHEMA, histories={"seen": "user"}), "one candidate"),
+        (lambda: DIN({**SCHEMA, "key": [SEEN, {"columns": ["a", "b"], "table": "item"}]}), "one"),
+        (lambda: TwoTower(SCHEMA, ["item", "prize"]), "the schema has"),
+        (lambda: TwoTower(PAIRS, ["item", "user"]), "leave one"),
+        (lambda: TwoTower(PAIRS, "item").training_loss(None), "scan_items"),
+        (lambda: SASRec(SCHEMA), "only an item and a history"),
+        (lambda: SASRec({**PAIRS, "key": [{"column": "item"}, {**SEEN, "keep": "first"}]}), "keep"),
+    ],
+)
+def test_an_unfit_schema_is_refused(build, message):
+    with pytest.raises(ValueError, match=message):
+        build()
