@@ -61,8 +61,13 @@ nav:
       - Glossary: concepts/glossary.md
   - Guides:
       - Read data: guides/data.md
+      - Train on sampled negatives: guides/negative-sampling.md
       - Train a PyTorch model: guides/python-sdk.md
+      - Ready models: guides/models.md
       - From plain PyTorch: guides/from-pytorch.md
+      - State dicts: guides/state-dicts.md
+      - Lightning, Accelerate and Transformers: guides/trainers.md
+      - DeepCTR-Torch, torch-rechub and FuxiCTR: guides/model-libraries.md
       - From TorchRec: guides/from-torchrec.md
       - Launchers: guides/launchers.md
       - Elastic workers: guides/elastic-workers.md

@@ -213,8 +213,8 @@ def test_local_changes_of_shared_weights_are_errors(job):
     model.mlp[0].weight.data.fill_(7)
     with pytest.raises(downpour.UsageError, match=r"mlp\.0\.weight was changed"):
         train(model, optimizer)
-    with pytest.raises(downpour.UsageError, match="load_state_dict"):
-        model.load_state_dict(model.state_dict())
+    with pytest.raises(downpour.UsageError, match="state dict has no rows"):
+        model.load_state_dict(Net().state_dict())
 
 
 def test_storage_admits_rounds_and_evicts_rows(job):

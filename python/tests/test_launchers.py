@@ -150,7 +150,9 @@ def test_a_rank_that_does_not_connect_is_named(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("launcher", "wrap"), [(TORCHRUN, "first"), (TORCHRUN, "last"), (PSCTL_LOCAL, "first")]
+    ("launcher", "wrap"),
+    # Three ranks are more than the ramp would let start.
+    [(TORCHRUN, "first"), ([*TORCHRUN, "--nproc-per-node=3"], "last"), (PSCTL_LOCAL, "first")],
 )
 def test_ddp_keeps_dense_weights_equal_while_rows_train(tmp_path, launcher, wrap):
     script = """
@@ -191,8 +193,8 @@ def test_ddp_keeps_dense_weights_equal_while_rows_train(tmp_path, launcher, wrap
 
         train(os.environ["WRAP"] == "first")
     """
-    zero, one = launch(launcher, script, tmp_path, WRAP=wrap)
-    assert zero == one
+    zero, *others = launch(launcher, script, tmp_path, WRAP=wrap)
+    assert others and all(other == zero for other in others)
     assert zero["end"] != zero["start"]
     assert zero["moved"] == [True] * 4
     assert "deadlocks DistributedDataParallel" in zero["refusal"]

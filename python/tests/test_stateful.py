@@ -71,6 +71,8 @@ class Lifecycle(RuleBasedStateMachine):
         #: The locations whose files may have changed since they were last restored and exported.
         self.unchecked = set()
         self.served = None
+        #: Each state dict that was taken, with its model.
+        self.state_dicts = []
 
     def teardown(self):
         self.stack.close()
@@ -187,6 +189,17 @@ class Lifecycle(RuleBasedStateMachine):
             self.record("own", current(self.own))
             # The manifest appears just before the cluster counts the checkpoint as complete.
             self.record("own", self.job.save())
+
+    @rule(age=st.integers(0, 3))
+    def take_and_load_a_state_dict(self, age):
+        self.state_dicts.append((self.counter.table.state_dict(), self.live))
+        self.write_rows(KEYS[:1], 51)
+        own = [entry for entry in self.state_dicts if entry[1].life == self.live.life]
+        state, self.live = own[-1 - age % len(own)]
+        self.counter.table.load_state_dict(state)
+        # The coordinators may have saved the restored job too, which retention counts.
+        self.record("own", current(self.own))
+        self.record("own", self.job.save())
 
     @rule(warm=st.booleans())
     def start_fresh(self, warm):

@@ -27,7 +27,7 @@ def one_ahead(batches):
     return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
 
 
-def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1):
+def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1, batch_size=BATCH):
     """Runs a worker that fails before the batch `fail_at`. Returns the rows that it pushed."""
     pushed = []
     accumulated = []
@@ -35,7 +35,7 @@ def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1):
         model = Net()
         optimizer = worker.optimizer(model)
         # This reference keeps the loop open while the worker leaves the job.
-        batches = wrap(worker.loader(data, SCHEMA, BATCH, epochs=epochs))
+        batches = wrap(worker.loader(data, SCHEMA, batch_size, epochs=epochs))
         for index, batch in enumerate(batches):
             if index == fail_at:
                 raise MemoryError
@@ -55,6 +55,12 @@ def test_a_stop_inside_a_task_repeats_no_row(cluster, job, clicks, mode):
     rows = run(cluster, job, clicks, wrap=lambda loader: itertools.islice(loader, 1))
     rows += run(cluster, job, clicks, fail_at=3)
     assert sorted(rows + run(cluster, job, clicks)) == ROWS
+
+
+def test_a_long_accumulation_returns_all_its_batches(cluster, job, clicks):
+    options = {"batch_size": 1, "epochs": 2}
+    assert run(cluster, job, clicks, accumulate=1000, fail_at=len(ROWS) + 1, **options) == []
+    assert sorted(run(cluster, job, clicks, accumulate=100, **options)) == sorted(ROWS * 2)
 
 
 def test_accumulated_batches_count_only_with_their_step(cluster, job, clicks):

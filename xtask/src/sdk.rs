@@ -289,7 +289,8 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         // The tests leave a core idle for much of their time.
         let mypy =
             scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
-        let tests = environment.run("pytest", if tier == Tier::Full { &[] } else { &quick });
+        let selection = if tier == Tier::Full { ["-m", "not trainers"] } else { quick };
+        let tests = environment.run("pytest", &selection);
         let mypy = mypy.join().expect("running mypy panicked")?;
         let [report, errors] =
             [&mypy.stdout, &mypy.stderr].map(|text| String::from_utf8_lossy(text));
@@ -301,6 +302,7 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         eprintln!("The tests that pytest counts as deselected run with `cargo xtask test --full`");
         return Ok(());
     }
+    Environment::for_tests(root, "trainers")?.run("pytest", &["-m", "trainers"])?;
     Environment::for_tests(root, "newest")?.run("pytest", &quick)
 }
 

@@ -1,0 +1,217 @@
+"""Loading a state dict gives exactly its model, or an error."""
+
+import copy
+import io
+import shutil
+
+import pytest
+import safetensors.torch
+import torch
+from support import IDS, SCHEMA, Net, batches, in_two_workers, train, write_clicks
+
+import downpour
+
+
+@pytest.fixture
+def saved(cluster, tmp_path):
+    """A job with a checkpoint location that keeps one checkpoint."""
+    yield cluster.job("saved", shards=2, checkpoints=tmp_path / "own", keep_checkpoints=1)
+    cluster.delete_job("saved")
+
+
+@torch.no_grad()
+def scores(model):
+    found = model.eval()(torch.arange(IDS)[:, None])
+    model.train()
+    return found.tolist()
+
+
+def trained(job, **options):
+    model = Net(norm=True)
+    optimizer = job.optimizer(model, **options)
+    train(model, optimizer)
+    return model, optimizer
+
+
+def kept(model):
+    return safetensors.torch.load(safetensors.torch.save(model.state_dict()))
+
+
+def test_the_current_state_loads_without_a_checkpoint(cluster, job):
+    model, optimizer = trained(job)
+    expected = scores(model)
+    model.load_state_dict(kept(model))
+    assert scores(model) == expected
+    train(model, optimizer)
+    expected = scores(model)
+    job.close()
+    other = Net(norm=True)
+    other.load_state_dict(kept(model))
+    cluster.job(job.name).optimizer(other)
+    assert scores(other) == expected
+
+
+@pytest.mark.parametrize("change", ["step", "write", "other worker"])
+def test_a_state_without_rows_is_refused_whole(cluster, job, change):
+    model, optimizer = trained(job)
+    state = kept(model)
+    if change == "step":
+        train(model, optimizer)
+    else:
+        writer = job if change == "write" else cluster.job(job.name, worker=1)
+        writer.table("t").write([3], torch.ones(1, 4))
+    expected = scores(model)
+    with pytest.raises(downpour.UsageError, match=r"step 4.*has changed.*checkpoints="):
+        model.load_state_dict(state)
+    assert scores(model) == expected
+    train(model, optimizer)
+
+
+def test_another_job_refuses_a_state_without_rows(job, saved):
+    model = trained(job)[0]
+    other = Net(norm=True)
+    other.load_state_dict(kept(model))
+    with pytest.raises(downpour.UsageError, match="another model"):
+        saved.optimizer(other)
+    with pytest.warns(RuntimeWarning, match="none of its rows"):
+        saved.optimizer(copy.deepcopy(model))
+
+
+@pytest.mark.parametrize("mode", ["async", "sync"])
+def test_training_repeats_itself_from_an_earlier_state(cluster, saved, mode):
+    saved.consistency = mode
+    model, optimizer = trained(saved)
+    optimizer.param_groups[0]["lr"] /= 2
+    best = scores(model)
+    state = kept(model)
+    train(model, optimizer)
+    later = scores(model)
+    for _ in range(2):
+        saved.save()
+        model.load_state_dict(state)
+        assert scores(model) == best
+        with cluster.open("saved", checkpoint=saved.checkpoints) as resumed:
+            resumed.attach(other := Net(norm=True))
+            assert scores(other) == best
+        train(model, optimizer)
+        assert scores(model) == later
+
+
+@pytest.mark.parametrize("loads_first", [False, True])
+def test_a_state_moves_into_another_job(job, saved, loads_first):
+    model, optimizer = trained(saved)
+    file = io.BytesIO()
+    torch.save(torch.nn.Sequential(model).state_dict(), file)
+    state = torch.load(io.BytesIO(file.getvalue()))
+    other = Net(norm=True)
+    if loads_first:
+        torch.nn.Sequential(other).load_state_dict(state)
+    other_optimizer = job.optimizer(other)
+    torch.nn.Sequential(other).load_state_dict(state)
+    train(model, optimizer)
+    train(other, other_optimizer)
+    assert scores(other) == scores(model)
+
+
+def test_local_dense_weights_return_with_the_rows(saved):
+    model, optimizer = trained(saved, dense=None)
+    expected = scores(model)
+    state = kept(model)
+    train(model, optimizer)
+    model.load_state_dict(state)
+    assert scores(model) == expected
+
+
+def test_mixed_or_partial_states_change_nothing(saved):
+    model, optimizer = trained(saved)
+    shared = model.state_dict()
+    part = kept(model.bag)
+    dense = {key: value for key, value in kept(model).items() if key.startswith("mlp")}
+    train(model, optimizer)
+    expected = scores(model)
+    for module, state, message in [
+        (model, shared, "deepcopy"),
+        (model.bag, part, "a part of"),
+        (model, dense, "dense weights of an attached model alone"),
+        (model, kept(Net(norm=True)), "no rows"),
+        (model, kept(copy.deepcopy(model)), "no rows"),
+        (model, {key: value / 2 for key, value in shared.items()}, "averaged"),
+    ]:
+        with pytest.raises(downpour.UsageError, match=message):
+            module.load_state_dict(state, strict=False)
+    assert scores(model) == expected
+
+
+def test_a_bad_checkpoint_leaves_the_live_model(job, tmp_path):
+    model, optimizer = trained(job)
+    job.save(tmp_path / "once")
+    state = kept(model)
+    train(model, optimizer)
+    expected = scores(model)
+    file = next(tmp_path.rglob("*.safetensors"))
+    file.write_bytes(file.read_bytes()[:-4] + b"oops")
+    with pytest.raises(downpour.DownpourError, match=file.name):
+        model.load_state_dict(state)
+    shutil.rmtree(tmp_path / "once")
+    with pytest.raises(downpour.UsageError, match="keep that location"):
+        model.load_state_dict(state)
+    assert scores(model) == expected
+    train(model, optimizer)
+
+
+def test_a_reader_never_changes_the_job(cluster, saved):
+    model, optimizer = trained(saved)
+    expected = scores(model)
+    other = Net(norm=True)
+    other.load_state_dict(kept(model))
+    train(model, optimizer)
+    with pytest.raises(downpour.UsageError, match="cannot change") as refusal:
+        cluster.open("saved").attach(other)
+    with cluster.open("saved", checkpoint=str(refusal.value).split("'")[-2]) as reader:
+        reader.attach(other)
+        assert scores(other) == expected
+
+
+def test_two_workers_restore_together(cluster, job, tmp_path):
+    expected = scores(trained(job)[0])
+    name = job.save(tmp_path)
+
+    def work(worker, barrier):
+        model, optimizer = trained(worker)
+        worker.restore(name, tmp_path)
+        found = scores(model)
+        barrier.wait()
+        train(model, optimizer, batches(1))
+        return found
+
+    assert in_two_workers(cluster, job, work) == [expected, expected]
+
+
+def epochs(loader):
+    return [batch.epoch for batch in loader]
+
+
+def test_a_loader_goes_on_from_a_restore(saved, tmp_path):
+    saved.optimizer(Net())
+    loader = saved.loader(write_clicks(tmp_path / "clicks.parquet", 20), SCHEMA, 10)
+    assert epochs(loader) == [0, 0]
+    name = saved.save(tmp_path / "first")
+    assert epochs(loader) + epochs(loader) == [1, 1, 2, 2]
+    saved.restore(name)
+    assert epochs(loader) + epochs(loader) == [1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+def test_a_loader_resumes_at_an_epoch(cluster, job, tmp_path, has_state):
+    clicks = write_clicks(tmp_path / "clicks.parquet", 20)
+    job.optimizer(Net())
+    loader = job.loader(clicks, SCHEMA, 10)
+    loader.set_epoch(5)
+    assert epochs(loader) + epochs(loader) == [0, 0, 1, 1]
+    state = loader.state_dict()
+    job.close()
+    with cluster.job(job.name) as resumed:
+        resumed.optimizer(Net())
+        loader = resumed.loader(clicks, SCHEMA, 10)
+        loader.load_state_dict(state) if has_state else loader.set_epoch(2)
+        assert epochs(loader) + epochs(loader) == [2, 2, 3, 3]
