@@ -2,6 +2,7 @@
 
 import copy
 import re
+import warnings
 from collections import defaultdict
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -71,6 +72,13 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     for path, module in chosen.items():
         if obstacle := _obstacle(module, users[module.weight].keys() - chosen.keys()):
             raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
+    # That library finds tables by their class, so its penalty never reaches `_reject_gradient`.
+    if any(type(module).__module__.startswith("torch_rechub.") for module in modules.values()):
+        warnings.warn(
+            "torch-rechub's trainers do not apply embedding_l1 and embedding_l2 to converted "
+            "tables; use the weight_decay of the sparse rule",
+            stacklevel=2,
+        )
     names = _table_names(chosen, modules.values())
     replacements = {
         module: _replacement(module, names[module.weight], users[module.weight].values())
