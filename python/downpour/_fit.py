@@ -3,7 +3,7 @@
 import dataclasses
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from itertools import islice
@@ -46,10 +46,19 @@ def fit(
     loss = loss or getattr(module, "training_loss", None)
     if loss is not None and outputs is not None:
         raise ValueError("outputs applies only to the schema's loss; pass it to job.evaluate")
+    own: Any = getattr(module, "schema", None)
+    schema = own if schema is None else schema
+    scans_with_own = hasattr(module, "scan_items") and own is not None
+    if scans_with_own and Schema(schema).to_dict() != Schema(own).to_dict():
+        raise ValueError(
+            "schema differs from the one with which the model reads its negatives; build the "
+            "model from this schema"
+        )
+    # Both are read more than once, which the result of `Path.glob` does not allow.
+    data = list(data) if isinstance(data, Iterator) else data
+    validation = list(validation) if isinstance(validation, Iterator) else validation
     optimizer = _optimizer(job, module)
     model = job._attached()
-    if schema is None:
-        schema = getattr(module, "schema", None)
     run = Run()
     if validation is not None:
         if not isinstance(validation, Validation):

@@ -566,7 +566,10 @@ class Job:
 
     def _restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:
         self._close_loop()
+        consistency = self.consistency
         self._native.restore(*checkpoint)
+        if self.consistency != consistency:
+            self.consistency = consistency
         _log.info("job %r has returned to checkpoint %s", self.name, checkpoint.name)
         self._is_changed = False
         if (model := self._model) is not None:

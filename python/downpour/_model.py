@@ -213,6 +213,8 @@ class AttachedModel:
         self.reattach: Callable[[], None] = partial(self.attach, None, False)
         #: Whether the running `load_state_dict` has already given the job its state.
         self.is_loading = False
+        #: Each module's parameters before that call, which replaces them if it has `assign=True`.
+        self._before_loading: list[tuple[nn.Module, dict[str, Any]]] = []
         self._hooks: list[Any] = []
         #: The variables that a step has reported as frozen since the last loader started.
         self._frozen_by_steps: set[str] = set()
@@ -369,6 +371,23 @@ class AttachedModel:
         """Returns the parameters and averaged buffers that the job has, by their path."""
         return {variable.path: variable.tensor for variable in self.parameters + self.buffers}
 
+    def layout(self) -> dict[str, str]:
+        """Describes the tables and dense tensors that the job has, in the words of an error."""
+        with_padding_row = {
+            module.name
+            for module in self.embeddings
+            if getattr(module, "padding_idx", None) is not None and module._padding is None
+        }
+        layout = {}
+        for name, rows in self.tables.items():
+            padding = " and an initialized padding row" if name in with_padding_row else ""
+            kind, first, second = rows.table.init
+            init = f"{kind}({first:g}, {second:g})"
+            layout[f"table {name!r}"] = f"{rows.table.dim} wide with the init {init}{padding}"
+        for variable in (*self.parameters, *self.buffers, *self.exact_buffers):
+            layout[variable.path] = f"of shape {list(variable.tensor.shape)}"
+        return layout
+
     def apply_loaded_state(self) -> bool:
         """Gives the job the state that the model has loaded without one. Returns whether it had."""
         stamps = [module._loaded or Stamp() for module in self.embeddings]
@@ -376,9 +395,11 @@ class AttachedModel:
             self.job._state_dicts.load(self, stamps, self.dense_tensors())
             return True
         origins = {module._copied_from for module in self.embeddings if module._copied_from}
+        earlier = filter(None, (module._model for module in self.embeddings))
+        origins |= {model.job.name for model in earlier if model.steps or not model.trains}
         if origins and self.trains and not self.job._native.variables():
             message = (
-                f"the model is a copy of that of job {min(origins)!r} and has none of its rows, so "
+                f"the model comes from job {min(origins)!r} and has none of its rows, so "
                 f"job {self.job.name!r} pairs its dense weights with new ones; to move a whole "
                 "model, use state_dict() and load_state_dict()"
             )
@@ -387,6 +408,8 @@ class AttachedModel:
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Gives the job the state of a state dict, or fails before anything has changed."""
+        modules = self.module.modules() if self.shares_dense else ()
+        self._before_loading = [(module, dict(module._parameters.items())) for module in modules]
         own = self.dense_tensors()
         dense = {path: state[path] for path in own if path in state}
         keys = [key for key in state if key.rpartition(".")[2] == _stamp.KEY]
@@ -409,6 +432,10 @@ class AttachedModel:
         # While other workers train, a checkpoint's dense weights are newer than its state dict's.
         if self.is_loading:
             self.is_loading = False
+            for module, parameters in self._before_loading:
+                for name, parameter in parameters.items():
+                    if module._parameters[name] is not parameter:
+                        setattr(module, name, parameter)
             self._overwrite(self.native.read_dense([variable.name for variable in self.variables]))
 
     def store_assigned_buffers(self) -> dict[Variable, Floats]:

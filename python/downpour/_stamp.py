@@ -38,6 +38,8 @@ class Stamp:
     passes: dict[str, Any] | None = None
     #: The `checksum` of each dense tensor, which ties the rest of the state dict to this state.
     checksums: list[int] = field(default_factory=list)
+    #: The result of `AttachedModel.layout`, which tells whether the state fits another model.
+    layout: dict[str, str] = field(default_factory=dict)
 
     @staticmethod
     def from_json(text: str | bytes) -> "Stamp":

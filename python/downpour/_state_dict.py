@@ -26,6 +26,18 @@ _SAVES_QUIET_MAX = 20
 _WARM_START = "To start from a part of another model, use cluster.job(warm_start=...)"
 
 
+def _check_layout(model: "AttachedModel", saved: Mapping[str, str]) -> None:
+    """PyTorch does not compare tables, and compares the rest after the job has been restored."""
+    own = model.layout()
+    for name in {**own, **saved} if model.is_live and model.shares_dense else own:
+        if own.get(name) != saved.get(name):
+            raise UsageError(
+                f"{name} is {own.get(name, 'missing')} in the model, but "
+                f"{saved.get(name, 'missing')} in the state dict; build and convert the model "
+                f"like the one that was saved. {_WARM_START}"
+            )
+
+
 class StateDicts:
     """Takes and loads the stamps of one job."""
 
@@ -95,7 +107,7 @@ class StateDicts:
         elif self._job._model is model:
             stamp = self._with_checkpoint(self.final)
         checksums = [checksum(path, tensor) for path, tensor in model.dense_tensors().items()]
-        destination[key] = replace(stamp, checksums=checksums).to_tensor()
+        destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
         self._entry = (key, destination[key])
 
     def _take(self, model: "AttachedModel") -> Stamp:
@@ -132,6 +144,7 @@ class StateDicts:
                 "the state dict has no rows, because its model was not attached to an open job; "
                 "call state_dict() after job.optimizer(), and not on a copy of the model"
             )
+        _check_layout(model, stamp.layout)
         for path, tensor in dense.items():
             if checksum(path, tensor) not in stamp.checksums:
                 raise UsageError(

@@ -113,6 +113,45 @@ def test_a_state_moves_into_another_job(job, saved, loads_first):
     assert scores(other) == scores(model)
 
 
+def test_a_state_of_another_layout_changes_nothing(job, saved):
+    def build(name="t", padding=1.0, outputs=1, bias=True):
+        rows = torch.full((IDS, 4), padding)
+        table = downpour.nn.Embedding.from_pretrained(name, rows, padding_idx=0)
+        return torch.nn.Sequential(table, torch.nn.Linear(4, outputs, bias))
+
+    saved.optimizer(model := build())
+    state = kept(model)
+    for other, message in [(build("u"), "table 'u'"), (build(padding=0.0), "padding row")]:
+        other.load_state_dict(state)
+        with pytest.raises(downpour.UsageError, match=message):
+            job.optimizer(other)
+    for owner, other in [(job, build(outputs=2)), (saved, build(bias=False))]:
+        owner.attach(other) if owner is saved else owner.optimizer(other)
+        owner.table("t").write([3], torch.zeros(1, 4))
+        expected = scores(other)
+        with pytest.raises(downpour.UsageError, match="in the model, but of shape"):
+            other.load_state_dict(state)
+        assert scores(other) == expected
+
+
+def test_a_trained_model_warns_in_a_new_job(job, saved):
+    model = trained(job)[0]
+    with pytest.warns(RuntimeWarning, match="none of its rows"):
+        saved.optimizer(model)
+
+
+def test_a_load_keeps_the_consistency_and_the_optimizer(job, saved):
+    model, optimizer = trained(saved)
+    job.consistency = "sync"
+    other, other_optimizer = trained(job)
+    other.load_state_dict(kept(model), assign=True)
+    assert job.consistency == "sync"
+    job.consistency = "async"
+    train(model, optimizer)
+    train(other, other_optimizer)
+    assert scores(other) == scores(model)
+
+
 def test_local_dense_weights_return_with_the_rows(saved):
     model, optimizer = trained(saved, dense=None)
     expected = scores(model)
