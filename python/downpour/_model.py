@@ -4,7 +4,7 @@ import re
 import warnings
 import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +20,7 @@ from downpour._stamp import Stamp
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn import Embedding
 from downpour.nn._batch_rows import BatchRows
 from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows
 
@@ -344,6 +345,39 @@ class AttachedModel:
         root.register_load_state_dict_post_hook(_after_load)
         self._frozen_by_steps.clear()
         self._overwrite(values)
+        self._check_initial_rows(uploads)
+
+    def _check_initial_rows(self, uploaded: Container[str]) -> None:
+        """Reports where the job's rows are not those that the model was built for."""
+        ignored = set()
+        for module in self.embeddings:
+            if (rows := module._initial) is None:
+                continue
+            module._initial = rows._replace(is_loaded=False)
+            if module.name in uploaded:
+                continue
+            if rows.is_loaded:
+                ignored.add(module.name)
+            if self._hides_padding_row(module, rows):
+                raise UsageError(
+                    f"table {module.name!r} of job {self.job.name!r} has a row for padding_idx, "
+                    "but this model's is zero; initialize the model like the one that trained"
+                )
+        if ignored:
+            message = (
+                f"job {self.job.name!r} already has table {min(ignored)!r}, so its weights replace "
+                "those of load_state_dict; to start from those, use another job or fresh=True"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=5)
+
+    def _hides_padding_row(self, module: EmbeddingModule, rows: InitialRows) -> bool:
+        if not isinstance(module, Embedding) or module._padding is None:
+            return False
+        if module._padding not in rows.keys:
+            return False
+        sharers = (other for other in self.embeddings if other._tables == module._tables)
+        is_untrained = all(getattr(other, "_padding", None) == module._padding for other in sharers)
+        return is_untrained and bool(self.job.table(module.name).read([module.padding_idx]).any())
 
     def _overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""

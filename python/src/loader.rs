@@ -205,7 +205,7 @@ impl Running {
             }
             Self::Skipped => Ok(Next::End),
             Self::Closed => Err(usage(
-                "this training loop was closed, because another job.loader or job.prefetch has \
+                "this training loop was closed, because a restore or another loader has \
                  started; validate with job.evaluate, or on batches without job.prefetch",
             )),
         }

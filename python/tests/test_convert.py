@@ -132,3 +132,19 @@ def test_hashed_keys_do_not_pass_for_indices(job, tmp_path):
         downpour.to_torch(model)
     with pytest.raises(downpour.UsageError, match="not attached"):
         downpour.to_torch(copy.deepcopy(model))
+
+
+def test_attaching_reports_rows_that_differ_from_the_job(job):
+    def plain():
+        return nn.Sequential(nn.Embedding(5, 2, padding_idx=0))
+
+    trained = plain()
+    nn.init.ones_(trained[0].weight)
+    weights = trained.state_dict()
+    job.optimizer(downpour.convert(trained))
+    with pytest.raises(downpour.UsageError, match="has a row for padding_idx"):
+        job.attach(downpour.convert(plain()))
+    loaded = downpour.convert(plain())
+    loaded.load_state_dict(weights)
+    with pytest.warns(RuntimeWarning, match="replace those of load_state_dict"):
+        job.attach(loaded)

@@ -55,6 +55,8 @@ class InitialRows(NamedTuple):
 
     keys: Keys
     values: Tensor
+    #: Whether they come from `load_state_dict`, whose caller expects them to take effect.
+    is_loaded: bool = False
 
     def equals(self, other: "InitialRows") -> bool:
         return np.array_equal(self.keys, other.keys) and self.values.equal(other.values)
@@ -281,7 +283,8 @@ class EmbeddingModule(nn.Module):
             self._loaded = stamp or self._loaded
             weight = entries.get(prefix + "weight")
             if self._initial and weight is not None and weight.shape == self._initial.values.shape:
-                self._set_initial(self._initial._replace(values=weight.detach().cpu().clone()))
+                values = weight.detach().cpu().clone()
+                self._set_initial(self._initial._replace(values=values, is_loaded=True))
                 self._loaded = None
                 del entries[prefix + "weight"]
         elif stamp is not None and not model.is_loading:
