@@ -78,6 +78,7 @@ nav:
       - Export a model: guides/export.md
       - Predict: guides/predict.md
       - Serve a model: guides/serving.md
+      - Recommend items: guides/recommend.md
       - Detect drift: guides/drift.md
       - MLflow: guides/mlflow.md
       - From Spark to serving: guides/end-to-end.md

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from downpour._convert import convert, to_torch
     from downpour._environment import worker_count, worker_index
     from downpour._job import Job
-    from downpour._predict import Model, load
+    from downpour._predict import Model, Recommender, load
     from downpour._storage import Storage
     from downpour._table import Table
     from downpour.data._batch import Batch
@@ -61,6 +61,7 @@ __all__ = [
     "NonFiniteError",
     "NotFoundError",
     "Optimizer",
+    "Recommender",
     "RolledBackError",
     "Schema",
     "Storage",
@@ -94,6 +95,7 @@ _DEFINED_IN = {
     "Loader": "data._loader",
     "Model": "_predict",
     "Optimizer": "optim._optimizer",
+    "Recommender": "_predict",
     "Schema": "data._schema",
     "Storage": "_storage",
     "Table": "_table",
@@ -109,7 +111,7 @@ _DEFINED_IN = {
 
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
-_WITHOUT_TORCH |= {"worker_count", "worker_index"}
+_WITHOUT_TORCH |= {"Recommender", "worker_count", "worker_index"}
 
 
 def __dir__() -> list[str]:

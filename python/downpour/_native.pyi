@@ -89,6 +89,13 @@ class Model:
     def drift(self, stream: object) -> str: ...
 
 @final
+class Recommender:
+    def __new__(
+        cls, model: Model, ranker: Model | None, paths: Sequence[str], id: str | None
+    ) -> Recommender: ...
+    def recommend(self, request: str) -> str: ...
+
+@final
 class Reader:
     def __new__(
         cls,

@@ -1,12 +1,14 @@
 """Scores frames with an exported model. This needs neither PyTorch nor a cluster."""
 
 import json
+import numbers
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from downpour import _check, _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour.data import _frames
+from downpour.data._source import Data, Source
 from downpour.errors import ModelError, UsageError
 
 Frame = TypeVar("Frame")
@@ -124,6 +126,84 @@ class Model:
 
     def __repr__(self) -> str:
         return f"<downpour.Model {self.job!r}, version {self.version}>"
+
+
+class Recommender:
+    """Recommends the items of a catalog, as the model server does (docs/guides/recommend.md).
+
+    Args:
+        model: A retrieval model or a ranking model, from `downpour.load`.
+        catalog: Files or a frame with one row per item. It has the models' columns that describe
+            an item, and any other attributes. It is read once.
+        id: The column of IDs. Default: the one that is named like `item_id`, `item` or `id`.
+        ranker: A model that orders the items that `model` has retrieved.
+
+    Raises:
+        DataError: The catalog cannot be read.
+        ModelError: The catalog does not fit a model.
+
+    Examples:
+        >>> job = cluster.job("recommended")
+        >>> history = job.fit(Net(), "clicks.csv", schema)
+        >>> summary = job.export("ranker")
+        >>> items = {"item": ["book", "pen"], "price": [4.5, 1.5]}
+        >>> recommender = downpour.Recommender(downpour.load("ranker"), items)
+        >>> found = recommender.recommend({"user": "ada"}, filter="price < 2")
+        >>> [item["id"] for item in found["items"]]
+        ['pen']
+    """
+
+    def __init__(
+        self, model: Model, catalog: Data, *, id: str | None = None, ranker: Model | None = None
+    ) -> None:
+        expected = "a result of downpour.load"
+        _check.instance("model", model, Model, expected)
+        second = (
+            None if ranker is None else _check.instance("ranker", ranker, Model, expected)._native
+        )
+        source = Source("catalog", catalog)
+        self._ranker = ranker and ranker.job
+        self._native = _native.Recommender(model._native, second, source.paths, id)
+
+    def recommend(
+        self, user: Mapping[str, Any] | None = None, k: int | None = None, **request: Any
+    ) -> dict[str, Any]:
+        """Returns the best items, on the calling thread and without holding the GIL.
+
+        Args:
+            user: A value or `None` for each of the models' columns that the catalog lacks.
+            k: The number of items. Default: 10, or all `candidates`.
+            **request: Other fields of the server's request: `filter`, `exclude`, `candidates`,
+                `similar_to`, `retrieve`, `output` and `attributes`.
+
+        Returns:
+            The server's response: `items` with each one's `id` and `score`, the `unknown`
+            candidates, and the `fallback` that a user without a known key got.
+
+        Raises:
+            DataError: A field is invalid.
+        """
+        fields = _plain(dict(user=user, k=k, ranker=self._ranker, **request))
+        response: dict[str, Any] = json.loads(self._native.recommend(json.dumps(fields)))
+        return response
+
+
+def _plain(value: Any) -> Any:
+    """Converts a value to what JSON can hold, without changing its key."""
+    if isinstance(value, Mapping):
+        return {str(_plain(name)): _plain(item) for name, item in value.items()}
+    if isinstance(value, bytes):
+        return value.decode()
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        return _plain(value.tolist()) if hasattr(value, "tolist") else list(map(_plain, value))
+    if _frames.is_missing(value):
+        return None
+    if isinstance(value, numbers.Integral) and not isinstance(value, bool):
+        return int(value)
+    if isinstance(value, numbers.Real) and not isinstance(value, bool):
+        # A 32-bit float counts as its shortest decimal, as in training.
+        return float(str(value))
+    return value if isinstance(value, bool) else _frames.to_text(value)
 
 
 def load(path: str | os.PathLike[str]) -> Model:

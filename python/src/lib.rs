@@ -69,6 +69,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<metrics::Ranking>()?;
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
+    module.add_class::<predict::Recommender>()?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;

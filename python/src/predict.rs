@@ -1,7 +1,10 @@
 //! Scores Arrow data with an exported model.
 
+use std::sync::Arc;
+
 use arrow_array::ffi_stream::{FFI_ArrowArrayStream, RecordBatchStreamReader};
 use arrow_schema::ArrowError;
+use downpour_predict::recommend::{Catalog, Index, Request};
 use downpour_predict::{Error, Predictor, Tally};
 use pyo3::prelude::*;
 use pyo3::types::PyCapsule;
@@ -14,7 +17,7 @@ use crate::wait::wait;
 /// A loaded export. It owns no threads, so a forked process can use it too.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Model {
-    predictor: Predictor,
+    predictor: Arc<Predictor>,
 }
 
 #[pymethods]
@@ -23,7 +26,7 @@ impl Model {
     fn new(py: Python<'_>, path: String) -> PyResult<Self> {
         let predictor = wait(py, move || Ok(Predictor::load(&path)))?;
         let predictor = predictor.map_err(|error| to_exception(py, &error))?;
-        Ok(Self { predictor })
+        Ok(Self { predictor: predictor.into() })
     }
 
     /// Returns the job, version, inputs and outputs as JSON.
@@ -94,6 +97,44 @@ impl Model {
             }
         }
         Ok(values)
+    }
+}
+
+/// A model and optionally a ranker, with one catalog.
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Recommender {
+    index: Index,
+    ranker: Option<Index>,
+}
+
+#[pymethods]
+impl Recommender {
+    #[new]
+    fn new(
+        py: Python<'_>,
+        model: &Model,
+        ranker: Option<&Model>,
+        paths: Vec<String>,
+        id: Option<String>,
+    ) -> PyResult<Self> {
+        let model = model.predictor.clone();
+        let ranker = ranker.map(|ranker| ranker.predictor.clone());
+        let load = move || {
+            let catalog = Arc::new(Catalog::read(&paths, id.as_deref())?);
+            catalog.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            let index = |model| Index::new(model, catalog.clone(), None);
+            Ok(Self { index: index(model)?, ranker: ranker.map(index).transpose()? })
+        };
+        wait(py, move || Ok(load()))?.map_err(|error| to_exception(py, &error))
+    }
+
+    /// Takes a request and returns its response, both as JSON.
+    fn recommend(&self, py: Python<'_>, request: &str) -> PyResult<String> {
+        let json =
+            request.parse().map_err(|error| exception(py, "DataError", format!("{error}")))?;
+        let responses =
+            py.detach(|| self.index.recommend(&[(Request::parse(json)?, self.ranker.as_ref())]));
+        Ok(json!(responses.map_err(|error| to_exception(py, &error))?.first()).to_string())
     }
 }
 

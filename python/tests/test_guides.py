@@ -18,6 +18,7 @@ CHECKED = {
     "guides/model-libraries.md",
     "guides/predict.md",
     "guides/python-sdk.md",
+    "guides/recommend.md",
     "guides/trainers.md",
 }
 #: These pages run only in the full tier, by prefix.

@@ -150,6 +150,7 @@ def infer(address: str, columns: dict = ROWS, **headers: str) -> tuple[str, list
 def certificate(directory: Path, name: str) -> tuple[Path, Path]:
     cert, key = directory / f"{name}.crt", directory / f"{name}.key"
     command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext"
+    command += " basicConstraints=CA:FALSE -addext"
     names = "subjectAltName=DNS:localhost,IP:127.0.0.1"
     subprocess.run([*command.split(), names, "-out", cert, "-keyout", key], check=True)
     return cert, key

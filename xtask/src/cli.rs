@@ -101,6 +101,9 @@ pub(crate) struct Bench {
     /// Measure how well a Python worker feeds an accelerator, next to FBGEMM, instead
     #[arg(long, group = "kind")]
     pub(crate) feed: bool,
+    /// Compare the model server's top k with faiss, and measure its ranking of candidates, instead
+    #[arg(long, group = "kind")]
+    pub(crate) recommend: bool,
     /// Compare the AUC of 1, 8 and 32 workers, and uneven ones with synchronous training, instead
     #[arg(long, group = "kind")]
     pub(crate) workers: bool,
@@ -211,6 +214,7 @@ mod tests {
         let bench = |quick, train, output| Bench {
             workers: false,
             feed: false,
+            recommend: false,
             quick,
             train,
             python: false,

@@ -341,6 +341,13 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     Ok(())
 }
 
+pub(crate) fn bench_recommend(root: &Path, options: &Bench) -> Result<Command> {
+    let python = bench(root, options, "bench/recommend.py")?;
+    let packages = ["pip", "install", "faiss-cpu==1.16.1", "onnx", "onnxscript"];
+    Environment::create(root, "demo")?.run("uv", &packages)?;
+    Ok(python)
+}
+
 pub(crate) fn bench_feed(root: &Path, options: &Bench) -> Result<Command> {
     let peer = Environment::create(root, "fbgemm")?;
     process::run_to_stderr(peer.command("uv").args(["pip", "install"]).args(FBGEMM_PACKAGES))?;

@@ -27,6 +27,7 @@
 //! `docs/guides/data.md` for paths and formats, and `docs/reference/schema.md` for schema files.
 
 mod batches;
+mod catalog;
 mod check;
 pub mod encode;
 mod error;
@@ -41,6 +42,7 @@ mod vectors;
 
 pub use arrow_array::RecordBatch;
 pub use batches::Batches;
+pub use catalog::Catalog;
 pub use check::{CheckOptions, DataCheck, LabelUse, LargeValues};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};

@@ -9,7 +9,7 @@ mod delta;
 mod dialect;
 mod discover;
 pub(crate) mod files;
-mod filter;
+pub(crate) mod filter;
 mod format;
 pub(crate) mod frame;
 mod kept;

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use downpour_core::model::init::NormalSamples;
 use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
-use downpour_data::{Encoded, Pooling, Schema};
+use downpour_data::{Encoded, Feature, Pooling, Schema};
 
 use crate::ids::Refusal;
 use crate::onnx::{Graph, Part, Pool, Source};
@@ -62,6 +62,17 @@ pub(crate) fn feature_names<'a>(
 ) -> impl Iterator<Item = &'a String> {
     let computed = graph.computed_features().iter().map(|feature| &feature.name);
     schema.features().iter().map(|feature| &feature.name).chain(computed)
+}
+
+/// Returns the columns that the keys of a feature come from.
+pub(crate) fn columns_of(feature: &Feature) -> Vec<&str> {
+    match &feature.source {
+        downpour_data::Source::Column { column, .. } => vec![column],
+        downpour_data::Source::Bucket { bucket, .. } => vec![&bucket.column],
+        downpour_data::Source::Cross { parts, .. } => {
+            parts.iter().map(downpour_data::schema::Part::column).collect()
+        }
+    }
 }
 
 impl Feed {
@@ -197,9 +208,31 @@ impl Feed {
         })
     }
 
+    /// Returns for each input whether it reads only the marked `features` and `numbers`.
+    pub(crate) fn shared_inputs(&self, features: &[bool], numbers: &[bool]) -> Vec<bool> {
+        let is_shared = |(plan, _): &(Plan, usize)| match plan {
+            Plan::Rows(lookups) => lookups.iter().all(|lookup| lookup.is_shared(features)),
+            Plan::Numbers(range) => !numbers[range.clone()].contains(&false),
+            Plan::Keys(slots) => slots.iter().all(|&(feature, _)| features[feature]),
+        };
+        self.inputs.iter().map(is_shared).collect()
+    }
+
     /// Computes the inputs for the rows of all `batches`, and sets `counts` for each feature.
     pub(crate) fn values(
         &self,
+        tables: &[Table],
+        batches: &[&Encoded],
+        counts: &mut [Lookups],
+    ) -> Vec<Values> {
+        self.select(0..self.inputs.len(), &[], tables, batches, counts)
+    }
+
+    /// Computes some of [`Feed::values`]. `shared` marks the features that are equal in all rows.
+    pub(crate) fn select(
+        &self,
+        inputs: impl Iterator<Item = usize>,
+        shared: &[bool],
         tables: &[Table],
         batches: &[&Encoded],
         counts: &mut [Lookups],
@@ -211,17 +244,29 @@ impl Feed {
         let mut scratch = Scratch::default();
         let values = |(plan, width): &(Plan, usize)| match plan {
             Plan::Rows(lookups) => {
-                let mut out = vec![0.0; count * width];
-                for lookup in lookups {
+                let mut look_up = |lookup: &Lookup, out: &mut [f32], copies: u64| {
+                    let rows = rows().take(out.len() / width);
                     let table = &tables[lookup.table];
                     let out = &mut out[lookup.start..];
                     let slots = lookup.slots(batches);
-                    scratch.find(lookup, table, rows(), slots.map(|slots| (slots, *width)), counts);
+                    scratch.find(lookup, table, rows, slots.map(|slots| (slots, *width)), counts);
                     if slots.is_some() {
                         scratch.read(table, out);
                     } else {
                         scratch.pool(lookup.combine, table, out, *width);
                     }
+                    for &feature in &lookup.features {
+                        let (keys, unseen) = counts[feature];
+                        counts[feature] = (keys * copies, unseen * copies);
+                    }
+                };
+                let mut first = vec![0.0; *width];
+                for lookup in lookups.iter().filter(|lookup| lookup.is_shared(shared)) {
+                    look_up(lookup, &mut first, count as u64);
+                }
+                let mut out = first.repeat(count);
+                for lookup in lookups.iter().filter(|lookup| !lookup.is_shared(shared)) {
+                    look_up(lookup, &mut out, 1);
                 }
                 Values::Floats(out)
             }
@@ -246,11 +291,15 @@ impl Feed {
                 Values::Keys(out)
             }
         };
-        self.inputs.iter().map(values).collect()
+        inputs.map(|index| &self.inputs[index]).map(values).collect()
     }
 }
 
 impl Lookup {
+    fn is_shared(&self, shared: &[bool]) -> bool {
+        self.features.iter().all(|&feature| shared.get(feature) == Some(&true))
+    }
+
     fn is_padding(&self, key: u64) -> bool {
         key == PADDING_KEY || Some(key) == self.padding
     }

@@ -379,6 +379,7 @@ impl Delta {
             created_ms,
             tables: tables.collect::<Result<_>>()?,
             network,
+            splits: Default::default(),
             ids,
             profile,
         };

@@ -58,6 +58,14 @@ pub enum Error {
     /// The rows to score are invalid. The message names the column and the row.
     #[error(transparent)]
     Data(#[from] downpour_data::Error),
+    /// A [request](recommend::Request) is invalid.
+    #[error("{field}: {problem}")]
+    Request {
+        /// The field at fault.
+        field: String,
+        /// What is wrong, and how to fix it.
+        problem: String,
+    },
     /// A checkpoint or a bucket cannot be read or written.
     #[error(transparent)]
     Checkpoint(#[from] downpour_checkpoint::Error),
@@ -102,7 +110,16 @@ impl Error {
     /// Returns true if the rows are at fault rather than the model or the machine.
     #[must_use]
     pub fn is_bad_input(&self) -> bool {
-        matches!(self, Self::Data(_))
+        matches!(self, Self::Data(_) | Self::Request { .. })
+    }
+
+    /// Attributes bad input to the request at `index` of a batch.
+    #[must_use]
+    pub fn in_request(self, index: usize) -> Self {
+        match self.is_bad_input() {
+            true => Self::Request { field: format!("request {index}"), problem: self.to_string() },
+            false => self,
+        }
     }
 
     fn model(object: impl Display, problem: impl Display) -> Self {

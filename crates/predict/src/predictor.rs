@@ -1,3 +1,6 @@
+mod candidates;
+mod split;
+
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,6 +33,7 @@ pub struct Predictor {
     pub(crate) created_ms: u64,
     pub(crate) tables: Vec<Table>,
     pub(crate) network: Arc<Network>,
+    pub(crate) splits: candidates::Splits,
     pub(crate) ids: Option<Arc<IdNetwork>>,
     pub(crate) profile: Arc<Profile>,
 }
@@ -127,6 +131,7 @@ impl Predictor {
             created_ms,
             tables,
             network: network.into(),
+            splits: Default::default(),
             ids,
             profile: profile.into(),
         })
@@ -187,6 +192,7 @@ impl Predictor {
     pub(crate) fn reserve_like(&self, other: &Self) -> Result<()> {
         let callers = other.network.callers();
         self.ids.iter().try_for_each(|ids| ids.reserve(callers))?;
+        self.splits.reserve_like(&self.network, &other.splits);
         self.network.reserve(callers)
     }
 
@@ -230,6 +236,19 @@ impl Predictor {
             self.shared.encoder.encode(&self.shared.split, &Chunk::new(batch, first_row))?;
         self.check(&encoded)?;
         Ok(encoded)
+    }
+
+    /// Encodes rows of which only the columns that pass `is_given` matter. They are scored alone.
+    pub(crate) fn encode_side(
+        &self,
+        batch: RecordBatch,
+        is_given: impl Fn(&str) -> bool,
+    ) -> Result<Encoded> {
+        let mut encoded = self.shared.encoder.encode(&self.shared.split, &Chunk::new(batch, 1))?;
+        if let Some(ids) = &self.ids {
+            ids.fill(&mut encoded, |name| !is_given(name));
+        }
+        self.with_computed_features(encoded)
     }
 
     fn check(&self, batch: &Encoded) -> Result<()> {
@@ -295,6 +314,16 @@ impl Predictor {
             .network
             .run::<f32>(rows, inputs, &graph.outputs)
             .map_err(|error| self.blame(error))?;
+        let predictions = self.predictions(rows, &results)?;
+        if let Some(tally) = tally {
+            self.profile.count(batches, &lookups, &predictions, tally);
+        }
+        Ok(predictions)
+    }
+
+    /// Converts the outputs of the network to what users receive.
+    fn predictions(&self, rows: usize, results: &[Vec<f32>]) -> Result<Predictions> {
+        let graph = &self.shared.graph;
         let select = |output: &Output| {
             let all =
                 graph.outputs.iter().position(|name| *name == output.output).map(|at| &results[at]);
@@ -313,11 +342,7 @@ impl Predictor {
             Ok(values.map(|&value| output.prediction(value)).collect())
         };
         let values = self.outputs().iter().map(select).collect::<Result<_>>()?;
-        let predictions = Predictions { rows, values };
-        if let Some(tally) = tally {
-            self.profile.count(batches, &lookups, &predictions, tally);
-        }
-        Ok(predictions)
+        Ok(Predictions { rows, values })
     }
 
     /// Attributes an index that is out of range to the columns that the network takes as integers.

@@ -1,9 +1,13 @@
 //! Finds the best items for each user of a retrieval model, by exact search.
 //!
 //! A retrieval model has the outputs `user` and `item`, two vectors whose dot product is the score.
-//! Each distinct user and item is run through the model once, and the scores of all pairs are then
-//! computed as a matrix product.
+//! A [`Recommender`] searches for all users of a dataset. An [`Index`] answers single requests on a
+//! [`Catalog`], also with a ranking model.
 
+mod answer;
+mod index;
+mod kernel;
+mod request;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -24,12 +28,32 @@ use downpour_data::{
 };
 use foldhash::HashMap;
 
-pub use self::search::Match;
+pub use downpour_data::Catalog;
+
+pub use self::index::Index;
+pub use self::request::{Fallback, Item, Request, Response};
+use self::search::{BLOCK_ITEMS, Block, Eligible, Hit, Query};
 use self::towers::Towers;
 use crate::{Error, Predictor, Result};
 
 /// The names of the two outputs. Arrays of two elements follow this order.
 const SIDES: [&str; 2] = ["user", "item"];
+
+/// The number of users that scan the items together.
+const BATCH_USERS: usize = 128;
+
+/// One recommendation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Match {
+    /// The position of the user.
+    pub user: u32,
+    /// The position of the item.
+    pub item: u32,
+    /// 1 for the user's best item.
+    pub rank: u32,
+    /// The dot product of their vectors.
+    pub score: f32,
+}
 
 /// The data that has the users or the items. It may have several rows for each.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +88,8 @@ pub struct Recommender {
     /// The paths of the files that were read.
     pub files: Vec<String>,
     dim: usize,
+    /// The vectors of the items.
+    blocks: Vec<Block>,
     /// The positions of the user and the item of each excluded pair, sorted.
     excluded: Vec<(u32, u32)>,
 }
@@ -103,14 +129,17 @@ impl Recommender {
             reader.entities(&mut towers, side, paths, &present[side], id)
         };
         let users = read(0)?;
-        let items = read(1)?;
+        let mut items = read(1)?;
         towers.check_columns(&present)?;
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
         }
         let excluded = reader.pairs(exclude, [&users, &items])?;
         let Reader { warnings, files, .. } = reader;
-        Ok(Self { users, items, warnings, files, dim: towers.dim(), excluded })
+        let dim = towers.dim();
+        let vectors = std::mem::take(&mut items.vectors);
+        let blocks = vectors.chunks(BLOCK_ITEMS * dim).map(|block| Block::new(block.into(), dim));
+        Ok(Self { users, items, warnings, files, dim, blocks: blocks.collect(), excluded })
     }
 
     /// Returns the number of distinct pairs that are left out.
@@ -126,11 +155,38 @@ impl Recommender {
     /// Panics if `users` is out of range.
     #[must_use]
     pub fn top(&self, users: Range<usize>, k: usize, threads: NonZeroUsize) -> Vec<Match> {
-        let dim = self.dim;
-        let excluded = &self.excluded[..];
-        let all = &self.users.vectors;
-        let items = &self.items.vectors;
-        search::Search { users: all, items, dim, excluded, k }.run(users, threads)
+        let users = Vec::from_iter(users.start as u32..users.end as u32);
+        let search = |share: &[u32]| {
+            Vec::from_iter(share.chunks(BATCH_USERS).flat_map(|batch| self.search(batch, k)))
+        };
+        let shares = users.chunks(users.len().div_ceil(threads.get()).max(1));
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(shares.map(|share| scope.spawn(move || search(share))));
+            let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
+            joined
+                .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                .collect()
+        })
+    }
+
+    fn search(&self, users: &[u32], k: usize) -> Vec<Match> {
+        let first_pair = |user: u32| self.excluded.partition_point(|pair| pair.0 < user);
+        let queries = Vec::from_iter(users.iter().map(|&user| {
+            let pairs = &self.excluded[first_pair(user)..first_pair(user + 1)];
+            let excluded = pairs.iter().map(|&(_, item)| item).collect();
+            let vector = self.users.vectors[user as usize * self.dim..][..self.dim].into();
+            Query { vector, normalizes: false, eligible: Eligible { allowed: None, excluded }, k }
+        }));
+        let found = search::top(&self.blocks, &Vec::from_iter(&queries));
+        let matches = users.iter().zip(found).flat_map(|(&user, hits)| {
+            (1..).zip(hits).map(move |(rank, Hit { item, score })| Match {
+                user,
+                item,
+                rank,
+                score,
+            })
+        });
+        matches.collect()
     }
 }
 

@@ -1,7 +1,9 @@
 //! The API that lists, pins and rolls back versions. It has a listener of its own, so that clients
 //! of the model cannot reach it.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use http::{Method, Request, StatusCode, header};
 use hyper::body::Incoming;
@@ -20,16 +22,19 @@ use crate::transport::{Reply, error_reply, json_reply};
 const ROUTES: &str =
     "the routes are GET /versions, and POST /pin, /pin/VERSION, /rollback and /unpin";
 
-pub(crate) async fn serve(listener: TcpListener, orders: mpsc::Sender<Order>) {
+/// The channel to the follower of each model, by its name.
+pub(crate) type Followers = BTreeMap<String, mpsc::Sender<Order>>;
+
+pub(crate) async fn serve(listener: TcpListener, followers: Arc<Followers>) {
     loop {
         let stream = TokioIo::new(accept(&listener).await);
-        let orders = orders.clone();
+        let followers = followers.clone();
         let service = service_fn(move |request| {
-            let command = parse(&request);
-            let orders = orders.clone();
+            let order = select(request.uri().path(), &followers)
+                .and_then(|(orders, route)| Ok((parse(&request, route)?, orders.clone())));
             async move {
                 Ok::<_, Infallible>(
-                    execute(command, orders).await.unwrap_or_else(|error| error_reply(&error)),
+                    execute(order).await.unwrap_or_else(|error| error_reply(&error)),
                 )
             }
         });
@@ -38,7 +43,25 @@ pub(crate) async fn serve(listener: TcpListener, orders: mpsc::Sender<Order>) {
     }
 }
 
-fn parse(request: &Request<Incoming>) -> Result<Command> {
+/// Returns the follower that `/models/NAME` selects or the only one, and the rest of the path.
+fn select<'a>(
+    path: &'a str,
+    followers: &'a Followers,
+) -> Result<(&'a mpsc::Sender<Order>, &'a str)> {
+    let named = path.strip_prefix("/models/").and_then(|rest| Some(rest.split_at(rest.find('/')?)));
+    let found = match named {
+        Some((name, route)) => {
+            followers.get(&*percent_decode_str(name).decode_utf8_lossy()).zip(Some(route))
+        }
+        None => followers.values().next().zip((followers.len() == 1).then_some(path)),
+    };
+    found.ok_or_else(|| {
+        let names = Vec::from_iter(followers.keys());
+        Error::not_found(format!("start the route with /models/NAME, for one of {names:?}"))
+    })
+}
+
+fn parse(request: &Request<Incoming>, route: &str) -> Result<Command> {
     // Any web page can make a browser POST to a loopback address.
     if request.headers().contains_key(header::ORIGIN) {
         return Err(Error::new(StatusCode::FORBIDDEN, "requests from web pages are not allowed"));
@@ -47,7 +70,7 @@ fn parse(request: &Request<Incoming>) -> Result<Command> {
     if request.uri().query().is_some() || !hyper::body::Body::is_end_stream(request.body()) {
         return Err(Error::invalid(format!("send neither a query nor a body; {ROUTES}")));
     }
-    let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
+    let path = percent_decode_str(route).decode_utf8_lossy();
     match (request.method(), &*path, path.strip_prefix("/pin/")) {
         (&Method::GET, "/versions", _) => Ok(Command::List),
         (&Method::POST, "/pin", _) => Ok(Command::Pin(None)),
@@ -58,10 +81,11 @@ fn parse(request: &Request<Incoming>) -> Result<Command> {
     }
 }
 
-async fn execute(command: Result<Command>, orders: mpsc::Sender<Order>) -> Result<Reply> {
+async fn execute(order: Result<(Command, mpsc::Sender<Order>)>) -> Result<Reply> {
+    let (command, orders) = order?;
     let (reply, state) = oneshot::channel();
     // If the follower has stopped, the reply is dropped.
-    _ = orders.send((command?, reply)).await;
+    _ = orders.send((command, reply)).await;
     let stopped = |_| Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server is shutting down");
     Ok(json_reply(StatusCode::OK, &state.await.map_err(stopped)??))
 }

@@ -60,7 +60,7 @@ impl Batcher {
             let batch = Arc::new(Predictions { rows: 0, values: Vec::new() });
             return Ok(Scores { batch, rows: 0..0 });
         }
-        let permits = [self.server.reserve_request()?, self.server.reserve_bytes(inputs.bytes())?];
+        let permits = self.server.queue.reserve(inputs.bytes())?;
         let (reply, scores) = oneshot::channel();
         self.server.metrics.queue.inc();
         // If the task is gone, the reply is dropped.
@@ -76,7 +76,7 @@ async fn run(
     mut queue: mpsc::UnboundedReceiver<Job>,
     stopping: CancellationToken,
 ) {
-    let tally = server.drift.add_thread();
+    let tallies = Vec::from_iter(server.models.iter().map(|served| served.drift.add_thread()));
     let delay = Duration::from_millis(server.config.batch_delay_ms);
     let mut jobs = Vec::new();
     while let Some(first) = queue.recv().await {
@@ -98,10 +98,14 @@ async fn run(
         }
         server.metrics.queue.sub(jobs.len() as i64);
         jobs.retain(|job| !job.reply.is_closed());
+        jobs.sort_by_key(|job| job.inputs.model.position);
         let requests = Vec::from_iter(jobs.iter().map(|job| &job.inputs));
         let mut results = Vec::with_capacity(jobs.len());
-        for requests in requests.chunk_by(|a, b| Arc::ptr_eq(&a.model, &b.model)) {
-            score(&server, &tally, requests, &mut results);
+        let can_join = |a: &&Inputs, b: &&Inputs| {
+            Arc::ptr_eq(&a.model, &b.model) && !a.is_for_one_user() && !b.is_for_one_user()
+        };
+        for requests in requests.chunk_by(can_join) {
+            score(&server, &tallies[requests[0].model.position], requests, &mut results);
         }
         for (job, result) in jobs.drain(..).zip(results) {
             _ = job.reply.send(result);
@@ -120,7 +124,7 @@ fn score(
 ) {
     let start = Instant::now();
     let predictions = catch_unwind(AssertUnwindSafe(|| predict(tally, requests)))
-        .unwrap_or_else(|_| Err(internal("scoring failed; see the server's log")));
+        .unwrap_or_else(|_| Err(Error::internal("scoring failed; see the server's log")));
     match predictions {
         Ok(predictions) => {
             server.metrics.batch_rows.observe(predictions.rows as f64);
@@ -148,19 +152,15 @@ fn score(
 
 fn predict(tally: &Mutex<Option<Tally>>, requests: &[&Inputs]) -> Result<Predictions> {
     let predictor = &requests[0].model.predictor;
-    let failed = |error: downpour_predict::Error| match error.is_bad_input() {
-        true => Error::invalid(error.to_string()),
-        false => internal(error),
-    };
-    let mut encoded = Vec::new();
-    for requests in requests.chunk_by(|a, b| arrow::compatible(a, b)) {
-        encoded.push(predictor.encode(&arrow::batch(requests).map_err(internal)?).map_err(failed)?);
-    }
     let mut tally = tally.lock();
     let tally = tally.get_or_insert_with(|| predictor.tally());
-    predictor.run_and_count(&Vec::from_iter(&encoded), tally).map_err(failed)
-}
-
-fn internal(error: impl ToString) -> Error {
-    Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+    if requests[0].is_for_one_user() {
+        let columns = arrow::columns(requests).map_err(Error::internal)?;
+        return Ok(predictor.run_for_user(&columns, Some(tally))?);
+    }
+    let mut encoded = Vec::new();
+    for requests in requests.chunk_by(|a, b| arrow::compatible(a, b)) {
+        encoded.push(predictor.encode(&arrow::batch(requests).map_err(Error::internal)?)?);
+    }
+    Ok(predictor.run_and_count(&Vec::from_iter(&encoded), tally)?)
 }

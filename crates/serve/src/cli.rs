@@ -11,17 +11,19 @@ use downpour_node::listen;
 use downpour_node::process::{self, Node};
 use downpour_predict::{Follower, Predictor, Scratch};
 use tokio::sync::mpsc;
-use tracing::info;
+use tracing::{info, warn};
 
+use crate::catalog::Updater;
 use crate::config::Config;
+use crate::credentials::{Contents, Credentials};
 use crate::follow::Versions;
 use crate::server::{PROGRAM, Server};
-use crate::{admin, listener, tls};
+use crate::{admin, listener};
 
 /// Reading a larger export to verify its checksums would delay the start.
 const VERIFIED_BYTES_MAX: u64 = 512 << 20;
 
-/// Time between updates of the drift window and of the model's age.
+/// Time between updates of the drift window, the model's age and the credentials.
 const REFRESH: Duration = Duration::from_secs(1);
 
 /// Runs a server until it is told to stop. `args` starts with the program name.
@@ -41,37 +43,48 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 async fn start(config: Config, node: Node) -> anyhow::Result<()> {
-    let tls = config.tls_cert.as_ref().zip(config.tls_key.as_ref());
-    let tls = tls.map(|(cert, key)| tls::acceptor(cert, key)).transpose()?;
-    let exposed = config.common.insecure || tls.is_some();
-    let socket = listen::bind("listen", &config.common.listen, exposed).await?;
-    let base = match config.model.clone() {
-        Some(path) => {
-            let load = move || Predictor::load_verifying(&path, VERIFIED_BYTES_MAX);
-            let loaded = tokio::task::spawn_blocking(load).await?;
-            Some(Arc::new(loaded.context("cannot load --model")?))
-        }
-        None => None,
+    let contents = Credentials::contents(&config);
+    let credentials = Credentials::load(&config)?;
+    let tls = credentials.tls.is_some();
+    let socket =
+        listen::bind("listen", &config.common.listen, config.common.insecure || tls).await?;
+    let mut bases = Vec::new();
+    for path in config.model.clone() {
+        let load = move || Predictor::load_verifying(&path, VERIFIED_BYTES_MAX);
+        let loaded = tokio::task::spawn_blocking(load).await?;
+        bases.push(Arc::new(loaded.context("cannot load --model")?));
+    }
+    let jobs = match config.job.is_empty() {
+        true => bases.iter().map(|base| base.job().to_owned()).collect(),
+        false => config.job.clone(),
     };
-    let job = config.job.as_deref().or_else(|| Some(base.as_ref()?.job())).unwrap_or_default();
-    let job = job.to_owned();
-    let server = Arc::new(Server::new(config, node, &job));
+    let names = if config.name.is_empty() { &jobs } else { &config.name }.clone();
+    for (position, name) in names.iter().enumerate() {
+        ensure!(!names[..position].contains(name), "two models are named {name:?}; use --name");
+    }
+    let server = Arc::new(Server::new(config, node, credentials, &names));
     let Server { config, node, .. } = &*server;
     if let Some(uri) = &config.follow {
-        follow(&server, uri, &job, base).await?;
-    } else if let Some(base) = base {
-        ensure!(
-            config.pin.as_ref().is_none_or(|pin| pin == base.version()),
-            "--model has version {}; add --follow to pin another one",
-            base.version()
-        );
-        server.publish(base);
+        follow(&server, uri, &jobs, &bases).await?;
+    } else {
+        for (position, base) in bases.into_iter().enumerate() {
+            ensure!(
+                pin(config, position).is_none_or(|pin| pin == base.version()),
+                "--model has version {}; add --follow to pin another one",
+                base.version()
+            );
+            server.publish(position, base);
+        }
     }
+    if !config.catalog.is_empty() {
+        load_catalog(server.clone()).await.context("cannot load --catalog")?;
+    }
+    tokio::spawn(reload_credentials(server.clone(), contents));
 
     let seen = Arc::downgrade(&server);
     node.readiness.check("model", move || {
-        let model = seen.upgrade().and_then(|server| server.current());
-        model.map(drop).ok_or_else(|| "waiting for a checkpoint".into())
+        let ready = seen.upgrade().filter(|server| server.has_all_models());
+        ready.map(drop).ok_or_else(|| "waiting for a checkpoint".into())
     });
     let drain = Duration::from_millis(config.drain_ms);
     node.shutdown.before_stop("drain", async move {
@@ -86,17 +99,61 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
         }
     });
     node.readiness.started();
-    info!(address = %socket.local_addr()?, tls = tls.is_some(), "listening for HTTP and gRPC");
-    node.shutdown.spawn_critical("requests", listener::serve(server.clone(), socket, tls));
+    info!(address = %socket.local_addr()?, tls, "listening for HTTP and gRPC");
+    node.shutdown.spawn_critical("requests", listener::serve(server.clone(), socket));
     Ok(())
 }
 
-/// Puts the first version in service, if there is one, and starts to follow `job`.
+fn pin(config: &Config, position: usize) -> Option<&String> {
+    config.pin.get(position).filter(|version| !version.is_empty())
+}
+
+/// Waits until the catalog is in service. Its thread does not delay the exit of the process.
+async fn load_catalog(server: Arc<Server>) -> anyhow::Result<()> {
+    let (report, mut reports) = mpsc::unbounded_channel();
+    let shutdown = &server.clone().node.shutdown;
+    std::thread::Builder::new().name("catalog".into()).spawn(move || {
+        match Updater::new(server) {
+            Ok(updater) => {
+                _ = report.send(Ok(()));
+                updater.run();
+            }
+            Err(error) => _ = report.send(Err(error)),
+        }
+    })?;
+    reports.recv().await.context("its thread has failed")??;
+    let stopping = shutdown.token();
+    shutdown.spawn_critical("catalog", async move {
+        stopping.run_until_cancelled(reports.recv()).await;
+        ensure!(stopping.is_cancelled(), "the thread that updates the catalog has failed");
+        Ok(())
+    });
+    Ok(())
+}
+
+/// `seen` has the files from before the current credentials were loaded.
+async fn reload_credentials(server: Arc<Server>, mut seen: Contents) {
+    while !seen.is_empty() {
+        tokio::time::sleep(REFRESH).await;
+        if std::mem::replace(&mut seen, Credentials::contents(&server.config)) == seen {
+            continue;
+        }
+        match Credentials::load(&server.config) {
+            Ok(credentials) => {
+                server.credentials.store(credentials.into());
+                info!("reloaded the certificates and tokens");
+            }
+            Err(error) => warn!("{error:#}; the previous certificates and tokens stay in use"),
+        }
+    }
+}
+
+/// Puts the first version of each model in service, if it has one, and starts to follow its job.
 async fn follow(
     server: &Arc<Server>,
     uri: &str,
-    job: &str,
-    base: Option<Arc<Predictor>>,
+    jobs: &[String],
+    bases: &[Arc<Predictor>],
 ) -> anyhow::Result<()> {
     let Server { config, node, .. } = &**server;
     let socket = listen::bind("admin", &config.admin, config.common.insecure).await?;
@@ -104,24 +161,31 @@ async fn follow(
     let scratch = std::fs::create_dir_all(&parent)
         .and_then(|()| Scratch::new(&parent))
         .with_context(|| format!("cannot write to {} (--scratch-dir)", parent.display()))?;
-    let follower = Follower::new(uri, job, base.clone(), scratch.path());
-    let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
-    let mut versions = Versions::new(server.clone(), follower, base.clone());
-    match (&config.pin, base) {
-        (Some(pin), _) => {
-            versions.pin(pin).await.map_err(|error| anyhow!("--pin: {}", error.message))?;
+    let scratch = Arc::new(scratch);
+    let mut followers = admin::Followers::new();
+    for (position, job) in jobs.iter().enumerate() {
+        let base = bases.get(position).cloned();
+        let follower = Follower::new(uri, job, base.clone(), scratch.path());
+        let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
+        let mut versions = Versions::new(server.clone(), position, follower, base.clone());
+        match (pin(config, position), base) {
+            (Some(pin), _) => {
+                versions.pin(pin).await.map_err(|error| anyhow!("--pin: {}", error.message))?;
+            }
+            (None, Some(base)) => server.publish(position, base),
+            (None, None) => info!(job, uri, "waiting for a checkpoint"),
         }
-        (None, Some(base)) => server.publish(base),
-        (None, None) => info!(job, uri, "waiting for a checkpoint"),
+        let (orders, received) = mpsc::channel(1);
+        followers.insert(server.models[position].name.clone(), orders);
+        let stopping = node.shutdown.token();
+        let scratch = scratch.clone();
+        node.shutdown.spawn_critical("follow", async move {
+            stopping.run_until_cancelled(Box::pin(versions.run(received))).await;
+            drop(scratch);
+            Ok(())
+        });
     }
     info!(address = %socket.local_addr()?, "listening for admin requests");
-    let (orders, received) = mpsc::channel(1);
-    tokio::spawn(admin::serve(socket, orders));
-    let stopping = node.shutdown.token();
-    node.shutdown.spawn_critical("follow", async move {
-        stopping.run_until_cancelled(Box::pin(versions.run(received))).await;
-        drop(scratch);
-        Ok(())
-    });
+    tokio::spawn(admin::serve(socket, followers.into()));
     Ok(())
 }

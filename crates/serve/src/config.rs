@@ -7,15 +7,16 @@ use downpour_node::config::{Common, Options, Problem, check_host_port};
 use downpour_node::metrics::Registry;
 use serde::{Deserialize, Serialize};
 
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, ModelMetrics};
 
 const EXAMPLES: &str = "\
 Examples:
   downpour-serve --model exports/ctr
   downpour-serve --model exports/ctr --follow s3://bucket/checkpoints --admin 127.0.0.1:8081
+  downpour-serve --model exports/retriever --model exports/ranker --catalog items.parquet
   curl http://127.0.0.1:8080/v2/models/ctr";
 
-/// Serve an exported model over HTTP and gRPC, with the Open Inference Protocol (KServe V2)
+/// Serve exported models over HTTP and gRPC, with the Open Inference Protocol (KServe V2)
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
 #[serde(default)]
 #[command(
@@ -24,23 +25,39 @@ Examples:
     mut_arg("advertise", |arg| arg.hide(true))
 )]
 pub(crate) struct Config {
-    /// The export to serve: a folder or s3://bucket/prefix
+    /// The export to serve: a folder or s3://bucket/prefix. Repeat it for several models
     #[arg(long, value_name = "PATH")]
-    pub(crate) model: Option<String>,
-    /// Name of the model in requests (default: the name of its job)
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) model: Vec<String>,
+
+    /// Name of each model in requests, in their order (default: the name of its job)
     #[arg(long, value_name = "NAME")]
-    pub(crate) name: Option<String>,
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) name: Vec<String>,
+
+    /// The items to recommend: a file, folder, pattern or Delta table with a row for each. It is
+    /// read again when it changes
+    #[arg(long, value_name = "PATH")]
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) catalog: Vec<String>,
+
+    /// The catalog's column of IDs (default: item_id, item or id)
+    #[arg(long, value_name = "COLUMN")]
+    pub(crate) catalog_id: Option<String>,
     /// Checkpoint location (a directory or s3://bucket/prefix) from which to apply each new
     /// checkpoint of the job
     #[arg(long, value_name = "LOCATION")]
     pub(crate) follow: Option<String>,
-    /// The job to follow (default: the job of --model)
+    /// The job that each model follows (default: the job of its export)
     #[arg(long, value_name = "NAME")]
-    pub(crate) job: Option<String>,
-    /// Serve this checkpoint and no newer one, until the admin API unpins it
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) job: Vec<String>,
+    /// Serve this checkpoint and no newer one, until the admin API unpins it. With several models,
+    /// give one for each, or an empty one
     #[arg(long, value_name = "VERSION")]
-    pub(crate) pin: Option<String>,
-    /// Time between two checks for a new checkpoint, in milliseconds
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) pin: Vec<String>,
+    /// Time between two checks for a new checkpoint or catalog, in milliseconds
     #[arg(long, value_name = "MS")]
     pub(crate) poll_ms: u64,
     /// Directory for the tables of followed checkpoints (default: the temporary directory)
@@ -50,7 +67,7 @@ pub(crate) struct Config {
     /// port
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) admin: String,
-    /// Number of threads that score requests
+    /// Number of threads that score requests. As many again compute recommendations
     #[arg(long, value_name = "N")]
     pub(crate) threads: usize,
     /// Number of rows at which a batch takes no more requests
@@ -95,19 +112,42 @@ pub(crate) struct Config {
     /// PEM file with the private key of --tls-cert
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_key: Option<PathBuf>,
+
+    /// PEM file with certificate authorities. Clients must have a certificate from one of them
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_client_ca: Option<PathBuf>,
+
+    /// File with one bearer token per line. Requests other than health checks must have one
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: Common,
 }
 
+fn one_or_many<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string or a list of strings")]
+    enum Texts {
+        One(String),
+        Many(Vec<String>),
+    }
+    Ok(match Texts::deserialize(from)? {
+        Texts::One(text) => vec![text],
+        Texts::Many(texts) => texts,
+    })
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {
-            model: None,
-            name: None,
+            model: Vec::new(),
+            name: Vec::new(),
+            catalog: Vec::new(),
+            catalog_id: None,
             follow: None,
-            job: None,
-            pin: None,
+            job: Vec::new(),
+            pin: Vec::new(),
             poll_ms: 500,
             scratch_dir: None,
             admin: "127.0.0.1:0".into(),
@@ -125,28 +165,40 @@ impl Default for Config {
             drift_window_ms: 600_000,
             tls_cert: None,
             tls_key: None,
+            tls_client_ca: None,
+            token_file: None,
             common: Common { listen: "127.0.0.1:8080".into(), ..Common::default() },
         }
     }
 }
 
 impl Options for Config {
-    const METRICS: Option<fn(&Registry)> = Some(|registry| drop(Metrics::new(registry)));
+    const METRICS: Option<fn(&Registry)> =
+        Some(|registry| drop((Metrics::new(registry), ModelMetrics::new(registry, None))));
 
     fn problems(&self) -> Vec<Problem> {
         const YEAR_MS: u64 = 365 * 86_400_000;
         let mut problems = self.common.problems();
         problems.extend(check_host_port("admin", &self.admin));
-        let model = self.model.is_some();
+        let model = !self.model.is_empty();
+        let count = if model { self.model.len() } else { self.job.len() };
+        for (field, values) in [("name", &self.name), ("job", &self.job), ("pin", &self.pin)] {
+            if count > 0 && ![0, count].contains(&values.len()) {
+                problems
+                    .push(Problem::new(field, "must be given once for each model, or not at all"));
+            }
+        }
         let follow = self.follow.is_some();
         let cert = self.tls_cert.is_some();
         let key = self.tls_key.is_some();
         let too_small = self.queue_bytes < self.request_bytes_max;
         for (wrong, field, problem) in [
             (!model && !follow, "model", "is required, unless --follow is set"),
-            (follow && !model && self.job.is_none(), "job", "is required without --model"),
-            (!follow && self.job.is_some(), "job", "needs --follow"),
-            (self.name.as_deref() == Some(""), "name", "must not be empty"),
+            (follow && !model && self.job.is_empty(), "job", "is required without --model"),
+            (!follow && !self.job.is_empty(), "job", "needs --follow"),
+            (self.catalog_id.is_some() && self.catalog.is_empty(), "catalog_id", "needs --catalog"),
+            (self.tls_client_ca.is_some() && !cert, "tls_client_ca", "needs --tls-cert"),
+            (self.name.iter().any(String::is_empty), "name", "must not be empty"),
             (cert && !key, "tls_key", "is required with --tls-cert"),
             (key && !cert, "tls_cert", "is required with --tls-key"),
             (too_small, "queue_bytes", "must be at least --request-bytes-max"),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use downpour_predict::{Predictor, Report, Tally};
 use parking_lot::Mutex;
 
-use crate::metrics::Metrics;
+use crate::metrics::ModelMetrics;
 
 /// The window moves in this many steps per length.
 const SLICES: u32 = 10;
@@ -39,7 +39,12 @@ impl Window {
 
     /// Moves the window to `now`, updates the metrics and returns the report. Blocks until the
     /// running batches are done.
-    pub(crate) fn report(&self, predictor: &Predictor, metrics: &Metrics, now: Instant) -> Report {
+    pub(crate) fn report(
+        &self,
+        predictor: &Predictor,
+        metrics: &ModelMetrics,
+        now: Instant,
+    ) -> Report {
         let State { threads, slices } = &mut *self.state.lock();
         slices.retain(|(start, _)| now.duration_since(*start) < self.length);
         for tally in threads.iter().filter_map(|thread| thread.lock().take()) {
@@ -58,7 +63,7 @@ impl Window {
     }
 }
 
-fn publish(report: &Report, metrics: &Metrics) {
+fn publish(report: &Report, metrics: &ModelMetrics) {
     metrics.drift_rows.set(report.rows as i64);
     for (kind, drifts) in [("feature", &report.features), ("score", &report.scores)] {
         for drift in drifts {

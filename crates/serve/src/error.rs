@@ -27,11 +27,21 @@ impl Error {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
+    pub(crate) fn internal(error: impl ToString) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+    }
+
     /// Attributes the error to the input `name`.
     pub(crate) fn in_input(self, name: &str) -> Self {
         let name = quote(name);
         let message = format!("input {name}: {}", self.message);
         Self { message, input: Some(name.into()), ..self }
+    }
+}
+
+impl From<downpour_predict::Error> for Error {
+    fn from(error: downpour_predict::Error) -> Self {
+        if error.is_bad_input() { Self::invalid(error.to_string()) } else { Self::internal(error) }
     }
 }
 

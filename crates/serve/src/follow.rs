@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::error::{Error, Result, quote};
-use crate::server::Server;
+use crate::server::{Served, Server};
 
 pub(crate) enum Command {
     List,
@@ -25,6 +25,8 @@ pub(crate) type Order = (Command, oneshot::Sender<Result<Value>>);
 
 pub(crate) struct Versions {
     server: Arc<Server>,
+    /// The position among the server's models.
+    position: usize,
     follower: Follower,
     /// The export of `--model`, which can be pinned even after its checkpoint is deleted.
     base: Option<Arc<Predictor>>,
@@ -38,10 +40,16 @@ pub(crate) struct Versions {
 impl Versions {
     pub(crate) fn new(
         server: Arc<Server>,
+        position: usize,
         follower: Follower,
         base: Option<Arc<Predictor>>,
     ) -> Self {
-        Self { server, follower, followed: base.clone(), base, pinned: false, last_error: None }
+        let followed = base.clone();
+        Self { server, position, follower, followed, base, pinned: false, last_error: None }
+    }
+
+    fn served(&self) -> &Served {
+        &self.server.models[self.position]
     }
 
     /// Polls for checkpoints, and executes `orders` between the polls.
@@ -49,7 +57,7 @@ impl Versions {
         let interval = Duration::from_millis(self.server.config.poll_ms);
         loop {
             if !self.pinned {
-                self.server.metrics.following.set(1);
+                self.served().metrics.following.set(1);
                 self.poll().await;
             }
             tokio::select! {
@@ -65,14 +73,17 @@ impl Versions {
                 self.last_error = None;
                 if let Some(predictor) = newer {
                     self.followed = Some(predictor.clone());
-                    self.server.publish(predictor);
+                    self.server.publish(self.position, predictor);
                 }
             }
             Err(error) => {
-                self.server.metrics.follow_errors.inc();
+                self.served().metrics.follow_errors.inc();
                 let error = error.to_string();
                 if self.last_error.as_ref() != Some(&error) {
-                    warn!(error, "cannot update the model; the current version stays in service");
+                    warn!(
+                        model = self.served().name,
+                        error, "cannot update the model; the current version stays in service"
+                    );
                 }
                 self.last_error = Some(error);
             }
@@ -80,8 +91,9 @@ impl Versions {
     }
 
     async fn execute(&mut self, command: Command) -> Result<Value> {
-        let serving = |server: &Server| server.current().map(|model| model.version().to_owned());
-        let current = serving(&self.server).ok_or_else(|| conflict("no version is in service yet"));
+        let serving = |served: &Served| served.current().map(|model| model.version().to_owned());
+        let current =
+            serving(self.served()).ok_or_else(|| conflict("no version is in service yet"));
         let mut versions = None;
         match command {
             Command::List => versions = Some(self.list().await?),
@@ -105,12 +117,12 @@ impl Versions {
                     current.ok().as_deref() != Some(predictor.version())
                 };
                 if let Some(predictor) = self.followed.clone().filter(is_other) {
-                    self.server.publish(predictor);
+                    self.server.publish(self.position, predictor);
                 }
                 self.poll().await;
             }
         }
-        let mut state = json!({"serving": serving(&self.server), "pinned": self.pinned});
+        let mut state = json!({"serving": serving(self.served()), "pinned": self.pinned});
         if let Some(versions) = versions {
             state["versions"] = versions.into();
         }
@@ -129,15 +141,15 @@ impl Versions {
 
     /// Puts `version` in service and stops following. After an error, nothing has changed.
     pub(crate) async fn pin(&mut self, version: &str) -> Result<()> {
-        if self.server.current().is_none_or(|model| model.version() != version) {
+        if self.served().current().is_none_or(|model| model.version() != version) {
             let predictor = match self.base.clone().filter(|base| base.version() == version) {
                 Some(base) => base,
                 None => self.load(version).await?,
             };
-            self.server.publish(predictor);
+            self.server.publish(self.position, predictor);
         }
         self.pinned = true;
-        self.server.metrics.following.set(0);
+        self.served().metrics.following.set(0);
         info!(version, "pinned");
         Ok(())
     }

@@ -58,13 +58,18 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
             Either::Right(body.with_trailers(ready(Some(Ok(trailers)))))
         }),
-        Err(error) => Status::new(code(error.status), error.message).into_http().map(Either::Left),
+        Err(error) => error_response(error),
     }
+}
+
+pub(crate) fn error_response(error: Error) -> Response<Body> {
+    Status::new(code(error.status), error.message).into_http().map(Either::Left)
 }
 
 fn code(status: StatusCode) -> Code {
     match status {
         StatusCode::BAD_REQUEST => Code::InvalidArgument,
+        StatusCode::UNAUTHORIZED => Code::Unauthenticated,
         StatusCode::NOT_FOUND => Code::NotFound,
         StatusCode::REQUEST_TIMEOUT => Code::DeadlineExceeded,
         StatusCode::PAYLOAD_TOO_LARGE => Code::OutOfRange,

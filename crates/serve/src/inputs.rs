@@ -17,6 +17,9 @@ use crate::error::{Error, Result, quote};
 use crate::json::{Parser, Scalar};
 use crate::model::{LENGTHS, Model, Role, WEIGHTS};
 
+/// How large the inputs with one row may become when they are repeated for all rows.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
+
 /// The shape of an input: `[rows]` or `[rows, width]`, where a width of -1 is ragged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shape {
@@ -97,7 +100,24 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     pub(crate) fn bytes(&self) -> usize {
-        size_of_val(&*self.elements) + size_of_val(&*self.offsets) + self.text.len()
+        let own = size_of_val(&*self.elements) + size_of_val(&*self.offsets) + self.text.len();
+        own + self.repeated_bytes()
+    }
+
+    /// Returns true if an input has one row that applies to several.
+    pub(crate) fn is_for_one_user(&self) -> bool {
+        self.columns.iter().any(|column| column.values.rows < self.rows)
+    }
+
+    /// Returns the size of the inputs that have one row, once they are repeated for the other rows.
+    fn repeated_bytes(&self) -> usize {
+        let bytes = |element: &Element| match *element {
+            Element::Text(start, end) => size_of::<Element>() + (end - start) as usize,
+            _ => size_of::<Element>(),
+        };
+        let repeated = self.columns.iter().filter(|column| column.values.rows < self.rows);
+        let elements = repeated.flat_map(|column| &self.elements[column.values.elements.clone()]);
+        elements.map(bytes).sum::<usize>().saturating_mul(self.rows)
     }
 
     /// Returns the positions of the elements in a row of `tensor`.
@@ -347,6 +367,8 @@ impl Builder {
         if !absent.is_empty() {
             return Err(missing_inputs(&absent, &unused));
         }
+        // The first input that does not apply to all rows, and its number of rows.
+        let mut first = None;
         for (column, [values, lengths, weights]) in columns.iter().zip(tensors) {
             let (name, Some(mut values)) = (&column.name, values) else { continue };
             if let Some(lengths) = lengths {
@@ -361,13 +383,16 @@ impl Builder {
                 );
                 return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message).in_input(name));
             }
-            if !inputs.columns.is_empty() && rows != inputs.rows {
-                let first = quote(&columns[0].name);
-                let theirs = inputs.rows;
-                let message = format!("it has {rows} rows, but input {first} has {theirs}");
+            if rows != 1
+                && let (first, theirs) = *first.get_or_insert((name, rows))
+                && rows != theirs
+            {
+                let message = format!(
+                    "it has {rows} rows, but input {} has {theirs}; send as many, or one for all",
+                    quote(first)
+                );
                 return Err(Error::invalid(message).in_input(name));
             }
-            inputs.rows = rows;
             let weights =
                 weights.map(|weights| weights_of(&inputs, column.kind, &values, &weights));
             let weights =
@@ -388,6 +413,15 @@ impl Builder {
                 _ => has_several || weights.is_some(),
             };
             inputs.columns.push(Column { values, is_list, weights });
+        }
+        inputs.rows = first.map_or(1, |(_, rows)| rows);
+        if inputs.repeated_bytes() > REPEATED_BYTES_MAX {
+            let message = format!(
+                "the inputs with one row exceed {} MiB when repeated {} times; split the request",
+                REPEATED_BYTES_MAX >> 20,
+                inputs.rows
+            );
+            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         Ok(inputs)
     }

@@ -6,14 +6,17 @@
 //! all waiting requests into one Arrow batch, and `downpour_predict` scores it.
 //!
 //! The main runtime does everything else: `follow` swaps in new versions of the model, `admin` pins
-//! them, and `drift` keeps the statistics of recent requests.
+//! them, and `drift` keeps the statistics of recent requests. `catalog` keeps the items and their
+//! vectors up to date on a thread of its own, and `recommend` searches them on further threads.
 
 #![forbid(unsafe_code)]
 
 mod admin;
 mod batcher;
+mod catalog;
 pub mod cli;
 mod config;
+mod credentials;
 mod drift;
 mod error;
 mod follow;
@@ -23,6 +26,7 @@ mod json;
 mod listener;
 mod metrics;
 mod model;
+mod recommend;
 mod rest;
 mod server;
 mod tls;

@@ -24,7 +24,15 @@ use tracing::{debug, warn};
 
 use crate::batcher::Batcher;
 use crate::server::Server;
-use crate::{grpc, rest};
+use crate::{grpc, rest, transport};
+
+/// Probes have no token.
+const OPEN_ROUTES: [&str; 4] = [
+    "/v2/health/live",
+    "/v2/health/ready",
+    "/inference.GRPCInferenceService/ServerLive",
+    "/inference.GRPCInferenceService/ServerReady",
+];
 
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
@@ -49,11 +57,7 @@ impl Thread {
 }
 
 /// Serves `listener` until the shutdown, and then waits for the requests in flight.
-pub(crate) async fn serve(
-    server: Arc<Server>,
-    listener: TcpListener,
-    tls: Option<TlsAcceptor>,
-) -> anyhow::Result<()> {
+pub(crate) async fn serve(server: Arc<Server>, listener: TcpListener) -> anyhow::Result<()> {
     let threads = (0..server.config.threads).map(|index| Thread::start(&server, index));
     let threads: Vec<_> = threads.collect::<Result<_, _>>().context("cannot start a thread")?;
     let stopping = server.node.shutdown.token();
@@ -64,7 +68,7 @@ pub(crate) async fn serve(
             break;
         };
         let batcher = thread.batcher.clone();
-        let tls = tls.clone();
+        let tls = server.credentials.load().tls.clone();
         let stream = stream.into_std();
         let connections = server.metrics.connections.clone();
         let task = async move {
@@ -162,11 +166,22 @@ async fn respond(
 ) -> Result<Response<grpc::Body>, Infallible> {
     let (head, body) = request.into_parts();
     let content_type = head.headers.get(header::CONTENT_TYPE);
-    let response =
-        match content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
-            true => grpc::handle(&connection.batcher, head, body).await,
-            false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
-        };
+    let is_grpc =
+        content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let server = &connection.batcher.server;
+    let refusal = server.credentials.load().check_token(&head.headers).err();
+    if let Some(error) = refusal.filter(|_| !OPEN_ROUTES.contains(&head.uri.path())) {
+        server.metrics.unauthorized.inc();
+        transport::discard(server, body);
+        return Ok(match is_grpc {
+            true => grpc::error_response(error),
+            false => transport::error_reply(&error).map(Either::Left),
+        });
+    }
+    let response = match is_grpc {
+        true => grpc::handle(&connection.batcher, head, body).await,
+        false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
+    };
     connection.used.store(true, Ordering::Relaxed);
     Ok(response)
 }

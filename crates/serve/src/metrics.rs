@@ -14,7 +14,20 @@ pub(crate) struct Metrics {
     pub(crate) queue: IntGauge,
     pub(crate) connections: IntGauge,
     pub(crate) model: IntGaugeVec,
+    pub(crate) unauthorized: IntCounter,
+    pub(crate) recommend_requests: IntCounterVec,
+    pub(crate) recommend_latency: Histogram,
+    pub(crate) fallbacks: IntCounter,
+    pub(crate) unknown_candidates: IntCounter,
+    pub(crate) catalog_items: IntGauge,
+    pub(crate) catalog_updates: IntCounter,
+    pub(crate) catalog_errors: IntCounter,
+}
+
+/// The metrics that each of the server's models has.
+pub(crate) struct ModelMetrics {
     pub(crate) model_age: Gauge,
+    pub(crate) vector_age: Gauge,
     pub(crate) following: IntGauge,
     pub(crate) updates: IntCounter,
     pub(crate) follow_errors: IntCounter,
@@ -30,9 +43,6 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn new(registry: &Registry) -> Self {
-        let drift = |name: &str, help: &str| {
-            registry.register(GaugeVec::new(Opts::new(name, help), &["kind", "name"]))
-        };
         let sizes = Vec::from_iter((0..8).map(|power| 4_f64.powi(power)));
         Self {
             requests: registry.counter_by(
@@ -59,21 +69,74 @@ impl Metrics {
                 "1 for the version that is being served",
                 &["model", "version"],
             ),
-            model_age: registry.register(Gauge::new(
+            unauthorized: registry.counter(
+                "downpour_serve_unauthorized_requests_total",
+                "Requests that were refused for lack of a valid token",
+            ),
+            recommend_requests: registry.counter_by(
+                "downpour_serve_recommend_requests_total",
+                "Requests for recommendations by HTTP status. A batch counts once",
+                &["status"],
+            ),
+            recommend_latency: registry.latency(
+                "downpour_serve_recommend_seconds",
+                "Time from the headers of a successful request for recommendations to its response",
+            ),
+            fallbacks: registry.counter(
+                "downpour_serve_recommend_fallbacks_total",
+                "Users without a known key, who got the fallback",
+            ),
+            unknown_candidates: registry.counter(
+                "downpour_serve_recommend_unknown_candidates_total",
+                "Candidates that were not in the catalog",
+            ),
+            catalog_items: registry.gauge("downpour_serve_catalog_items", "Items in service"),
+            catalog_updates: registry.counter(
+                "downpour_serve_catalog_updates_total",
+                "Versions of the catalog that were put in service",
+            ),
+            catalog_errors: registry.counter(
+                "downpour_serve_catalog_errors_total",
+                "Failed attempts to read the catalog or to compute its vectors",
+            ),
+        }
+    }
+}
+
+impl ModelMetrics {
+    /// `model` becomes a label, which tells the models of one server apart.
+    pub(crate) fn new(registry: &Registry, model: Option<&String>) -> Self {
+        let options = |name: &str, help: &str| {
+            let label = model.map(|model| ("model".to_owned(), model.clone()));
+            Opts::new(name, help).const_labels(label.into_iter().collect())
+        };
+        let seconds = |name, help| registry.register(Gauge::with_opts(options(name, help)));
+        let gauge = |name, help| registry.register(IntGauge::with_opts(options(name, help)));
+        let counter = |name, help| registry.register(IntCounter::with_opts(options(name, help)));
+        let drift =
+            |name, help| registry.register(GaugeVec::new(options(name, help), &["kind", "name"]));
+        Self {
+            model_age: seconds(
                 "downpour_serve_model_age_seconds",
                 "Time since the served checkpoint was taken",
-            )),
-            following: registry.gauge(
+            ),
+            vector_age: seconds(
+                "downpour_serve_oldest_vector_age_seconds",
+                "Time since the checkpoint of the oldest item vector was taken",
+            ),
+            following: gauge(
                 "downpour_serve_following",
                 "1 if the server follows a job and is not pinned",
             ),
-            updates: registry
-                .counter("downpour_serve_model_updates_total", "Versions that were put in service"),
-            follow_errors: registry.counter(
+            updates: counter(
+                "downpour_serve_model_updates_total",
+                "Versions that were put in service",
+            ),
+            follow_errors: counter(
                 "downpour_serve_follow_errors_total",
                 "Checkpoints that were refused, and failed attempts to read the location",
             ),
-            drift_rows: registry.gauge("downpour_serve_drift_rows", "Rows in the drift window"),
+            drift_rows: gauge("downpour_serve_drift_rows", "Rows in the drift window"),
             psi: drift(
                 "downpour_serve_drift_psi",
                 "Population stability index of a feature or score in the drift window",

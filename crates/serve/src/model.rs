@@ -24,6 +24,8 @@ pub(crate) const WEIGHTS: &str = "__weights";
 
 pub(crate) struct Model {
     pub(crate) name: String,
+    /// The position among the server's models.
+    pub(crate) position: usize,
     pub(crate) predictor: Arc<Predictor>,
     /// The column and the role of each input.
     pub(crate) inputs: HashMap<String, (usize, Role)>,
@@ -31,7 +33,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn new(name: &str, predictor: Arc<Predictor>) -> Self {
+    pub(crate) fn new(name: &str, position: usize, predictor: Arc<Predictor>) -> Self {
         let mut inputs = HashMap::new();
         // Values come last, so that a column whose name has one of the suffixes keeps its name.
         for (suffix, role) in
@@ -44,7 +46,7 @@ impl Model {
         }
         let version_header = HeaderValue::from_str(predictor.version())
             .unwrap_or_else(|_| HeaderValue::from_static(""));
-        Self { name: name.into(), predictor, inputs, version_header }
+        Self { name: name.into(), position, predictor, inputs, version_header }
     }
 
     pub(crate) fn version(&self) -> &str {

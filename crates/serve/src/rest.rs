@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use downpour_node::trace::Span;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use hyper::body::Incoming;
@@ -16,6 +17,7 @@ use crate::inputs::{Builder, Data, Datatype, Inputs, Shape};
 use crate::json::{Parser, Scalar};
 use crate::model::Model;
 use crate::proto::TensorMetadata;
+use crate::recommend;
 use crate::server::Server;
 use crate::transport::{self, Call, MODEL_VERSION, Reply, error_reply, json_reply};
 
@@ -32,6 +34,15 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
         let result = infer(batcher, route, &head, body, &call).await;
         call.finish(server, result.as_ref().err());
         return result.unwrap_or_else(|error| error_reply(&error));
+    }
+    if let Some(ModelRoute { action: "recommend", name, version }) = &route
+        && head.method == Method::POST
+    {
+        let span = Span::request(&head.headers, "POST /v2/models/{model}/recommend");
+        return recommend::handle(server, name, version, body).await.unwrap_or_else(|error| {
+            span.fail(&error.message);
+            error_reply(&error)
+        });
     }
     // An unread body would end the connection.
     _ = transport::read(server, body).await;
@@ -56,7 +67,7 @@ impl<'a> ModelRoute<'a> {
     }
 }
 
-/// Serves every route but inference.
+/// Serves the routes that take no body.
 async fn describe(
     server: &Arc<Server>,
     head: &Parts,
@@ -92,7 +103,12 @@ async fn describe(
             let text = downpour_node::metrics::render(&server.node.registry);
             transport::reply("text/plain; version=0.0.4; charset=utf-8", text)
         }
-        (_, Some(ModelRoute { action: "infer", .. })) => return Ok(not_allowed("POST")),
+        ("/openapi.json", _) => {
+            transport::reply("application/json", include_str!("../openapi.json"))
+        }
+        (_, Some(ModelRoute { action: "infer" | "recommend", .. })) => {
+            return Ok(not_allowed("POST"));
+        }
         (_, Some(ModelRoute { action: "ready", name, version })) => {
             let ready = match server.model(&name, &version) {
                 Err(error) if error.status == StatusCode::NOT_FOUND => return Err(error),
@@ -114,9 +130,8 @@ async fn describe(
         }
         (_, Some(ModelRoute { action: "drift", name, version })) => {
             let model = server.model(&name, &version)?;
-            let report = server.refresh().await.ok_or_else(|| {
-                Error::new(StatusCode::INTERNAL_SERVER_ERROR, "cannot compute the drift")
-            })?;
+            let report = server.refresh().await.into_iter().nth(model.position).flatten();
+            let report = report.ok_or_else(|| Error::internal("cannot compute the drift"))?;
             let mut body = json!(report);
             body["alerts"] = report.alerts().into();
             body["model_version"] = model.version().into();

@@ -3,85 +3,122 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use downpour_node::process::Node;
+use downpour_predict::recommend::Index;
 use downpour_predict::{Predictor, Report};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::info;
 
 use crate::config::Config;
+use crate::credentials::Credentials;
 use crate::drift::Window;
 use crate::error::{Error, Result, quote};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, ModelMetrics};
 use crate::model::Model;
 use crate::proto::ServerMetadataResponse;
 
 pub(crate) const PROGRAM: &str = "downpour-serve";
 
+/// The index of each model that has a version. All have the same catalog.
+pub(crate) type Indexes = Vec<Option<Index>>;
+
 pub(crate) struct Server {
     pub(crate) config: Config,
     pub(crate) node: Node,
     pub(crate) metrics: Metrics,
-    pub(crate) drift: Window,
+    pub(crate) credentials: ArcSwap<Credentials>,
+    pub(crate) models: Vec<Served>,
+    /// Empty without a catalog.
+    pub(crate) indexes: ArcSwap<Indexes>,
+    pub(crate) queue: Queue,
+    pub(crate) search_queue: Queue,
+    pub(crate) search_threads: Arc<Semaphore>,
+}
+
+/// One of the server's models, over all its versions.
+pub(crate) struct Served {
     /// The name of the model in requests.
-    name: String,
+    pub(crate) name: String,
+    pub(crate) metrics: ModelMetrics,
+    pub(crate) drift: Window,
     /// Empty until a followed job has a checkpoint. A request keeps the version that it started on.
     model: ArcSwapOption<Model>,
-    queue_requests: Arc<Semaphore>,
-    queue_bytes: Arc<Semaphore>,
+}
+
+impl Served {
+    pub(crate) fn current(&self) -> Option<Arc<Model>> {
+        self.model.load_full()
+    }
 }
 
 impl Server {
-    pub(crate) fn new(config: Config, node: Node, job: &str) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        node: Node,
+        credentials: Credentials,
+        names: &[String],
+    ) -> Self {
+        let served = |name: &String| Served {
+            name: name.clone(),
+            metrics: ModelMetrics::new(&node.registry, (names.len() > 1).then_some(name)),
+            drift: Window::new(Duration::from_millis(config.drift_window_ms)),
+            model: ArcSwapOption::empty(),
+        };
         Self {
             metrics: Metrics::new(&node.registry),
-            drift: Window::new(Duration::from_millis(config.drift_window_ms)),
-            name: config.name.as_deref().unwrap_or(job).into(),
-            model: ArcSwapOption::empty(),
-            queue_requests: Arc::new(Semaphore::new(config.queue_size)),
-            queue_bytes: Arc::new(Semaphore::new(config.queue_bytes)),
+            credentials: ArcSwap::from_pointee(credentials),
+            models: names.iter().map(served).collect(),
+            indexes: ArcSwap::default(),
+            queue: Queue::new(&config),
+            search_queue: Queue::new(&config),
+            search_threads: Arc::new(Semaphore::new(config.threads)),
             config,
             node,
         }
     }
 
-    pub(crate) fn current(&self) -> Option<Arc<Model>> {
-        self.model.load_full()
+    /// Puts a version of the model at `position` in service.
+    pub(crate) fn publish(&self, position: usize, predictor: Arc<Predictor>) {
+        let served = &self.models[position];
+        let model = Arc::new(Model::new(&served.name, position, predictor));
+        if let Some(old) = served.model.swap(Some(model.clone())) {
+            _ = self.metrics.model.remove_label_values(&[&served.name, old.version()]);
+        }
+        self.metrics.model.with_label_values(&[&served.name, model.version()]).set(1);
+        served.metrics.updates.inc();
+        info!(model = served.name, version = model.version(), "serving");
     }
 
-    /// Puts a version in service.
-    pub(crate) fn publish(&self, predictor: Arc<Predictor>) {
-        let model = Arc::new(Model::new(&self.name, predictor));
-        if let Some(old) = self.model.swap(Some(model.clone())) {
-            _ = self.metrics.model.remove_label_values(&[&self.name, old.version()]);
-        }
-        self.metrics.model.with_label_values(&[&self.name, model.version()]).set(1);
-        self.metrics.updates.inc();
-        info!(model = self.name, version = model.version(), "serving");
+    /// Returns the position of the model `name` in [`Server::models`].
+    pub(crate) fn position(&self, name: &str) -> Result<usize> {
+        self.models.iter().position(|served| served.name == name).ok_or_else(|| {
+            let name = quote(name);
+            let ours = Vec::from_iter(self.models.iter().map(|served| quote(&served.name)));
+            Error::not_found(format!(
+                "there is no model {name}; this server has {}",
+                ours.join(", ")
+            ))
+        })
     }
 
     /// Returns the model that a request names. An empty `version` selects the current one.
     pub(crate) fn model(&self, name: &str, version: &str) -> Result<Arc<Model>> {
-        if name != self.name {
-            let name = quote(name);
-            let ours = quote(&self.name);
-            return Err(Error::not_found(format!(
-                "there is no model {name}; this server has {ours}"
-            )));
-        }
-        match self.current() {
+        match self.models[self.position(name)?].current() {
             Some(model) if version.is_empty() || version == model.version() => Ok(model),
-            Some(model) => Err(Error::not_found(format!(
-                "version {} is not in service; request {} or leave the version out",
-                quote(version),
-                quote(model.version())
-            ))),
+            Some(model) => Err(not_in_service(version, model.version())),
             None => Err(Error::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("model {} is waiting for its first checkpoint", quote(name)),
             )),
         }
+    }
+
+    /// Returns true once every model has a version, and with a catalog also its index.
+    pub(crate) fn has_all_models(&self) -> bool {
+        self.models.iter().all(|served| served.current().is_some())
+            && self.indexes.load().iter().all(Option::is_some)
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -96,25 +133,62 @@ impl Server {
         }
     }
 
-    pub(crate) fn reserve_request(&self) -> Result<OwnedSemaphorePermit> {
-        self.queue_requests.clone().try_acquire_owned().map_err(|_| queue_full("--queue-size"))
+    /// Updates the metrics that depend on the time, and returns each model's drift report.
+    pub(crate) async fn refresh(self: &Arc<Self>) -> Vec<Option<Report>> {
+        for (served, index) in self.models.iter().zip(self.indexes.load().iter()) {
+            let oldest = index.as_ref().map(|index| age_seconds(index.oldest_vector_ms()));
+            served.metrics.vector_age.set(oldest.unwrap_or_default());
+        }
+        let server = self.clone();
+        let report = |served: &Served| {
+            let predictor = served.current()?.predictor.clone();
+            served.metrics.model_age.set(age_seconds(predictor.created_ms()));
+            Some(served.drift.report(&predictor, &served.metrics, Instant::now()))
+        };
+        let reports = move || server.models.iter().map(report).collect();
+        tokio::task::spawn_blocking(reports).await.unwrap_or_default()
+    }
+}
+
+fn age_seconds(unix_ms: u64) -> f64 {
+    let time = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms);
+    time.elapsed().unwrap_or_default().as_secs_f64()
+}
+
+pub(crate) fn not_in_service(version: &str, current: &str) -> Error {
+    Error::not_found(format!(
+        "version {} is not in service; request {} or leave the version out",
+        quote(version),
+        quote(current)
+    ))
+}
+
+/// Limits the waiting requests of one kind to `--queue-size` and `--queue-bytes`.
+pub(crate) struct Queue {
+    requests: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+    bytes_max: usize,
+}
+
+impl Queue {
+    fn new(config: &Config) -> Self {
+        Self {
+            requests: Arc::new(Semaphore::new(config.queue_size)),
+            bytes: Arc::new(Semaphore::new(config.queue_bytes)),
+            bytes_max: config.queue_bytes,
+        }
+    }
+
+    /// Reserves the place and the memory of one request.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<[OwnedSemaphorePermit; 2]> {
+        let place = self.requests.clone().try_acquire_owned();
+        Ok([place.map_err(|_| queue_full("--queue-size"))?, self.reserve_bytes(bytes)?])
     }
 
     /// Reserves memory. A request that needs more than the limit is admitted if it is alone.
     pub(crate) fn reserve_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(bytes.min(self.config.queue_bytes)).unwrap_or(u32::MAX);
-        let permit = self.queue_bytes.clone().try_acquire_many_owned(bytes);
-        permit.map_err(|_| queue_full("--queue-bytes"))
-    }
-
-    /// Updates the metrics that depend on the time, and returns the drift report.
-    pub(crate) async fn refresh(self: &Arc<Self>) -> Option<Report> {
-        let server = self.clone();
-        let model = self.current()?;
-        let taken = SystemTime::UNIX_EPOCH + Duration::from_millis(model.predictor.created_ms());
-        self.metrics.model_age.set(taken.elapsed().unwrap_or_default().as_secs_f64());
-        let report = move || server.drift.report(&model.predictor, &server.metrics, Instant::now());
-        tokio::task::spawn_blocking(report).await.ok()
+        let bytes = u32::try_from(bytes.min(self.bytes_max)).unwrap_or(u32::MAX);
+        self.bytes.clone().try_acquire_many_owned(bytes).map_err(|_| queue_full("--queue-bytes"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Loads the server's certificate.
+//! Loads the server's certificate, and the authorities of its clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,15 +6,26 @@ use std::sync::Arc;
 use anyhow::{Context as _, anyhow, ensure};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
 use tokio_rustls::TlsAcceptor;
 
-pub(crate) fn acceptor(cert: &Path, key: &Path) -> anyhow::Result<TlsAcceptor> {
+/// `file` is what errors call `path`.
+fn certificates(path: &Path, file: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let all: Vec<_> = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .with_context(|| format!("cannot read {file}"))?;
+    ensure!(!all.is_empty(), "{file} has no certificate; it must be in PEM format");
+    Ok(all)
+}
+
+pub(crate) fn acceptor(
+    cert: &Path,
+    key: &Path,
+    client_ca: Option<&Path>,
+) -> anyhow::Result<TlsAcceptor> {
     let cert_file = format!("{} (--tls-cert)", cert.display());
     let key_file = format!("{} (--tls-key)", key.display());
-    let chain: Vec<_> = CertificateDer::pem_file_iter(cert)
-        .and_then(Iterator::collect)
-        .with_context(|| format!("cannot read {cert_file}"))?;
-    ensure!(!chain.is_empty(), "{cert_file} has no certificate; it must be in PEM format");
+    let chain = certificates(cert, &cert_file)?;
     let key = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             anyhow!("{key_file} has no private key; it must be in PEM format and not encrypted")
@@ -22,9 +33,19 @@ pub(crate) fn acceptor(cert: &Path, key: &Path) -> anyhow::Result<TlsAcceptor> {
         other => anyhow!("cannot read {key_file}: {other}"),
     })?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut clients = WebPkiClientVerifier::no_client_auth();
+    if let Some(path) = client_ca {
+        let file = format!("{} (--tls-client-ca)", path.display());
+        let mut roots = rustls::RootCertStore::empty();
+        for authority in certificates(path, &file)? {
+            roots.add(authority).with_context(|| format!("cannot use {file}"))?;
+        }
+        clients =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?;
+    }
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
+        .with_client_cert_verifier(clients)
         .with_single_cert(chain, key)
         .map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {

@@ -53,7 +53,7 @@ pub(crate) async fn read(server: &Server, mut body: Incoming) -> (Bytes, Result<
             }
             if !body.is_end_stream() {
                 drop(reserved.take());
-                reserved = Some(server.reserve_bytes(length)?);
+                reserved = Some(server.queue.reserve_bytes(length)?);
             }
         }
         Ok(())
@@ -69,11 +69,16 @@ pub(crate) async fn read(server: &Server, mut body: Incoming) -> (Bytes, Result<
         }),
     };
     if result.as_ref().is_err_and(|error| error.status != StatusCode::REQUEST_TIMEOUT) {
-        // Most clients send the whole body before they read the response.
-        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-        tokio::spawn(tokio::time::timeout(timeout, discard));
+        discard(server, body);
     }
     (if all.is_empty() { first } else { all.into() }, result)
+}
+
+/// Reads a body in the background, because most clients send all of it before they read a response.
+pub(crate) fn discard(server: &Server, mut body: Incoming) {
+    let timeout = Duration::from_millis(server.config.read_timeout_ms);
+    let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+    tokio::spawn(tokio::time::timeout(timeout, discard));
 }
 
 /// Measures one inference request.
@@ -117,6 +122,9 @@ pub(crate) fn json_reply(status: StatusCode, body: &serde_json::Value) -> Reply 
 
 pub(crate) fn error_reply(error: &Error) -> Reply {
     let mut response = json_reply(error.status, &serde_json::json!({"error": error.message}));
+    if error.status == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
     if error.status == StatusCode::TOO_MANY_REQUESTS {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }

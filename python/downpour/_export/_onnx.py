@@ -620,13 +620,22 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
         # These hold stack traces with the paths of this machine.
         node.metadata_props.clear()
     proto = converted.model_proto
-    del proto.graph.value_info[:]
     symbol = proto.graph.input[0].type.tensor_type.shape.dim[0].dim_param
-    for value in [*proto.graph.input, *proto.graph.output]:
+    for value in [*proto.graph.input, *proto.graph.output, *proto.graph.value_info]:
         for dim in value.type.tensor_type.shape.dim:
             if dim.dim_param == symbol:
                 dim.dim_param = "batch"
+    _keep_batched_shapes(proto.graph)
     return proto
+
+
+def _keep_batched_shapes(graph: Any) -> None:
+    """Keeps the shapes of the inner tensors at which the predictor can split the network."""
+    for index, value in reversed(list(enumerate(graph.value_info))):
+        del value.metadata_props[:]
+        dims = value.type.tensor_type.shape.dim
+        if not (dims and dims[0].dim_param == "batch" and all(dim.dim_value for dim in dims[1:])):
+            del graph.value_info[index]
 
 
 def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, set[str]]:
@@ -657,7 +666,7 @@ def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, 
         if not value.uses() and not value.is_graph_output():
             graph.inputs.remove(value)
     part = onnxscript.ir.to_proto(model)
-    del part.graph.value_info[:]
+    _keep_batched_shapes(part.graph)
     return part, read
 
 

@@ -176,7 +176,7 @@ def _fields(values: list[Any], path: str) -> list[Any]:
         nonlocal found, records
         if isinstance(value, _LISTS):
             return [field(item, path) for item in value]
-        if _is_missing(value):
+        if is_missing(value):
             return None
         if not isinstance(value, Mapping):
             raise TypeError(f"expected a dictionary with the field {path!r}, got {value!r:.40}")
@@ -193,7 +193,7 @@ def _fields(values: list[Any], path: str) -> list[Any]:
     return values
 
 
-def _is_missing(value: object) -> bool:
+def is_missing(value: object) -> bool:
     if isinstance(value, float | np.floating | Decimal | np.datetime64):
         return bool(value != value)
     return value is None or type(value).__name__ in ("NAType", "NaTType")
@@ -202,7 +202,7 @@ def _is_missing(value: object) -> bool:
 def _from_objects(values: list[Any]) -> Any:
     types = set(map(type, values))
     if not types <= {str, int, type(None)}:
-        values = [None if _is_missing(value) else value for value in values]
+        values = [None if is_missing(value) else value for value in values]
         types = set(map(type, values))
     types.discard(type(None))
     if any(issubclass(kind, (Mapping, *_LISTS)) for kind in types):
@@ -210,7 +210,7 @@ def _from_objects(values: list[Any]) -> Any:
     if len(types) <= 1 and UUID not in types:
         with suppress(*_NOT_CONVERTIBLE):
             return pa.array(values)
-    return pa.array([_text(value) for value in values], pa.large_binary())
+    return pa.array([to_text(value) for value in values], pa.large_binary())
 
 
 def _from_collections(values: list[Any]) -> Any:
@@ -243,7 +243,7 @@ def _from_collections(values: list[Any]) -> Any:
     return pa.LargeListArray.from_arrays(offsets, _from_objects(flat), mask=mask)
 
 
-def _text(value: object) -> str | bytes | None:
+def to_text(value: object) -> str | bytes | None:
     """Returns the text that has the same key and number as a value."""
     if value is None or isinstance(value, str | bytes):
         return value

@@ -27,7 +27,7 @@ pub(crate) fn partition(name: &str) -> Option<(&str, &str)> {
     name.split_once('=').filter(|(column, _)| !column.is_empty() && !column.starts_with('.'))
 }
 
-/// A condition on partition columns, in the syntax of SQL's `WHERE`.
+/// A condition on partition columns or on a catalog's, in the syntax of SQL's `WHERE`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Filter {
     All(Vec<Filter>),
@@ -35,7 +35,14 @@ pub(crate) enum Filter {
     Not(Box<Filter>),
     IsNull(String),
     /// True if the column's order relative to the value is one of those listed.
-    Compare(String, &'static [Ordering], String),
+    Compare(String, &'static [Ordering], Literal),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Literal {
+    pub(crate) text: String,
+    /// Quotes matter only for a column whose type is text. A folder's name has no type.
+    pub(crate) is_quoted: bool,
 }
 
 type Fallible<T> = Result<T, String>;
@@ -48,6 +55,19 @@ impl Filter {
             "" => Ok(filter),
             _ => Err(parser.expected("`and`, `or` or the end")),
         }
+    }
+
+    /// Returns the operands of `and`, `or` or `not`.
+    pub(crate) fn parts(&self) -> &[Self] {
+        match self {
+            Self::All(parts) | Self::Any(parts) => parts,
+            Self::Not(part) => std::slice::from_ref(part),
+            Self::IsNull(_) | Self::Compare(..) => &[],
+        }
+    }
+
+    pub(crate) fn comparisons(&self) -> usize {
+        self.parts().iter().map(Self::comparisons).sum::<usize>().max(1)
     }
 
     pub(crate) fn columns(&self) -> BTreeSet<&str> {
@@ -81,13 +101,10 @@ impl Filter {
             Self::IsNull(column) => value(column).map(Option::is_none),
             Self::Compare(column, orders, literal) => {
                 let Some(Some(value)) = value(column) else { return Ok(None) };
-                let is_equality =
-                    orders.contains(&Ordering::Less) == orders.contains(&Ordering::Greater);
-                let order = compare(value, literal, is_equality).ok_or_else(|| {
-                    format!(
-                        "cannot compare the partition {column}={value} with {literal}; write both \
-                         as dates (2026-12-01), as numbers or as text"
-                    )
+                let value = Operand::new(value);
+                let literal = Operand::new(&literal.text);
+                let order = value.compare(&literal, is_equality(orders)).ok_or_else(|| {
+                    value.incomparable(&format!("the partition {column}"), &literal)
                 })?;
                 Some(orders.contains(&order))
             }
@@ -95,7 +112,17 @@ impl Filter {
     }
 }
 
-/// A partition value or a literal, with the type that its text has.
+/// Returns true for the orders of `=` and `!=`.
+pub(crate) fn is_equality(orders: &[Ordering]) -> bool {
+    orders.contains(&Ordering::Less) == orders.contains(&Ordering::Greater)
+}
+
+/// A value or a literal, with the type that its text has.
+pub(crate) struct Operand {
+    pub(crate) text: Box<str>,
+    typed: Typed,
+}
+
 #[derive(PartialEq, PartialOrd)]
 enum Typed {
     Integer(i128),
@@ -106,7 +133,12 @@ enum Typed {
 
 impl Typed {
     fn new(text: &str) -> Self {
-        let float = || text.parse().ok().filter(|_| text.contains('.')).map(Self::Float);
+        let float = || {
+            text.parse()
+                .ok()
+                .filter(|_| text.contains('.') || text.contains("e-") || text.contains("e+"))
+                .map(Self::Float)
+        };
         let instant = || arrow_cast::parse::string_to_datetime(&chrono::Utc, text).ok();
         let is_boolean = ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word));
         let typed = text.parse().ok().map(Self::Integer).or_else(float);
@@ -117,25 +149,62 @@ impl Typed {
     }
 }
 
-/// Compares numbers and instants by value, and other text by its bytes. Returns `None` for values
-/// that would be ordered wrongly without notice, such as `20261201` and `2026-12-01`.
-fn compare(value: &str, literal: &str, is_equality: bool) -> Option<Ordering> {
-    use Typed::{Float, Instant, Integer, Text};
-    match (Typed::new(value), Typed::new(literal)) {
-        (Integer(a), Float(b)) => (a as f64).partial_cmp(&b),
-        (Float(a), Integer(b)) => a.partial_cmp(&(b as f64)),
-        (a, b) if std::mem::discriminant(&a) == std::mem::discriminant(&b) => a.partial_cmp(&b),
-        // Among names, some may look like numbers.
-        (Text(_), Integer(_) | Float(_)) | (Integer(_) | Float(_), Text(_)) if is_equality => {
-            Some(value.cmp(literal))
+impl Operand {
+    pub(crate) fn new(text: &str) -> Self {
+        Self { text: text.into(), typed: Typed::new(text) }
+    }
+
+    /// Reads the text of a float. Returns `None` for NaN.
+    pub(crate) fn float(text: &str) -> Option<Self> {
+        let number = text.parse().ok().filter(|number: &f64| !number.is_nan())?;
+        Some(Self { text: text.into(), typed: Typed::Float(number) })
+    }
+
+    pub(crate) fn number(&self) -> Option<f64> {
+        match self.typed {
+            Typed::Integer(number) => Some(number as f64),
+            Typed::Float(number) => Some(number),
+            Typed::Text(_) if self.text.eq_ignore_ascii_case("true") => Some(1.0),
+            Typed::Text(_) if self.text.eq_ignore_ascii_case("false") => Some(0.0),
+            Typed::Instant(_) | Typed::Text(_) => None,
         }
-        // Hourly folders such as `2026-12-01-23` sort correctly against a date.
-        (Text(_), Instant(_))
-            if value.get(..10).is_some_and(|date| matches!(Typed::new(date), Instant(_))) =>
-        {
-            Some(value.cmp(literal))
+    }
+
+    pub(crate) fn incomparable(&self, name: &str, literal: &Self) -> String {
+        format!(
+            "cannot compare {name}={} with {}; write both as dates (2026-12-01), as numbers or as \
+             text",
+            self.text, literal.text
+        )
+    }
+
+    /// Compares numbers and instants by value, and other text by its bytes. Returns `None` for
+    /// values that would be ordered wrongly without notice, such as `20261201` and `2026-12-01`.
+    pub(crate) fn compare(&self, other: &Self, is_equality: bool) -> Option<Ordering> {
+        use Typed::{Float, Instant, Integer, Text};
+        let value = &self.text;
+        let literal = &other.text;
+        match (&self.typed, &other.typed) {
+            (Integer(_), Float(_)) | (Float(_), Integer(_)) => {
+                self.number().partial_cmp(&other.number())
+            }
+            (a, b) if std::mem::discriminant(a) == std::mem::discriminant(b) => a.partial_cmp(b),
+            // A boolean is 1 or 0.
+            _ if self.number().is_some() && other.number().is_some() => {
+                self.number().partial_cmp(&other.number())
+            }
+            // Among names, some may look like numbers.
+            (Text(_), Integer(_) | Float(_)) | (Integer(_) | Float(_), Text(_)) if is_equality => {
+                Some(value.cmp(literal))
+            }
+            // Hourly folders such as `2026-12-01-23` sort correctly against a date.
+            (Text(_), Instant(_))
+                if value.get(..10).is_some_and(|date| matches!(Typed::new(date), Instant(_))) =>
+            {
+                Some(value.cmp(literal))
+            }
+            _ => None,
         }
-        _ => None,
     }
 }
 
@@ -193,7 +262,9 @@ impl Parser<'_> {
         ];
         let column = self.word("a column")?;
         let compare = |parser: &mut Self, orders| {
-            Ok::<_, String>(Filter::Compare(column.clone(), orders, parser.word("a value")?))
+            let is_quoted = parser.rest.trim_start().starts_with(['\'', '"', '`']);
+            let literal = Literal { text: parser.word("a value")?, is_quoted };
+            Ok::<_, String>(Filter::Compare(column.clone(), orders, literal))
         };
         if let Some((_, orders)) = OPERATORS.iter().find(|(operator, _)| self.eat(operator)) {
             return compare(self, orders);

@@ -133,6 +133,14 @@ impl TensorProto {
 }
 
 impl ValueInfoProto {
+    /// Returns the name of the first dimension, if the tensor has floats and no other one varies.
+    pub(crate) fn batch_name(&self) -> Option<&str> {
+        let tensor = self.r#type.as_ref()?.tensor_type.as_ref()?;
+        let (batch, sample) = tensor.shape.as_ref()?.dim.split_first()?;
+        let is_fixed = sample.iter().all(|dimension| dimension.dim_value.is_some());
+        batch.dim_param.as_deref().filter(|_| is_fixed && tensor.elem_type == FLOAT)
+    }
+
     /// Declares a tensor of floats whose shape is the batch, followed by `sample`.
     #[must_use]
     pub fn batch(name: &str, sample: &[usize]) -> Self {

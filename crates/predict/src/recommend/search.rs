@@ -1,141 +1,214 @@
-//! Exact top-k search by dot product, in blocks that fit a core's cache.
+//! Exact top-k search by dot product.
+//!
+//! The scan reads an 8-bit copy of the vectors, which gives an upper bound of each score. Only the
+//! few items whose bound reaches the k-th best score so far are scored with their floats.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
-use std::num::NonZeroUsize;
-use std::ops::Range;
 
-const USER_BLOCK: usize = 128;
-const ITEM_BLOCK: usize = 1024;
-/// Scores are compared with a user's threshold in groups of this size, which the compiler
-/// vectorizes.
-const GROUP: usize = 32;
+use super::kernel::{self, LANES};
 
-/// One recommendation.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Match {
-    /// The position of the user.
-    pub user: u32,
-    /// The position of the item.
-    pub item: u32,
-    /// 1 for the user's best item.
-    pub rank: u32,
-    /// The dot product of their vectors.
-    pub score: f32,
+/// The number of items in every block but the last. Their codes stay in a core's cache while all
+/// queries of a batch scan them.
+pub(super) const BLOCK_ITEMS: usize = 1024;
+
+const CODE_MAX: f32 = i8::MAX as f32;
+
+/// The vectors of up to [`BLOCK_ITEMS`] consecutive items.
+pub(super) struct Block {
+    dim: usize,
+    floats: Vec<f32>,
+    /// Each vector divided by its scale and rounded, with zeros up to a multiple of [`LANES`].
+    codes: Vec<i8>,
+    scales: Vec<f32>,
+    /// The scales of the vectors at unit length.
+    unit_scales: Vec<f32>,
 }
 
-/// A score and an item. The better one is smaller.
-#[derive(Clone, Copy, PartialEq)]
-struct Candidate(f32, u32);
+impl Block {
+    /// `floats` has finite vectors of `dim` elements.
+    pub(super) fn new(floats: Vec<f32>, dim: usize) -> Self {
+        let width = dim.next_multiple_of(LANES);
+        let mut codes = vec![0; floats.len() / dim * width];
+        let mut scales = Vec::new();
+        let mut unit_scales = Vec::new();
+        for (vector, codes) in floats.chunks(dim).zip(codes.chunks_mut(width)) {
+            let scale = scale(vector, CODE_MAX);
+            codes.iter_mut().zip(vector).for_each(|(code, x)| *code = round(x / scale) as i8);
+            scales.push(scale);
+            unit_scales.push(scale / norm(vector));
+        }
+        Self { dim, floats, codes, scales, unit_scales }
+    }
 
-impl Eq for Candidate {}
-
-impl Ord for Candidate {
-    fn cmp(&self, other: &Self) -> Ordering {
-        other.0.total_cmp(&self.0).then(self.1.cmp(&other.1))
+    pub(super) fn vector(&self, index: usize) -> &[f32] {
+        &self.floats[index * self.dim..][..self.dim]
     }
 }
 
-impl PartialOrd for Candidate {
+/// Returns the step with which the largest element becomes `code_max`.
+fn scale(vector: &[f32], code_max: f32) -> f32 {
+    let largest = vector.iter().map(|x| x.abs().to_bits()).max().map_or(0.0, f32::from_bits);
+    (largest / code_max).max(f32::MIN_POSITIVE)
+}
+
+/// Rounds a number below 2^22. Unlike `f32::round`, this vectorizes on every CPU.
+fn round(x: f32) -> i32 {
+    const SHIFT: f32 = (3 << 22) as f32;
+    (x + SHIFT).to_bits().wrapping_sub(SHIFT.to_bits()).cast_signed()
+}
+
+fn dot(a: &[f32], b: &[f32]) -> f32 {
+    let (a_groups, a_rest) = a.as_chunks::<8>();
+    let (b_groups, b_rest) = b.as_chunks::<8>();
+    let mut sums = [0.0; 8];
+    for (a, b) in a_groups.iter().zip(b_groups) {
+        sums = std::array::from_fn(|lane| sums[lane] + a[lane] * b[lane]);
+    }
+    let rest = a_rest.iter().zip(b_rest).map(|(a, b)| a * b);
+    // Adding zero turns -0 into 0, so that the two tie.
+    sums.into_iter().chain(rest).sum::<f32>() + 0.0
+}
+
+/// Returns the Euclidean norm, or 1 for a vector of zeros.
+pub(super) fn norm(vector: &[f32]) -> f32 {
+    Some(dot(vector, vector).sqrt()).filter(|norm| *norm > 0.0).unwrap_or(1.0)
+}
+
+/// An item and its score. The better one is smaller, and of equal scores the earlier item is.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Hit {
+    pub(super) item: u32,
+    pub(super) score: f32,
+}
+
+impl Eq for Hit {}
+
+impl Ord for Hit {
+    fn cmp(&self, other: &Self) -> Ordering {
+        other.score.total_cmp(&self.score).then(self.item.cmp(&other.item))
+    }
+}
+
+impl PartialOrd for Hit {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-pub(super) struct Search<'a> {
-    /// Row-major vectors of `dim` floats.
-    pub(super) users: &'a [f32],
-    pub(super) items: &'a [f32],
-    pub(super) dim: usize,
-    /// Sorted pairs of a user and an item.
-    pub(super) excluded: &'a [(u32, u32)],
+/// The items that a search may return.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Eligible {
+    /// For each item, whether it is allowed. Default: all are.
+    pub(super) allowed: Option<Vec<bool>>,
+    /// Sorted.
+    pub(super) excluded: Vec<u32>,
+}
+
+impl Eligible {
+    pub(super) fn contains(&self, item: u32) -> bool {
+        self.allowed.as_ref().is_none_or(|allowed| allowed[item as usize])
+            && self.excluded.binary_search(&item).is_err()
+    }
+}
+
+pub(super) struct Query {
+    pub(super) vector: Vec<f32>,
+    /// Whether each item's vector is scaled to unit length first.
+    pub(super) normalizes: bool,
+    pub(super) eligible: Eligible,
     pub(super) k: usize,
 }
 
-impl Search<'_> {
-    pub(super) fn run(&self, users: Range<usize>, threads: NonZeroUsize) -> Vec<Match> {
-        let search = |share: Range<usize>| {
-            let blocks = split(share, USER_BLOCK);
-            let mut scores = vec![0.0; USER_BLOCK * ITEM_BLOCK];
-            Vec::from_iter(blocks.flat_map(|block| self.block(block, &mut scores)))
-        };
-        let shares = split(users.clone(), users.len().div_ceil(threads.get()).max(1));
-        std::thread::scope(|scope| {
-            let threads = Vec::from_iter(shares.map(|share| scope.spawn(move || search(share))));
-            let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
-            joined
-                .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-                .collect()
-        })
-    }
-
-    fn block(&self, users: Range<usize>, scores: &mut [f32]) -> Vec<Match> {
-        let vectors = &self.users[users.start * self.dim..users.end * self.dim];
-        let users = users.start as u32..users.end as u32;
-        let first_pair = |user: u32| self.excluded.partition_point(|pair| pair.0 < user);
-        let pairs = |user: u32| &self.excluded[first_pair(user)..first_pair(user + 1)];
-        let mut best = Vec::from_iter(users.clone().map(|user| (BinaryHeap::new(), pairs(user))));
-        for (index, items) in self.items.chunks(ITEM_BLOCK * self.dim).enumerate() {
-            let first = (index * ITEM_BLOCK) as u32;
-            let count = items.len() / self.dim;
-            multiply(vectors, items, self.dim, scores);
-            for ((heap, excluded), scores) in best.iter_mut().zip(scores.chunks_mut(count)) {
-                let here = excluded.partition_point(|pair| pair.1 - first < count as u32);
-                for (_, item) in excluded.split_off(..here).unwrap_or_default() {
-                    scores[(item - first) as usize] = f32::NEG_INFINITY;
-                }
-                self.select(heap, scores, first);
-            }
-        }
-        let matches = users.zip(best).flat_map(|(user, (heap, _))| {
-            let ranked = (1..).zip(heap.into_sorted_vec());
-            ranked.map(move |(rank, Candidate(score, item))| Match { user, item, rank, score })
-        });
-        matches.collect()
-    }
-
-    /// Adds the scores of the items from `first` on to `heap`, which has the worst one on top.
-    fn select(&self, heap: &mut BinaryHeap<Candidate>, scores: &[f32], first: u32) {
-        let threshold = |heap: &BinaryHeap<Candidate>| {
-            heap.peek().filter(|_| heap.len() == self.k).map_or(f32::NEG_INFINITY, |worst| worst.0)
-        };
-        let mut lowest = threshold(heap);
-        for (start, group) in (first..).step_by(GROUP).zip(scores.chunks(GROUP)) {
-            if !group.iter().fold(false, |any, &score| any | (score > lowest)) {
-                continue;
-            }
-            for (item, &score) in (start..).zip(group) {
-                if score > lowest {
-                    // Adding zero turns -0 into 0, so that the two tie.
-                    heap.push(Candidate(score + 0.0, item));
-                    if heap.len() > self.k {
-                        heap.pop();
-                    }
-                    lowest = threshold(heap);
-                }
-            }
-        }
+impl Query {
+    pub(super) fn score(&self, item: &[f32]) -> f32 {
+        dot(&self.vector, item) / if self.normalizes { norm(item) } else { 1.0 }
     }
 }
 
-fn split(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
-    range.clone().step_by(size).map(move |start| start..range.end.min(start + size))
+/// Returns the best items of each query, best first.
+pub(super) fn top(blocks: &[impl Borrow<Block>], queries: &[&Query]) -> Vec<Vec<Hit>> {
+    let mut scans = Vec::from_iter(queries.iter().copied().map(Scan::new));
+    let all = Vec::from_iter(0..BLOCK_ITEMS as u16);
+    let mut some = all.clone();
+    let mut products = vec![0; BLOCK_ITEMS];
+    for (block, first) in blocks.iter().map(Borrow::borrow).zip((0..).step_by(BLOCK_ITEMS)) {
+        let count = block.scales.len();
+        for scan in &mut scans {
+            let rows = match &scan.query.eligible.allowed {
+                None => &all[..count],
+                Some(allowed) => indices(&allowed[first..][..count], &mut some),
+            };
+            kernel::products(&block.codes, rows, &scan.codes, &mut products);
+            scan.offer(block, first, rows, &products);
+        }
+    }
+    scans.into_iter().map(|scan| scan.best.into_sorted_vec()).collect()
 }
 
-/// Writes the dot products of all rows of `a` and `b` to the start of `out`, with a row for each
-/// row of `a`.
-fn multiply(a: &[f32], b: &[f32], dim: usize, out: &mut [f32]) {
-    let rows = a.len() / dim;
-    let columns = b.len() / dim;
-    let out = out[..rows * columns].as_mut_ptr();
-    let stride = dim.cast_signed();
-    let a = a.as_ptr();
-    let b = b.as_ptr();
-    let width = columns.cast_signed();
-    // SAFETY: The shapes and strides stay within the three slices, and `out` aliases neither input.
-    unsafe {
-        matrixmultiply::sgemm(
-            rows, dim, columns, 1.0, a, stride, 1, b, 1, stride, 0.0, out, width, 1,
-        );
+/// Returns the indices of the true values. It has no branch, which the CPU would mispredict.
+fn indices<'a>(values: &[bool], out: &'a mut [u16]) -> &'a [u16] {
+    let mut count = 0;
+    for (index, &value) in values.iter().enumerate() {
+        out[count] = index as u16;
+        count += usize::from(value);
+    }
+    &out[..count]
+}
+
+/// The state of one query.
+struct Scan<'a> {
+    query: &'a Query,
+    codes: Vec<i16>,
+    scale: f32,
+    /// The most that rounding can have taken from a product of codes.
+    slack: f32,
+    /// The worst hit is on top.
+    best: BinaryHeap<Hit>,
+}
+
+impl<'a> Scan<'a> {
+    fn new(query: &'a Query) -> Self {
+        let dim = query.vector.len();
+        // The sum of the products must fit in 32 bits.
+        let code_max = (i32::MAX as usize / 128 / dim).min(i16::MAX as usize - 1);
+        let scale = scale(&query.vector, code_max as f32);
+        let mut codes = Vec::from_iter(query.vector.iter().map(|x| round(x / scale) as i16));
+        // Each code is off by at most a half. The margin covers the rounding of floats.
+        let sum: f32 = codes.iter().map(|code| f32::from(code.abs()) + CODE_MAX).sum();
+        codes.resize(dim.next_multiple_of(LANES), 0);
+        Self { query, codes, scale, slack: 0.51 * sum, best: BinaryHeap::new() }
+    }
+
+    /// Returns the bound below which an item cannot be among the best, in units of `scale`.
+    fn threshold(&self) -> f32 {
+        let worst = self.best.peek().filter(|_| self.best.len() == self.query.k);
+        worst.map_or(f32::NEG_INFINITY, |worst| worst.score / self.scale)
+    }
+
+    fn offer(&mut self, block: &Block, first: usize, rows: &[u16], products: &[i32]) {
+        let scales = if self.query.normalizes { &block.unit_scales } else { &block.scales };
+        let slack = self.slack;
+        let mut threshold = self.threshold();
+        for (row, &product) in rows.iter().copied().map(usize::from).zip(products) {
+            if (product as f32 + slack) * scales[row] >= threshold {
+                self.add((first + row) as u32, block.vector(row));
+                threshold = self.threshold();
+            }
+        }
+    }
+
+    #[cold]
+    fn add(&mut self, item: u32, vector: &[f32]) {
+        if !self.query.eligible.contains(item) {
+            return;
+        }
+        let hit = Hit { item, score: self.query.score(vector) };
+        if self.best.len() < self.query.k {
+            self.best.push(hit);
+        } else if let Some(mut worst) = self.best.peek_mut().filter(|worst| hit < **worst) {
+            *worst = hit;
+        }
     }
 }

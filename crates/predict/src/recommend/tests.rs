@@ -1,6 +1,5 @@
 use serde_json::json;
 
-use super::search::Search;
 use super::*;
 use crate::export::Options;
 use crate::onnx::proto::{GraphProto, NodeProto, ValueInfoProto};
@@ -8,22 +7,22 @@ use crate::testing::{self, TinyJob};
 use crate::{Graph, probe};
 
 fn assert_matches_brute_force(users: &[f32], items: &[f32], dim: usize, k: usize) {
-    let count = |vectors: &[f32]| (vectors.len() / dim) as u32;
-    let pairs = (0..count(users)).flat_map(|user| (0..count(items)).map(move |item| (user, item)));
-    let is_excluded = |&(user, item): &(u32, u32)| user == 1 || (user + item) % 7 == 0;
-    let excluded = Vec::from_iter(pairs.filter(is_excluded));
-    let mut expected = Vec::new();
-    for (user, vector) in (0..).zip(users.chunks(dim)) {
-        let dot = |item: &[f32]| item.iter().zip(vector).map(|(a, b)| a * b).sum::<f32>() + 0.0;
-        let all = (0..).zip(items.chunks(dim).map(dot));
-        let mut all = Vec::from_iter(all.filter(|&(item, _)| !is_excluded(&(user, item))));
-        all.sort_by(|a, b| b.1.total_cmp(&a.1));
-        let ranked = (1..).zip(all).take(k);
-        expected.extend(ranked.map(|(rank, (item, score))| Match { user, item, rank, score }));
-    }
-    for threads in [1, 3].map(|count| NonZeroUsize::new(count).expect("positive")) {
-        let search = Search { users, items, dim, excluded: &excluded, k };
-        assert_eq!(search.run(0..count(users) as usize, threads), expected);
+    let count = (items.len() / dim) as u32;
+    let blocks = items.chunks(BLOCK_ITEMS * dim).map(|block| Block::new(block.into(), dim));
+    let queries = Vec::from_iter(users.chunks(dim).zip(0..).map(|(vector, user)| {
+        let excluded = (0..count).filter(|item| user == 1 || (user + item) % 7 == 0).collect();
+        let allowed = (user % 3 == 0).then(|| (0..count).map(|item| item % 5 < 2).collect());
+        let eligible = Eligible { allowed, excluded };
+        Query { vector: vector.into(), normalizes: user % 4 == 2, eligible, k }
+    }));
+    let found = search::top(&Vec::from_iter(blocks), &Vec::from_iter(&queries));
+    for (query, found) in queries.iter().zip(found) {
+        let hits = (0..).zip(items.chunks(dim)).filter(|(item, _)| query.eligible.contains(*item));
+        let mut hits =
+            Vec::from_iter(hits.map(|(item, vector)| Hit { item, score: query.score(vector) }));
+        hits.sort_by(|a, b| b.score.total_cmp(&a.score));
+        hits.truncate(k);
+        assert_eq!(found, hits);
     }
 }
 
@@ -40,12 +39,14 @@ fn search_matches_brute_force_with_ties_and_exclusions() {
 }
 
 #[test]
-fn equal_items_tie_in_every_position_of_a_block() {
-    let users = probe("user", &[5, 19], false);
-    let item = probe("item", &[19], false);
-    let search =
-        Search { users: &users, items: &item.repeat(1030), dim: 19, excluded: &[], k: 1030 };
-    assert!(search.run(0..5, NonZeroUsize::MIN).iter().all(|found| found.item + 1 == found.rank));
+fn search_is_exact_where_eight_bits_cannot_tell_items_apart() {
+    let users = probe("user", &[6, 19], false);
+    let noise = probe("item", &[1030, 19], false);
+    for (mean, spread) in [(0.0, 1.0), (1.0, 1e-3), (1.0, 0.0), (0.0, 0.0), (0.0, 1e-15)] {
+        let items = Vec::from_iter(noise.iter().map(|x| mean + spread * x));
+        assert_matches_brute_force(&users, &items, 19, 20);
+    }
+    assert_matches_brute_force(&vec![1.0; 4096], &vec![1.0; 20 * 4096], 4096, 3);
 }
 
 /// Returns the tiny job as a retrieval model whose items are its tags. The user vector is

@@ -12,6 +12,7 @@ use downpour_core::setting::Setting;
 use downpour_data::{Chunk, Encoded, Encoder, Feature, Rows, Source};
 
 use super::SIDES;
+use crate::feed::columns_of;
 use crate::{ColumnKind, Error, Predictions, Predictor, Result, Tally, onnx};
 
 /// The largest accepted difference between a score and the dot product, relative to its terms.
@@ -30,28 +31,21 @@ pub(super) struct Towers<'a> {
     weighted: BTreeMap<&'a str, &'a str>,
 }
 
-fn columns_of(feature: &Feature) -> Vec<&str> {
-    match &feature.source {
-        Source::Column { column, .. } => vec![column],
-        Source::Bucket { bucket, .. } => vec![&bucket.column],
-        Source::Cross { parts, .. } => {
-            parts.iter().map(downpour_data::schema::Part::column).collect()
-        }
-    }
+/// Returns the indices of the outputs `user` and `item` of a retrieval model.
+pub(super) fn vector_outputs(model: &Predictor) -> Option<[usize; 2]> {
+    let all = model.outputs();
+    let [user, item] = SIDES.map(|side| all.iter().position(|output| output.name == side));
+    (all[user?].width == all[item?].width).then_some([user?, item?])
 }
 
 impl<'a> Towers<'a> {
     pub(super) fn new(model: &'a Predictor) -> Result<Self> {
-        let all = model.outputs();
-        let outputs = match SIDES.map(|side| all.iter().position(|output| output.name == side)) {
-            [Some(user), Some(item)] if all[user].width == all[item].width => [user, item],
-            _ => {
-                let problem = "it is not a retrieval model, because it lacks the vectors `user` and \
+        let Some(outputs) = vector_outputs(model) else {
+            let problem = "it is not a retrieval model, because it lacks the vectors `user` and \
                     `item`. To rank with it, write one row per user and candidate item, and score \
                     them with `psctl predict`. To search all items, train `mf-bpr` or a two-tower \
                     model (docs/guides/predict.md)";
-                return Err(Error::model(format!("model {:?}", model.job()), problem));
-            }
+            return Err(Error::model(format!("model {:?}", model.job()), problem));
         };
         let schema = model.schema();
         let mut names = BTreeSet::new();

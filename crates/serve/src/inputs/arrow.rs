@@ -26,8 +26,13 @@ pub(crate) fn compatible(a: &Inputs, b: &Inputs) -> bool {
 
 /// Builds the batch of `requests`, which must be [`compatible`] and not empty.
 pub(crate) fn batch(requests: &[&Inputs]) -> Result<RecordBatch, ArrowError> {
+    let (fields, arrays): (Vec<_>, Vec<_>) = columns(requests)?.into_iter().unzip();
+    RecordBatch::try_new(Schema::new(fields).into(), arrays)
+}
+
+/// Builds the columns of [`batch`]. An input that has one row for all keeps that one row.
+pub(crate) fn columns(requests: &[&Inputs]) -> Result<Vec<(Field, ArrayRef)>, ArrowError> {
     let columns = requests[0].model.predictor.columns();
-    let mut fields = Vec::with_capacity(columns.len());
     let mut arrays = Vec::with_capacity(columns.len());
     let mut values = Vec::with_capacity(requests.iter().map(|request| request.rows).sum());
     for (at, column) in columns.iter().enumerate() {
@@ -36,10 +41,9 @@ pub(crate) fn batch(requests: &[&Inputs]) -> Result<RecordBatch, ArrowError> {
             true => lists(requests, at, &mut values)?,
             false => single_values(requests, at, &mut values)?,
         };
-        fields.push(Field::new(&column.name, array.data_type().clone(), true));
-        arrays.push(array);
+        arrays.push((Field::new(&column.name, array.data_type().clone(), true), array));
     }
-    RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)
+    Ok(arrays)
 }
 
 fn single_values<'a>(
@@ -48,8 +52,8 @@ fn single_values<'a>(
     values: &mut Vec<Value<'a>>,
 ) -> Result<ArrayRef, ArrowError> {
     for request in requests {
-        let firsts =
-            (0..request.rows).map(|row| request.row(&request.columns[at].values, row).next());
+        let tensor = &request.columns[at].values;
+        let firsts = (0..tensor.rows).map(|row| request.row(tensor, row).next());
         values.extend(firsts.map(|first| {
             (first.map_or(Element::Null, |first| request.elements[first]), &*request.text)
         }));
@@ -68,7 +72,7 @@ fn lists<'a>(
     for request in requests {
         let Column { values: tensor, weights: first_weight, .. } = &request.columns[at];
         let start = values.len();
-        for row in 0..request.rows {
+        for row in 0..tensor.rows {
             let elements = &request.elements[request.row(tensor, row)];
             lengths.push(elements.len());
             values.extend(elements.iter().map(|element| (*element, &*request.text)));

@@ -1,6 +1,7 @@
 //! Reads the rows that a trained model scores, with the columns to copy into its predictions.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, new_empty_array};
@@ -79,6 +80,18 @@ impl Unlabeled {
             }
         }
         Ok(Self { files, kept: kept.into() })
+    }
+
+    /// Returns the names of all columns, and a hash that changes when a file does.
+    pub(crate) fn survey(paths: &[String]) -> Result<(Vec<String>, u64)> {
+        let files = Listing::new(paths.into(), &FileSpec::default(), Vec::new(), None)?.files;
+        let mut hasher = DefaultHasher::new();
+        for DataFile { found, hash, .. } in &files {
+            (&found.object.path, found.object.modified, &found.object.e_tag, hash)
+                .hash(&mut hasher);
+        }
+        let columns = BTreeSet::from_iter(files.iter().flat_map(names));
+        Ok((columns.into_iter().map(String::from).collect(), hasher.finish()))
     }
 
     /// Returns those of `columns` that at least one of the files has.

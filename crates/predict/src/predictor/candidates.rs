@@ -1,0 +1,224 @@
+//! Scores many candidates for one user, whose side is hashed, looked up and computed once.
+
+use std::sync::{Arc, OnceLock};
+
+use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
+use arrow_schema::{DataType, Field, Schema};
+use downpour_data::{Chunk, Encoded, Feature, Keys, Source};
+use parking_lot::Mutex;
+
+use super::split::split;
+use super::{Predictions, Predictor, SOURCE};
+use crate::feed::{Lookups, columns_of};
+use crate::runtime::{Network, Port, Values};
+use crate::{Error, Result, Tally};
+
+/// How many ways to split a network are kept. Further requests run the whole network.
+const SPLITS_MAX: usize = 4;
+/// The largest accepted difference from the whole network. It is relative for results above 1.
+const TOLERANCE: f32 = 1e-5;
+
+/// For each input of a network, whether all rows share it.
+type Sides = Vec<bool>;
+
+/// The splits of one network that requests have asked for.
+#[derive(Default)]
+pub(crate) struct Splits(Mutex<Vec<(Sides, Option<Arc<Parts>>)>>);
+
+struct Parts {
+    user: Network,
+    rest: Network,
+    boundary: Vec<String>,
+    /// Whether the parts gave the results of the whole network for their first request.
+    is_exact: OnceLock<bool>,
+}
+
+impl Parts {
+    fn new(whole: &Network, sides: &Sides) -> Option<Arc<Self>> {
+        let varying = whole.inputs().iter().zip(sides).filter(|(_, is_shared)| !**is_shared);
+        let files = split(whole.file(), &Vec::from_iter(varying.map(|(port, _)| &*port.name)))?;
+        Some(Arc::new(Self {
+            user: Network::new(files.user).ok()?,
+            rest: Network::new(files.rest).ok()?,
+            boundary: files.boundary,
+            is_exact: OnceLock::new(),
+        }))
+    }
+}
+
+impl Splits {
+    fn get(&self, whole: &Network, sides: &Sides) -> Option<Arc<Parts>> {
+        let mut splits = self.0.lock();
+        if splits.len() < SPLITS_MAX && splits.iter().all(|(known, _)| known != sides) {
+            splits.push((sides.clone(), Parts::new(whole, sides)));
+        }
+        let (_, parts) = splits.iter().find(|(known, _)| known == sides)?;
+        parts.clone().filter(|parts| parts.is_exact.get() != Some(&false))
+    }
+
+    /// Splits `whole` in the ways of `other`, so that no request has to wait for that.
+    pub(super) fn reserve_like(&self, whole: &Network, other: &Self) {
+        let splits = other.0.lock().clone();
+        for (sides, _) in splits.iter().filter(|(sides, _)| sides.len() == whole.inputs().len()) {
+            self.get(whole, sides);
+        }
+    }
+}
+
+/// The encoded rows of one user.
+struct Candidates {
+    first: Encoded,
+    all: Encoded,
+    /// For each feature, whether it is the user's.
+    shared: Vec<bool>,
+}
+
+impl Predictor {
+    /// Scores `columns` in one run. A column with one row is the user's, and applies to all rows.
+    ///
+    /// # Errors
+    /// See [`Predictor::encode`] and [`Predictor::run_and_count`].
+    pub fn run_for_user(
+        &self,
+        columns: &[(Field, ArrayRef)],
+        tally: Option<&mut Tally>,
+    ) -> Result<Predictions> {
+        let rows =
+            columns.iter().map(|(_, array)| array.len()).find(|&rows| rows != 1).unwrap_or(1);
+        if rows == 0 {
+            return self.run(&[]);
+        }
+        let users = columns.iter().filter(|(_, array)| array.len() == 1);
+        let users = Vec::from_iter(users.map(|(field, _)| field.name().as_str()));
+        let candidates = self.encode_candidates(columns, &users, rows)?;
+        if rows == 1 || self.ids.is_some() {
+            return self.score(&[&candidates.all], tally);
+        }
+        self.check(&candidates.all)?;
+        let numbers = self.schema().numbers().iter();
+        let numbers = Vec::from_iter(numbers.map(|number| users.contains(&&*number.column)));
+        let sides = self.shared.feed.shared_inputs(&candidates.shared, &numbers);
+        let mut lookups = vec![(0, 0); candidates.shared.len()];
+        let results = self.run_candidates(&candidates, &sides, &mut lookups);
+        let predictions = self.predictions(rows, &results.map_err(|error| self.blame(error))?)?;
+        if let Some(tally) = tally {
+            self.profile.count(&[&candidates.all], &lookups, &predictions, tally);
+        }
+        Ok(predictions)
+    }
+
+    fn encode_candidates(
+        &self,
+        columns: &[(Field, ArrayRef)],
+        users: &[&str],
+        rows: usize,
+    ) -> Result<Candidates> {
+        let schema = self.schema();
+        let mut shared = Vec::new();
+        // These columns are read for every row, for example as part of a cross with the item.
+        let mut repeated = Vec::from_iter(schema.numbers().iter().map(|number| &*number.column));
+        for feature in schema.features() {
+            let weights = weights_of(feature);
+            let names = Vec::from_iter(columns_of(feature).into_iter().chain(weights));
+            let is_shared = names.iter().all(|name| users.contains(name));
+            shared.push(is_shared);
+            if !is_shared || weights.is_some() {
+                repeated.extend(names);
+            }
+        }
+        let invalid = |error| Error::model(SOURCE, error);
+        let encode = |(fields, arrays): (Vec<Field>, Vec<ArrayRef>)| -> Result<Encoded> {
+            let batch =
+                RecordBatch::try_new(Schema::new(fields).into(), arrays).map_err(invalid)?;
+            Ok(self.shared.encoder.encode(&self.shared.split, &Chunk::new(batch, 1))?)
+        };
+        let first_rows = columns
+            .iter()
+            .map(|(field, array)| (field.clone(), array.slice(0, array.len().min(1))));
+        let first = encode(first_rows.unzip())?;
+        let zeros = UInt32Array::from(vec![0; rows]);
+        let all_rows = columns.iter().map(|(field, array)| -> Result<(Field, ArrayRef)> {
+            Ok(if array.len() != 1 {
+                (field.clone(), array.clone())
+            } else if repeated.contains(&field.name().as_str()) {
+                (field.clone(), arrow_select::take::take(array, &zeros, None).map_err(invalid)?)
+            } else {
+                (Field::new(field.name(), DataType::Null, true), Arc::new(NullArray::new(rows)))
+            })
+        });
+        let mut all = encode(all_rows.collect::<Result<_>>()?)?;
+        for feature in (0..shared.len()).filter(|&feature| shared[feature]) {
+            let Keys { keys, weights, .. } = &first.features[feature];
+            all.features[feature] = Keys {
+                offsets: (0..=rows).map(|row| (row * keys.len()) as u32).collect(),
+                keys: keys.repeat(rows),
+                weights: weights.repeat(rows),
+            };
+        }
+        Ok(Candidates { first, all, shared })
+    }
+
+    fn run_candidates(
+        &self,
+        candidates: &Candidates,
+        sides: &Sides,
+        lookups: &mut [Lookups],
+    ) -> Result<Vec<Vec<f32>>> {
+        let whole = |lookups: &mut [Lookups]| {
+            let inputs =
+                self.inputs_of(&self.network, &candidates.all, &candidates.shared, lookups);
+            self.network.run::<f32>(candidates.all.rows(), inputs, &self.shared.graph.outputs)
+        };
+        let Some(parts) = self.splits.get(&self.network, sides) else { return whole(lookups) };
+        let results = self.run_parts(&parts, candidates, lookups);
+        if parts.is_exact.get() == Some(&true) {
+            return results;
+        }
+        let expected = whole(lookups)?;
+        let is_close = |(a, b): (&f32, &f32)| (a - b).abs() <= TOLERANCE * b.abs().max(1.0);
+        _ = parts.is_exact.set(results.is_ok_and(|results| {
+            let mut outputs = results.iter().zip(&expected);
+            outputs.all(|(a, b)| a.len() == b.len() && a.iter().zip(b).all(is_close))
+        }));
+        Ok(expected)
+    }
+
+    fn run_parts(
+        &self,
+        parts: &Parts,
+        candidates: &Candidates,
+        lookups: &mut [Lookups],
+    ) -> Result<Vec<Vec<f32>>> {
+        let rows = candidates.all.rows();
+        let inputs = self.inputs_of(&parts.user, &candidates.first, &[], lookups);
+        let boundary = parts.user.run::<f32>(1, inputs, &parts.boundary)?;
+        for (keys, unseen) in &mut *lookups {
+            *keys *= rows as u64;
+            *unseen *= rows as u64;
+        }
+        let mut inputs = self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, lookups);
+        inputs.extend(boundary.iter().map(|row| Values::Floats(row.repeat(rows))));
+        parts.rest.run(rows, inputs, &self.shared.graph.outputs)
+    }
+
+    /// Computes those inputs of `part` that are inputs of the whole network.
+    fn inputs_of(
+        &self,
+        part: &Network,
+        batch: &Encoded,
+        shared: &[bool],
+        lookups: &mut [Lookups],
+    ) -> Vec<Values> {
+        let index =
+            |port: &Port| self.network.inputs().iter().position(|own| own.name == port.name);
+        let inputs = part.inputs().iter().filter_map(index);
+        self.shared.feed.select(inputs, shared, &self.tables, &[batch], lookups)
+    }
+}
+
+fn weights_of(feature: &Feature) -> Option<&str> {
+    match &feature.source {
+        Source::Column { weights, .. } => weights.as_deref(),
+        _ => None,
+    }
+}

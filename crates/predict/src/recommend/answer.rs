@@ -1,0 +1,265 @@
+//! Answers requests: finds the eligible items, retrieves the best of them, and ranks those.
+
+use std::collections::BTreeMap;
+
+use arrow_array::RecordBatch;
+use serde_json::Value;
+
+use super::Index;
+use super::request::{Fallback, ITEMS_MAX, Item, Request, Response, id_text, invalid, to_column};
+use super::search::{self, Eligible, Hit, Query};
+use crate::{Error, Result};
+
+/// The number of items that a ranker gets by default.
+const RETRIEVED_DEFAULT: usize = 200;
+
+/// The number of requests that scan the vectors together.
+const BATCH_REQUESTS: usize = 64;
+
+/// How large the user's values may become in JSON when they are repeated for a block of items.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
+
+/// How a request gets its items, before any ranker.
+enum Retrieval {
+    Search(Query),
+    Scored(Vec<Hit>),
+    Fallback(Fallback, Vec<u32>),
+}
+
+struct Plan {
+    retrieval: Retrieval,
+    count: usize,
+    unknown: Vec<Value>,
+}
+
+impl Index {
+    /// Answers requests on the calling thread. Each comes with the index of its
+    /// [ranker](Request::ranker), which must have the same catalog.
+    ///
+    /// # Errors
+    /// Fails if any request is invalid. With several, the error gives its position.
+    pub fn recommend(&self, requests: &[(Request, Option<&Self>)]) -> Result<Vec<Response>> {
+        let numbered = |index: usize| {
+            move |error: Error| if requests.len() > 1 { error.in_request(index) } else { error }
+        };
+        let mut responses = Vec::new();
+        for batch in requests.chunks(BATCH_REQUESTS) {
+            let plans = batch.iter().zip(responses.len()..);
+            let plans =
+                plans.map(|((request, _), index)| self.plan(request).map_err(numbered(index)));
+            let plans = plans.collect::<Result<Vec<_>>>()?;
+            let queries = Vec::from_iter(plans.iter().filter_map(|plan| match &plan.retrieval {
+                Retrieval::Search(query) => Some(query),
+                _ => None,
+            }));
+            let mut found = search::top(&self.parts, &queries).into_iter();
+            for ((request, ranker), plan) in batch.iter().zip(plans) {
+                let response = self.respond(request, *ranker, plan, &mut found);
+                responses.push(response.map_err(numbered(responses.len()))?);
+            }
+        }
+        Ok(responses)
+    }
+
+    fn plan(&self, request: &Request) -> Result<Plan> {
+        let count = match request.ranker {
+            None => request.k(),
+            Some(_) => request.retrieve.unwrap_or_else(|| request.k().max(RETRIEVED_DEFAULT)),
+        };
+        let (mut eligible, unknown) = self.eligible(request)?;
+        // Older vectors only choose the candidates, which the current model then scores.
+        let k = if self.is_fresh() { count } else { 3 * count + 100 };
+        let retrieval = match (self.towers, &request.similar_to) {
+            (None, Some(_)) => {
+                return Err(invalid(
+                    "similar_to",
+                    "a ranking model has no vectors; ask a retriever",
+                ));
+            }
+            (None, None) => {
+                let items = (0..self.len() as u32).filter(|&item| eligible.contains(item));
+                let items = Vec::from_iter(items.take(ITEMS_MAX + 1));
+                let output = request.output.as_deref().filter(|_| request.ranker.is_none());
+                Retrieval::Scored(self.rank(request, &items, output)?)
+            }
+            (Some(_), _) if request.output.is_some() && request.ranker.is_none() => {
+                return Err(invalid("output", "only a ranking model has outputs to choose from"));
+            }
+            (Some(_), Some(id)) => {
+                let item = self.find("similar_to", std::slice::from_ref(id))?[0];
+                let unknown = || invalid("similar_to", format!("the catalog has no item {id}"));
+                let item = item.ok_or_else(unknown)?;
+                eligible.excluded.push(item);
+                eligible.excluded.sort_unstable();
+                let mut vector = self.vectors(&[item])?;
+                let norm = search::norm(&vector);
+                vector.iter_mut().for_each(|x| *x /= norm);
+                Retrieval::Search(Query { vector, normalizes: true, eligible, k })
+            }
+            (Some(outputs), None) => match self.user_vector(request, outputs)? {
+                Some(vector) => Retrieval::Search(Query { vector, normalizes: false, eligible, k }),
+                None => self.fall_back(&eligible, count),
+            },
+        };
+        Ok(Plan { retrieval, count, unknown })
+    }
+
+    /// Returns the items that the request allows, and the candidates that the catalog lacks.
+    fn eligible(&self, request: &Request) -> Result<(Eligible, Vec<Value>)> {
+        let allowed = request.filter.as_ref().map(|filter| self.catalog.select(filter)).transpose();
+        let mut eligible = Eligible {
+            allowed: allowed.map_err(|problem| invalid("filter", problem))?,
+            excluded: self.find("exclude", &request.exclude)?.into_iter().flatten().collect(),
+        };
+        eligible.excluded.sort_unstable();
+        let mut unknown = Vec::new();
+        if let Some(ids) = &request.candidates {
+            let mut named = vec![false; self.len()];
+            for (id, item) in ids.iter().zip(self.find("candidates", ids)?) {
+                match item {
+                    Some(item) => named[item as usize] = eligible.contains(item),
+                    None => unknown.push(id.clone()),
+                }
+            }
+            eligible.allowed = Some(named);
+        }
+        Ok((eligible, unknown))
+    }
+
+    fn find(&self, field: &str, ids: &[Value]) -> Result<Vec<Option<u32>>> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let texts = ids.iter().map(|id| id_text(field, id)).collect::<Result<Vec<_>>>()?;
+        Ok(self.catalog.find(field, &texts)?)
+    }
+
+    /// Returns one row with the user's values, and missing values for the item's.
+    fn user_row(&self, request: &Request) -> Result<RecordBatch> {
+        let column = |name: &str| match (request.user.get(name), self.is_of_item(name)) {
+            (Some(_), true) => Err(format!("{name:?} comes from the catalog; leave it out")),
+            (None, false) => Err(format!(
+                "model {:?} reads {name:?}; send its value or null, or add it to the catalog if it \
+                 describes items",
+                self.model.job()
+            )),
+            (value, _) => to_column(value.unwrap_or(&Value::Null)).ok_or_else(|| {
+                format!("{name:?} must be a value, a list of values, or weights by key")
+            }),
+        };
+        let names = self.model.columns().iter().map(|column| column.name.as_str());
+        let columns = names.map(|name| Ok((name, column(name)?, true)));
+        let columns = columns.collect::<std::result::Result<Vec<_>, String>>();
+        let columns = columns.map_err(|problem| invalid("user", problem))?;
+        RecordBatch::try_from_iter_with_nullable(columns).map_err(|error| invalid("user", error))
+    }
+
+    /// Returns `None` if the model knows none of the user's keys.
+    fn user_vector(&self, request: &Request, [user, item]: [usize; 2]) -> Result<Option<Vec<f32>>> {
+        let encoded =
+            self.model.encode_side(self.user_row(request)?, |name| !self.is_of_item(name))?;
+        let mut predictions = self.model.run(&[&encoded])?;
+        if self.has_moved(item, &predictions) {
+            let problem =
+                "the item's vector depends on one of its columns; add that to the catalog";
+            return Err(invalid("user", problem));
+        }
+        if self.is_unknown(&encoded) {
+            return Ok(None);
+        }
+        let vector = predictions.values.swap_remove(user);
+        if !vector.iter().all(|x| x.is_finite()) {
+            return Err(invalid("user", "its vector is not finite; check its numbers and weights"));
+        }
+        Ok(Some(vector))
+    }
+
+    fn fall_back(&self, eligible: &Eligible, count: usize) -> Retrieval {
+        let popular = self.popular.as_ref();
+        let order = (0..self.len()).map(|rank| popular.map_or(rank as u32, |items| items[rank]));
+        let items = order.filter(|&item| eligible.contains(item)).take(count).collect();
+        Retrieval::Fallback(popular.map_or(Fallback::CatalogOrder, |_| Fallback::Popularity), items)
+    }
+
+    /// Scores `items` for the request's user, and returns the best first.
+    fn rank(&self, request: &Request, items: &[u32], output: Option<&str>) -> Result<Vec<Hit>> {
+        if items.len() > ITEMS_MAX {
+            let problem = format!(
+                "a ranking model scores at most {ITEMS_MAX} items; name them, or ask a retriever \
+                 with this model as its ranker"
+            );
+            return Err(invalid("candidates", problem));
+        }
+        let values = self.model.columns().iter().filter_map(|one| request.user.get(&one.name));
+        let bytes: usize = values.map(|value| value.to_string().len()).sum();
+        let limit = REPEATED_BYTES_MAX / items.len().clamp(1, search::BLOCK_ITEMS);
+        if bytes > limit {
+            let problem = format!("it exceeds {limit} bytes; shorten it, or rank fewer items");
+            return Err(invalid("user", problem));
+        }
+        let scalars = self.model.outputs().iter().enumerate().filter(|(_, one)| one.width == 1);
+        let chosen = scalars.clone().find(|(_, one)| output.is_none_or(|name| one.name == name));
+        let (output, _) = chosen.ok_or_else(|| {
+            let names = Vec::from_iter(scalars.map(|(_, one)| &one.name));
+            invalid("output", format!("it must be one of the model's scores, which are {names:?}"))
+        })?;
+        let scores = self.predict(&self.user_row(request)?, items)?.values.swap_remove(output);
+        if let Some(at) = scores.iter().position(|score| !score.is_finite()) {
+            return Err(invalid("user", self.not_finite(items[at])));
+        }
+        Ok(sorted(items, scores))
+    }
+
+    /// `found` yields the result of the plan's search, if it has one.
+    fn respond(
+        &self,
+        request: &Request,
+        ranker: Option<&Self>,
+        Plan { retrieval, count, unknown }: Plan,
+        found: &mut impl Iterator<Item = Vec<Hit>>,
+    ) -> Result<Response> {
+        let items_of = |hits: &[Hit]| Vec::from_iter(hits.iter().map(|hit| hit.item));
+        let mut fallback = None;
+        let mut hits = match retrieval {
+            Retrieval::Search(_) if self.is_fresh() => found.next().unwrap_or_default(),
+            Retrieval::Search(query) => {
+                let items = items_of(&found.next().unwrap_or_default());
+                let vectors = items.chunks(search::BLOCK_ITEMS).map(|items| self.vectors(items));
+                let vectors = vectors.collect::<Result<Vec<_>>>()?.concat();
+                sorted(&items, vectors.chunks(self.dim()).map(|vector| query.score(vector)))
+            }
+            Retrieval::Scored(hits) => hits,
+            Retrieval::Fallback(order, items) => {
+                fallback = Some(order);
+                items.into_iter().map(|item| Hit { item, score: f32::NAN }).collect()
+            }
+        };
+        hits.truncate(count);
+        if let Some(ranker) = ranker {
+            hits = ranker.rank(request, &items_of(&hits), request.output.as_deref())?;
+        }
+        let columns = request.attributes.iter().map(|name| Ok((name, self.catalog.column(name)?)));
+        let columns = columns.collect::<std::result::Result<BTreeMap<_, _>, String>>();
+        let columns = columns.map_err(|problem| invalid("attributes", problem))?;
+        let describe = |&Hit { item, score }: &Hit| {
+            let value =
+                |(&name, &column): (&&String, _)| (name.clone(), self.catalog.value(column, item));
+            let score = score.is_finite().then_some(score);
+            Item { id: self.id(item), score, attributes: columns.iter().map(value).collect() }
+        };
+        Ok(Response {
+            model_version: self.model.version().into(),
+            ranker_version: ranker.map(|ranker| ranker.model.version().into()),
+            items: hits.iter().take(request.k()).map(describe).collect(),
+            unknown,
+            fallback,
+        })
+    }
+}
+
+fn sorted(items: &[u32], scores: impl IntoIterator<Item = f32>) -> Vec<Hit> {
+    let mut hits =
+        Vec::from_iter(items.iter().zip(scores).map(|(&item, score)| Hit { item, score }));
+    hits.sort_unstable();
+    hits
+}
