@@ -214,9 +214,10 @@ def follow(directory, count=100_000):
 
 def exported_recall(checkpoints, responses, count):
     """Compares the responses for all users with an export of their checkpoint."""
-    path = checkpoints.with_name("exported")
+    version = responses[0]["model_version"]
+    path = checkpoints.with_name(version)
     command = ["psctl", "export", "live", f"--to={path}", f"--from={checkpoints}"]
-    command.append(f"--checkpoint={responses[0]['model_version']}")
+    command.append(f"--checkpoint={version}")
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     ids = np.arange(count)
     vectors = downpour.load(path).predict(
@@ -244,6 +245,7 @@ def binary_request(columns):
 
 
 def rank(directory, has_attention):
+    path = directory / ("attention" if has_attention else "pooled")
     shapes = dict.fromkeys(USER_COLUMNS + ITEM_COLUMNS, ()) | {"history": (HISTORY,)}
     columns = {name: torch.randint(100_000, (CANDIDATES, *shape)) for name, shape in shapes.items()}
     with downpour.connect() as cluster:
@@ -252,13 +254,13 @@ def rank(directory, has_attention):
         optimizer = job.optimizer(model)
         model(columns).mean().backward()
         optimizer.step()
-        job.export(directory / "ranker", {name: ids[:3] for name, ids in columns.items()})
+        job.export(path, {name: ids[:3] for name, ids in columns.items()})
     user = {name: ids[:1] for name, ids in columns.items() if name not in ITEM_COLUMNS}
     once = binary_request(columns | user)
     repeated = binary_request(
         columns | {name: ids.expand_as(columns[name]) for name, ids in user.items()}
     )
-    with serve(directory, f"--model={directory}/ranker") as post:
+    with serve(directory, f"--model={path}") as post:
 
         def scores(request):
             responses = [post("infer", *request) for _ in range(40)]

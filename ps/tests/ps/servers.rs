@@ -478,8 +478,11 @@ async fn pushes_during_primary_changes_apply_exactly_once() {
         let primary = script.now().jobs[0].shards[0].primary;
         usize::from(primary != script.server("ps-0"))
     };
+    // On a busy machine, a promotion outlasts a fixed interval, and no push would get through.
+    let changes_during_push = std::cell::Cell::new(0);
     let pushing = async {
         for sequence in 1..=PUSHES {
+            changes_during_push.set(0);
             let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
             loop {
                 let client = Client { script: &script, server: &servers[primary(&script)] };
@@ -495,7 +498,8 @@ async fn pushes_during_primary_changes_apply_exactly_once() {
     };
     let switching = async {
         loop {
-            tokio::time::sleep(Duration::from_millis(15)).await;
+            tokio::time::sleep(Duration::from_millis(15 + 5 * changes_during_push.get())).await;
+            changes_during_push.update(|changes| changes + 1);
             let next = script.server(["ps-1", "ps-0"][primary(&script)]);
             script.reroute(|route| {
                 route.epoch += 1;

@@ -166,7 +166,10 @@ fn malformed_inputs_are_named() {
         (vec![price("FP32", json!([[[1]]]))], ["price", "JSON"]),
         (vec![price("FP32", json!([[1, 2]]))], ["price", "one value"]),
         (vec![price("FP32", json!([1e300]))], ["price", "finite"]),
-        (vec![price("FP32", json!([1, 2]))], ["price", "2 rows"]),
+        (
+            vec![price("FP32", json!([1, 2])), input("user", "INT64", json!([1, 2, 3]))],
+            ["price", "2 rows"],
+        ),
         (vec![price("BYTES", json!(["cheap"]))], ["price", "cheap"]),
         (vec![price("INT8", json!([128]))], ["price", "INT8"]),
         (vec![price("UINT64", json!([-1]))], ["price", "UINT64"]),
