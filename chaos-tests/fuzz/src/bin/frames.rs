@@ -115,7 +115,13 @@ fn seeds() -> Vec<Vec<u8>> {
     let pull = v1::PullRequest { job: 1, parts, ..Default::default() };
     let values = job::raw_values(OWN_BUFFER_BYTES + 4).into();
     let dense = v1::PulledDense { blocks: vec![0, 300], values, uninitialized: 99 };
-    let pulled = v1::PulledPart { lsn: 1, rows: vec![keys], dense: vec![dense.clone()], clock: 1, ..Default::default() };
+    let pulled = v1::PulledPart {
+        lsn: 1,
+        rows: vec![keys],
+        dense: vec![dense.clone()],
+        clock: 1,
+        ..Default::default()
+    };
     let result = Some(v1::pull_part_response::Result::Pulled(pulled));
     let parts = vec![v1::PullPartResponse { shard: 1, result }];
     let response = v1::PullResponse { parts, ..Default::default() };
