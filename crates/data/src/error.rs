@@ -15,6 +15,9 @@ pub enum Error {
     /// The file is missing, empty, truncated or of an unknown format.
     #[error("{file}: {reason}")]
     File { file: String, reason: String },
+    /// A broker, a schema registry or a bucket does not answer. The call can be repeated.
+    #[error("{path}: {reason}")]
+    Unavailable { path: String, reason: String },
     /// The file lacks a column that the schema uses.
     #[error("{file}: {}", missing_column(column, present, *hint))]
     MissingColumn { file: String, column: String, present: Vec<String>, hint: Option<&'static str> },

@@ -37,6 +37,7 @@ pub mod pool;
 pub mod profile;
 pub mod schema;
 mod source;
+pub mod stream;
 mod tasks;
 mod vectors;
 
