@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 49] = [
+const IN_CHECKPOINTS: [&str; 58] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -40,6 +40,15 @@ const IN_CHECKPOINTS: [&str; 49] = [
     "PositionRange",
     "TaskOffset",
     "UnpushedTask",
+    "RunMarks",
+    "StreamRecord",
+    "StreamTask",
+    "EarlierCursor",
+    "QualityRecord",
+    "QualityLimits",
+    "QualityWindow",
+    "Scores",
+    "Candidate",
     "Validation",
     "ValidationSchedule",
     "BestCheckpoint",
@@ -54,7 +63,10 @@ const IN_CHECKPOINTS: [&str; 49] = [
 ];
 
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
-const OMITTED_IF_UNSET: [&str; 9] = [
+const OMITTED_IF_UNSET: [&str; 12] = [
+    "SnapshotMetadata.marks",
+    "TaskQueueRecord.stream",
+    "TaskQueueRecord.earlier_cursors",
     "TaskQueueRecord.validation",
     "Variable.history",
     "Optimizer.frozen",
@@ -78,6 +90,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "replica",
         "checkpoint",
         "task_queue",
+        "stream",
     ]
     .map(|name| format!("downpour/v1/{name}.proto"));
     for file in &files {
@@ -93,6 +106,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             format!(".downpour.v1.{name}"),
             format!("crate::frame::scattered::{name}"),
         );
+    }
+    // Most jobs read no stream, and their commands and statuses should stay small.
+    for message in ["TaskQueueRecord", "TaskQueueView", "AdvanceTaskQueueRequest"] {
+        builder = builder.boxed(format!(".downpour.v1.{message}.stream"));
     }
     for name in IN_CHECKPOINTS {
         let path = format!(".downpour.v1.{name}");

@@ -1,7 +1,9 @@
 //! The coordinator's Prometheus metrics, served at `/metrics`.
 
+use downpour_core::protocol::quality::Finite;
+use downpour_core::protocol::task_queue::StreamState;
 use downpour_core::routing::ShardRoute;
-use downpour_node::metrics::{Histogram, IntCounter, IntGauge, IntGaugeVec, Registry};
+use downpour_node::metrics::{GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::raft::Status;
 use crate::state::lost::lost;
@@ -69,6 +71,31 @@ impl RaftMetrics {
     }
 }
 
+/// The name, the help text and the value of a gauge.
+type StreamGauge = (&'static str, &'static str, fn(&StreamState) -> Option<f64>);
+
+/// The gauges of each job that reads a stream.
+const STREAM_GAUGES: [StreamGauge; 7] = [
+    ("lag_records", "Untrained records at a worker's last look at the source", |stream| {
+        Some(stream.lag_records() as f64)
+    }),
+    ("trained_timestamp_seconds", "Time up to which a followed stream is trained", |stream| {
+        let trained_ms = stream.trained_ms();
+        (trained_ms > 0 && !stream.is_ending).then(|| trained_ms as f64 / 1000.0)
+    }),
+    ("malformed_records", "Records that were skipped", |stream| Some(stream.malformed as f64)),
+    ("log_loss", "Log loss of the last window", |stream| {
+        stream.quality.windows.back()?.log_loss.map(Finite::get)
+    }),
+    ("auc", "AUC of the last window", |stream| stream.quality.windows.back()?.auc.map(Finite::get)),
+    ("calibration", "Mean prediction of the last window divided by its mean label", |stream| {
+        stream.quality.windows.back()?.calibration.map(Finite::get)
+    }),
+    ("withheld", "1 if a breach of the quality limit withholds checkpoints", |stream| {
+        Some(stream.quality.breach.is_some().into())
+    }),
+];
+
 /// Metrics of the cluster state as applied on this member.
 #[derive(Clone, Debug)]
 pub struct ClusterMetrics {
@@ -82,6 +109,7 @@ pub struct ClusterMetrics {
     /// Start time of each job's newest complete checkpoint, in seconds since the Unix epoch.
     checkpoint_last_success: IntGaugeVec,
     checkpoint_failed: IntGaugeVec,
+    streams: [GaugeVec; STREAM_GAUGES.len()],
     /// Number of servers that this member marked dead as leader.
     pub server_failures: IntCounter,
     /// Number of learners that this member planned as leader.
@@ -119,6 +147,10 @@ impl ClusterMetrics {
                 "Start time of the job's last failed checkpoint; absent if none has failed",
                 &["job"],
             ),
+            streams: STREAM_GAUGES.map(|(name, help, _)| {
+                let name = format!("downpour_coordinator_stream_{name}");
+                metrics.float_gauge_by(&name, help, &["job"])
+            }),
             server_failures: counter(
                 "server_failures_total",
                 "Servers that this member marked dead as leader",
@@ -149,6 +181,7 @@ impl ClusterMetrics {
         if self.jobs.get() != count(cluster.jobs.len()) {
             self.checkpoint_last_success.reset();
             self.checkpoint_failed.reset();
+            self.streams.iter().for_each(GaugeVec::reset);
         }
         self.jobs.set(count(cluster.jobs.len()));
         self.sessions.set(count(cluster.jobs.values().map(|job| job.sessions.len()).sum()));
@@ -167,6 +200,12 @@ impl ClusterMetrics {
             shards += job.view.shards.len();
             under_replicated +=
                 job.view.shards.iter().filter(|route| live_replicas(route) < wanted).count();
+            for (gauge, (.., value)) in self.streams.iter().zip(STREAM_GAUGES) {
+                match cluster.stream(job.view.job).and_then(value) {
+                    Some(value) => gauge.with_label_values(&[name]).set(value),
+                    None => _ = gauge.remove_label_values(&[name]),
+                }
+            }
             let location = job.checkpoints.scheduled();
             for (checkpoint, start_time) in [
                 (&location.complete, &self.checkpoint_last_success),

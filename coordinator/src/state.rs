@@ -42,6 +42,7 @@ mod sessions;
 mod size;
 mod snapshot;
 mod stopping;
+mod streams;
 mod task_queues;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -300,11 +301,13 @@ impl State {
             }
             Command::PauseJob(job, paused) => self.pause_job(job, paused),
             Command::EvictSession(job, session, reason) => self.evict_session(job, session, reason),
-            Command::DefineTaskQueue(job, session, plan) => {
-                self.define_task_queue(job, session, plan)
+            Command::DefineTaskQueue(job, session, plan, limits) => {
+                let defined = self.define_task_queue(job, session, plan);
+                defined.inspect(|_| self.join_stream(job, limits))
             }
+            Command::AcceptQuality(job) => self.accept_quality(job),
             Command::AdvanceTaskQueue(job, session, generation, advance) => {
-                self.advance_task_queue(job, session, generation, &advance)
+                self.advance_task_queue(job, session, generation, advance)
             }
             Command::SetConsistency(job, change) => self.set_consistency(job, change),
             Command::SetOptimizers(job, variables) => self.set_optimizers(job, variables),

@@ -66,6 +66,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     // A server that stops with the last replica of a shard saves it first.
     ("Coordinator/CreateCheckpoint", &[Server, Worker, Operator]),
     ("Operator/CancelCheckpoint", &[Server, Operator]),
+    ("Operator/AcceptQuality", &[Operator]),
     ("Operator/SetConsistency", TRAIN),
     ("Operator/SetOptimizers", TRAIN),
     ("Operator/GetEvents", &[Coordinator, Server, Operator, Reader]),

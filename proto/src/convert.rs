@@ -3,7 +3,9 @@
 mod checkpoints;
 pub mod clock;
 pub mod delta;
+mod marks;
 mod storage;
+mod stream;
 mod task_queue;
 pub mod validate;
 mod validation;

@@ -9,6 +9,7 @@ mod job;
 mod node;
 mod overdue;
 mod shard;
+mod stream;
 mod validation;
 mod worker;
 
@@ -17,6 +18,7 @@ pub use coordinator::Coordinator;
 pub use job::{DataProgress, Job, Variable};
 pub use node::{Load, Node};
 pub use shard::{Health, ReplicaMove, Rollback, Shard, Staleness};
+pub use stream::Stream;
 pub use validation::{BestScore, Checkpoint, Validation};
 pub use worker::{LostPushes, RolledBack, Worker};
 

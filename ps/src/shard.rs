@@ -470,7 +470,7 @@ impl Shard {
     pub fn push(
         &mut self,
         context: PushContext,
-        push: Push,
+        mut push: Push,
         contact: Contact,
         headroom: u64,
     ) -> PushOutcome {
@@ -514,6 +514,11 @@ impl Shard {
         }
         if self.log.bytes() >= self.log_bytes_max {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
+        }
+        // A step that is trained again still consumes its sequence number, and waits for the
+        // commit of the original.
+        if push.step.take_if(|step| self.state.dedup_table().marks.contains(step)).is_some() {
+            push.updates.clear();
         }
         let staleness = context.read.map(|read| self.staleness(read));
         self.limit_counters(&push, headroom);

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from downpour.data._dataset import Dataset
     from downpour.data._keys import hash_ids
     from downpour.data._loader import Loader, Validation
+    from downpour.data._stream import Stream
     from downpour.data._schema import Schema
     from downpour.optim._optimizer import Optimizer
 
@@ -67,6 +68,7 @@ __all__ = [
     "Storage",
     "Table",
     "UsageError",
+    "Stream",
     "Validation",
     "__version__",
     "connect",
@@ -99,6 +101,7 @@ _DEFINED_IN = {
     "Schema": "data._schema",
     "Storage": "_storage",
     "Table": "_table",
+    "Stream": "data._stream",
     "Validation": "data._loader",
     "connect": "_cluster",
     "convert": "_convert",

@@ -19,6 +19,7 @@ from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._stream import Stream, as_stream
 from downpour.data._source import Data
 from downpour.errors import DataError, UsageError
 from downpour.optim._optimizer import Optimizer
@@ -32,7 +33,7 @@ _log = logging.getLogger("downpour")
 def fit(
     job: "Job",
     module: Any,
-    data: Data,
+    data: Data | Stream,
     schema: SchemaSource | None,
     validation: Validation | Data | None,
     loss: Callable[[Batch], Tensor] | None,
@@ -55,25 +56,27 @@ def fit(
             "model from this schema"
         )
     # Both are read more than once, which the result of `Path.glob` does not allow.
-    data = list(data) if isinstance(data, Iterator) else data
+    data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
     validation = list(validation) if isinstance(validation, Iterator) else validation
     optimizer = _optimizer(job, module)
     model = job._attached()
     run = Run()
     if validation is not None:
         if not isinstance(validation, Validation):
-            validation = Validation(partial(job.evaluate, validation, schema))
+            every = "10m" if isinstance(data, Stream) else "1epoch"
+            validation = Validation(partial(job.evaluate, validation, schema), every)
         validation = run.recording(validation)
     options = {"device": model.device, **options}
     loader = job.loader(data, schema, train=True, validation=validation, **options)
-    if hasattr(module, "scan_items"):
+    # On a stream, a model keeps the items that it has scanned before.
+    if hasattr(module, "scan_items") and not isinstance(data, Stream):
         module.scan_items(data)
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
     loss = loss or SchemaLoss(module, model, loader.schema, outputs)
     history = run.train(loader, optimizer, loss)
-    if model.batch is None:
+    if model.batch is None and not isinstance(data, Stream):
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         for batch in islice(Dataset(data, loader.schema, shard=False), 1):
             model.batch = batch

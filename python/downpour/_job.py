@@ -21,6 +21,7 @@ from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
 from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._stream import Stream, as_stream
 from downpour.data._source import Data, Source
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam
@@ -81,7 +82,7 @@ class Job:
         #: The inputs to reuse while a loader validates.
         self._validation_data: dict[tuple[str, ...], _native.Paths] | None = None
         #: The data of the last training loader. This keeps a frame for exports and rankings.
-        self._training_source: Source | None = None
+        self._training_source: Source | Stream | None = None
         self._key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
@@ -206,7 +207,7 @@ class Job:
     def fit(
         self,
         model: torch.nn.Module,
-        data: Data,
+        data: Data | Stream,
         schema: SchemaSource | None = None,
         *,
         validation: Validation | Data | None = None,
@@ -283,7 +284,7 @@ class Job:
 
     def loader(
         self,
-        data: Data,
+        data: Data | Stream,
         schema: SchemaSource | None = None,
         batch_size: int = 1024,
         *,
@@ -316,7 +317,8 @@ class Job:
                 `az://`. "PATH where day >= 2026-12-01" selects partitions, and "PATH@v3" a version
                 of a table. It can also be a pandas or Polars DataFrame, an Arrow table or a
                 dictionary of columns, which is copied and must be equal on all workers
-                (docs/guides/data.md).
+                (docs/guides/data.md). A `Stream` or "kafka://BROKER/TOPIC" is trained as it grows
+                (docs/guides/online-learning.md).
             schema: A `Schema`, or its path or dictionary. Default: the job's own.
             batch_size: Samples per batch. The last batch of each window of about 65,536 rows may be
                 smaller (docs/guides/elastic-workers.md).
@@ -352,8 +354,11 @@ class Job:
             _check.instance("validation", validation, Validation, "a downpour.Validation")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
+        data = as_stream(data) or data
+        if isinstance(data, Stream) and not train:
+            raise ValueError("a stream can only be trained on; evaluate on finished data")
         options = {
-            "source": resolved._source(data, trains=train),
+            "source": data if isinstance(data, Stream) else resolved._source(data, trains=train),
             "train": bool(train),
             "has_metrics": False,
             "sampled": False,

@@ -127,6 +127,26 @@ def tracing() -> Iterator[Trace]:
         yield trace
 
 
+def may_be_squashed(result: Tensor) -> bool:
+    """Returns whether a function such as the sigmoid may have made the result of a training pass.
+
+    The caller of such a pass is the user's loop, so only its autograd graph can be examined.
+    """
+    nodes = [result.grad_fn]
+    seen = set()
+    while nodes:
+        node = nodes.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        name = node.name().partition("Backward")[0].lower()
+        if name in _SQUASHING or name == "compiledfunction":
+            return True
+        if name not in _SCORING:
+            nodes.extend(source for source, _ in node.next_functions)
+    return False
+
+
 def are_probabilities(values: Tensor) -> bool:
     return not ((values < -_ROUNDING) | (values > 1 + _ROUNDING)).any()
 

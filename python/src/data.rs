@@ -9,7 +9,7 @@ use downpour_data::{
     Encoded, EpochBatches, EpochOptions, Salt, Spec, open_all_columns, permutation, read_epoch,
 };
 use downpour_engine::batch::PADDING_KEY;
-use downpour_engine::{CheckOptions, DataCheck, Source as _};
+use downpour_engine::{CancellationToken, CheckOptions, DataCheck, Source as _};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -39,7 +39,17 @@ impl Frame {
 
 /// One input. Its files are listed and checked once, however often it is read.
 #[pyclass(frozen, module = "downpour._native")]
-pub(crate) struct Paths(Local<downpour_engine::Paths>);
+pub(crate) struct Paths(
+    pub(crate) Local<downpour_engine::Paths>,
+    pub(crate) Option<CancellationToken>,
+);
+
+impl Drop for Paths {
+    /// Ends the wait for a stream that Ctrl-C has interrupted.
+    fn drop(&mut self) {
+        self.1.iter().for_each(CancellationToken::cancel);
+    }
+}
 
 impl Paths {
     pub(crate) fn get(&self, py: Python<'_>) -> PyResult<downpour_engine::Paths> {
@@ -51,7 +61,7 @@ impl Paths {
 impl Paths {
     #[new]
     fn new(paths: Vec<String>, versions: Vec<u64>) -> Self {
-        Self(Local::new(downpour_engine::Paths::new(paths).at_versions(versions)))
+        Self(Local::new(downpour_engine::Paths::new(paths).at_versions(versions)), None)
     }
 
     fn versions(&self, py: Python<'_>) -> PyResult<Vec<u64>> {

@@ -22,6 +22,7 @@ mod metrics;
 mod pool;
 mod predict;
 mod spec;
+mod stream;
 mod wait;
 mod wording;
 
@@ -60,6 +61,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<cluster::LocalCluster>()?;
     module.add_class::<data::Frame>()?;
     module.add_class::<data::Paths>()?;
+    module.add_function(wrap_pyfunction!(stream::stream_paths, module)?)?;
     module.add_class::<data::Reader>()?;
     module.add_class::<data::Schema>()?;
     module.add_class::<export::Scratch>()?;

@@ -101,6 +101,7 @@ struct Loaded {
     /// The job's samples so far and in all, if the loop trains.
     samples: Option<(u64, Option<u64>)>,
     depth: Option<usize>,
+    wants_scores: bool,
 }
 
 fn load(step: &mut Step, state: &mut StepState, steps: Option<&Steps>) -> Next {
@@ -111,6 +112,7 @@ fn load(step: &mut Step, state: &mut StepState, steps: Option<&Steps>) -> Next {
         dense: state.load(step),
         samples: steps.map(Steps::job_samples),
         depth: steps.map(Steps::depth),
+        wants_scores: step.wants_scores(),
     }))
 }
 
@@ -320,11 +322,12 @@ impl Loop {
     fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         Ok(match self.with(py, Running::next)? {
             Next::Batch(loaded) => {
-                let Loaded { columns, number, rows, dense, samples, depth } = *loaded;
+                let Loaded { columns, number, rows, dense, samples, depth, wants_scores } = *loaded;
                 let batch =
                     columns.map_or_else(|| Ok(PyDict::new(py)), |columns| columns.into_dict(py))?;
                 batch.set_item("number", number)?;
                 batch.set_item("depth", depth)?;
+                batch.set_item("wants_scores", wants_scores)?;
                 batch.set_item("tables", rows.tables)?;
                 batch.set_item("keys", key_array(py, rows.selection.keys))?;
                 batch.set_item("rows", array(py, rows.selection.values))?;
@@ -374,6 +377,23 @@ impl Loop {
             let (step, evaluation) = &mut **evaluating;
             evaluation.scorer.expect_probabilities(&probabilities);
             step.as_ref().map_or(Ok(()), |step| evaluation.scorer.add(step.batch(), &outputs))
+        })
+    }
+
+    /// Adds a batch of a stream to the job's progressive validation.
+    fn score_stream(
+        &self,
+        py: Python<'_>,
+        logits: FloatsIn<'_>,
+        labels: FloatsIn<'_>,
+        weights: FloatsIn<'_>,
+    ) -> PyResult<()> {
+        let [logits, labels, weights] = [&logits, &labels, &weights].map(to_vec);
+        self.with(py, move |running, _| {
+            if let Running::Training(steps) = running {
+                steps.score(&logits, &labels, &weights);
+            }
+            Ok(())
         })
     }
 

@@ -16,6 +16,7 @@ pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
         Setting::Freeze => "requires_grad=False",
         Setting::LearningRate => "`lr`",
         Setting::Monitor => "`monitor`",
+        Setting::MaxMalformed => "`max_malformed` of downpour.Stream",
         Setting::Patience => "`patience`",
         Setting::AllowUnlearnable => "allow_unlearnable=True",
         Setting::ExportData => "`data`",

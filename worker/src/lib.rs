@@ -75,8 +75,9 @@ pub use downpour_engine::{
     Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
     LabelUse, Length, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec,
     Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad,
-    Schedule, Schema, Sgd, Source, Staleness, StartPosition, Storage, Table, TableHandle, Targets,
-    Timing, Transport, Validation, ValidationSummary, WarmStart,
+    Schedule, Schema, Sgd, Source, Staleness, Start, StartPosition, Storage, StreamOptions,
+    Streaming, Table, TableHandle, Targets, Timing, Transport, Validation, ValidationSummary,
+    WarmStart,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};
@@ -87,4 +88,4 @@ pub use signals::handle_signals;
 pub use step::Step;
 pub use tensor::device;
 pub use tensor::memory::keep_memory;
-pub use train::{Steps, TrainBuilder};
+pub use train::{Steps, TrainBuilder, stream};

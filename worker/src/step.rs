@@ -72,6 +72,7 @@ forward!(Step {
     getters {
         fn clock() -> u64;
         fn batch() -> &Encoded;
+        fn wants_scores() -> bool;
     }
 });
 

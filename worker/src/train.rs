@@ -1,13 +1,20 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tch::Device;
+use tch::{Device, Kind, Tensor};
 
 use crate::step::Context;
 use crate::{
-    Event, Every, Features, Job, OnNonFinite, Position, Result, Source, Staleness, StartPosition,
-    Step, Validation, ValidationSummary, engine, handle_signals,
+    Event, Every, Features, Job, OnNonFinite, Paths, Position, Result, Source, Staleness,
+    StartPosition, Step, Streaming, Validation, ValidationSummary, engine, handle_signals,
 };
+
+/// Returns a source for [`Job::train`] that grows: `kafka://BROKERS/TOPIC`, a Delta table or a
+/// folder. It is [`Paths::stream`], and stops waiting for the source at SIGTERM or Ctrl-C.
+#[must_use]
+pub fn stream(path: &str, options: Streaming) -> Paths {
+    Paths::stream(path, options, crate::signals::STOP.clone())
+}
 
 /// A builder for a training loop, returned by [`Job::train`].
 ///
@@ -116,6 +123,22 @@ impl Steps {
     )]
     pub fn next(&mut self) -> Result<Option<Step>> {
         self.inner.next()?.map(|step| Step::new(step, &self.context)).transpose()
+    }
+
+    /// Passes the model's logits for `step` to the progressive validation of a [stream]. They have
+    /// the shape of [`Step::labels`]. It does nothing for other data.
+    ///
+    /// # Errors
+    /// Fails if `logits` has another number of values.
+    pub fn score(&self, step: &Step, logits: &Tensor) -> Result<()> {
+        if step.wants_scores() {
+            let width = step.schema().labels().len();
+            let logits = logits.f_detach()?.f_reshape([step.len() as i64, width as i64])?;
+            let first = logits.f_select(1, 0)?.f_to_kind(Kind::Float)?.f_contiguous()?;
+            let labels = Vec::from_iter(step.batch().labels.iter().step_by(width).copied());
+            self.inner.score(&Vec::<f32>::try_from(first)?, &labels, &step.batch().weights);
+        }
+        Ok(())
     }
 
     /// Like [`Steps::next`], but also returns when this worker must validate the model. See

@@ -54,6 +54,14 @@ impl Axis {
 }
 
 impl Chart<'_, 1> {
+    /// Draws values that may be minutes apart, each with its time in milliseconds.
+    pub(super) fn by_age(&self, values: impl Iterator<Item = (u64, f64)>, window: Window) -> Html {
+        let minutes = |ms: u64| ms as f64 / 60_000.0;
+        let point = |(at_ms, value)| (-minutes(window.end_ms.saturating_sub(at_ms)), [value]);
+        let range = (-minutes(window.span_ms).max(1.0), 0.0);
+        self.figure(&Vec::from_iter(values.map(point)), Axis::Minutes, range)
+    }
+
     pub(super) fn by_step(&self, curve: &Curve) -> Html {
         let points = curve.points.iter().map(|(step, value)| (*step as f64, [*value]));
         let points: Vec<_> = points.collect();

@@ -1,6 +1,7 @@
 //! The pages. All of them are in one directory and use relative URLs, so a prefix works.
 
-use downpour_proto::status::{Coordinator, Health, Node, Problem, Shard};
+use downpour_proto::status::{Coordinator, Health, Node, Problem, Shard, Stream};
+use downpour_proto::v1::QualityWindow;
 
 use super::Model;
 use super::chart::{BLUE, Chart, ORANGE, RED, Window};
@@ -142,6 +143,9 @@ fn servers_cell<'a>(names: impl IntoIterator<Item = &'a String>) -> Cell {
 }
 
 fn epochs(job: &Job) -> String {
+    if job.status.stream.is_some() {
+        return "stream".into();
+    }
     let Some(data) = &job.status.data else { return "–".into() };
     format!("{} of {}", score((job.epochs_done * 10.0).floor() / 10.0), count(data.epochs as f64))
 }
@@ -248,9 +252,10 @@ impl Page<'_> {
         let checkpoints = self.history.jobs.get(name).map_or(&[][..], |job| &job.checkpoints);
         let workers = self.workers(name).preview(2 * PREVIEW_ROWS, &url("workers", "job", name));
         html!(
-            "<div class='tiles'>{}</div>{}{}{}{}",
+            "<div class='tiles'>{}</div>{}{}{}{}{}",
             Html::from_iter(tiles),
             self.training(job),
+            job.status.stream.as_ref().map(|stream| self.stream(stream)).unwrap_or_default(),
             section("Workers", workers),
             section("Checkpoints", self.checkpoints(checkpoints).preview(usize::MAX, "")),
             self.replication(name),
@@ -365,6 +370,31 @@ impl Page<'_> {
             html!("Job <a href='{}'>{}</a> {}", link, job.status.name, badge(job.state)),
             charts,
         )
+    }
+
+    fn stream(&self, stream: &Stream) -> Html {
+        let lag = stream.lag_seconds.map(|seconds| format::duration((seconds * 1000.0) as u64));
+        let tiles = [
+            tile("Lag", lag.as_deref().unwrap_or("–"), "behind the source"),
+            tile("Backlog", &count(stream.lag_records as f64), "records"),
+            tile("Malformed", &count(stream.malformed as f64), "records skipped"),
+        ];
+        let first_ms = stream.windows.first().map_or(self.now_ms, |first| first.clock_ms);
+        let range = Window { end_ms: self.now_ms, span_ms: self.now_ms.saturating_sub(first_ms) };
+        let chart = |title, metric: fn(&QualityWindow) -> Option<f64>| {
+            let windows = stream.windows.iter();
+            let points = windows.filter_map(|window| Some((window.clock_ms, metric(window)?)));
+            Chart { title, lines: [("before training", BLUE)], format: score }.by_age(points, range)
+        };
+        let charts = [
+            chart("Log loss", |window| window.log_loss),
+            chart("AUC", |window| window.auc),
+            chart("Calibration", |window| window.calibration),
+        ];
+        let [tiles, charts] = [tiles, charts].map(Html::from_iter);
+        let content =
+            html!("<div class='tiles'>{}</div><div class='charts'>{}</div>", tiles, charts);
+        section("Stream", content)
     }
 
     fn cluster_charts(&self) -> Html {

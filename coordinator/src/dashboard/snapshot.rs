@@ -269,7 +269,7 @@ impl Worker {
 
 fn epochs_done(status: &v1::JobStatus) -> Option<f64> {
     let queue = status.task_queue.as_ref()?;
-    let plan = queue.plan.as_ref()?;
+    let plan = queue.plan.as_ref().filter(|_| queue.stream.is_none())?;
     let done = queue.epoch as f64 + f64::from(queue.done) / f64::from(plan.tasks);
     Some(done.min(plan.epochs as f64))
 }

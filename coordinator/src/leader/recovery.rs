@@ -1,5 +1,6 @@
 //! Leader task that rolls back shards with no remaining replica to their job's newest checkpoint
-//! (docs/internals/protocol.md 8.5).
+//! (docs/internals/protocol.md 8.5). If the job can train the lost pushes again, it restores all
+//! shards instead.
 //!
 //! It always waits for one lease first, because until then an unreachable primary may still
 //! acknowledge pushes. If the last replica may only be unreachable, it also waits as long as the
@@ -17,6 +18,7 @@ use downpour_checkpoint::store::Access;
 use downpour_checkpoint::{Error as StoreError, Malformed};
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +27,7 @@ use tracing::{info, warn};
 use crate::leader::checkpointer::{Failure, open};
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
+use crate::leader::restore;
 use crate::raft::Handle;
 use crate::state::checkpoints::epoch_after;
 use crate::state::command::deleting::CheckpointList;
@@ -105,8 +108,9 @@ pub async fn run(
         for (job, shards) in ready {
             let handle = handle.clone();
             let last_errors = last_errors.clone();
+            let liveness = liveness.clone();
             jobs.spawn(job, async move {
-                let Err(error) = roll_back(&handle, job, &shards).await else { return };
+                let Err(error) = roll_back(&handle, &liveness, job, &shards).await else { return };
                 let error = error.to_string();
                 if last_errors.lock().get(&job) != Some(&error) {
                     warn!(%job, error, "cannot recover lost shards from a checkpoint");
@@ -139,7 +143,12 @@ fn corrupt(job: &Job, liveness: &Mutex<Liveness>) -> Option<Shards> {
     })
 }
 
-async fn roll_back(handle: &Handle, id: JobId, shards: &Shards) -> Result<(), Failure> {
+async fn roll_back(
+    handle: &Handle,
+    liveness: &Mutex<Liveness>,
+    id: JobId,
+    shards: &Shards,
+) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     let spec = &job.view.spec;
@@ -193,6 +202,23 @@ async fn roll_back(handle: &Handle, id: JobId, shards: &Shards) -> Result<(), Fa
     }
     let intact = Vec::from_iter(job.checkpoints.unchanged_shards(name.as_str()));
     if recoveries.iter().any(|recovery| intact.binary_search(&recovery.shard.0).is_err()) {
+        if matches!(shards, Shards::Lost(_)) && can_replay(&cluster, job, &manifest) {
+            warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
+                "shards lost all replicas; restoring the job, whose workers must be restarted");
+            let request = v1::RestoreJobRequest {
+                uri: uri.into(),
+                job: job_name.into(),
+                checkpoint: name.to_string(),
+                name: spec.name.clone(),
+                replace: true,
+                replicas: spec.replicas,
+                if_version: job.view.version,
+                ..v1::RestoreJobRequest::default()
+            };
+            let (command, _) = Box::pin(restore::command(handle, liveness, request)).await?;
+            handle.propose(Body::RestoreJob(command)).await?;
+            return Ok(());
+        }
         warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
             "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
     }
@@ -211,6 +237,17 @@ async fn roll_back(handle: &Handle, id: JobId, shards: &Shards) -> Result<(), Fa
     handle.propose(Body::Rollback(command)).await?;
     info!(job = %id, "rollback committed");
     Ok(())
+}
+
+/// Returns true if the job is partway through the run that `manifest` has saved, so that its task
+/// queue can replay the training since.
+fn can_replay(cluster: &Cluster, job: &Job, manifest: &Manifest) -> bool {
+    let queues = cluster.task_queues.get(&job.view.job).zip(manifest.task_queue.as_ref());
+    // A new job would take the location back from its successor.
+    let is_writer = job.checkpoints.locations.iter().all(|location| !location.taken_over);
+    let is_same_run =
+        queues.is_some_and(|(now, saved)| now.run() == saved.run() && !now.is_finished());
+    is_writer && is_same_run && !planted(Bug::RollBackAlone)
 }
 
 /// Returns the manifest of a checkpoint whose files all exist.

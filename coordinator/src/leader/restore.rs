@@ -2,9 +2,11 @@
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::model::spec::JobSpec;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -13,10 +15,10 @@ use crate::leader::liveness::Liveness;
 use crate::leader::ownership;
 use crate::leader::store_checks::ask_servers;
 use crate::raft::{Error as RaftError, Handle};
-use crate::state::Rejection;
 use crate::state::checkpoints::epoch_after;
 use crate::state::command::deleting::CheckpointList;
 use crate::state::command::{Body, RestoreJob};
+use crate::state::{Cluster, Rejection};
 
 /// Builds the command that restores a job from a checkpoint.
 ///
@@ -42,6 +44,7 @@ pub async fn command(
         if_version,
         keep_task_queue,
         temporary,
+        skip_until_ms,
     } = request;
     let named =
         |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
@@ -121,9 +124,9 @@ pub async fn command(
             }
         }
         let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
-        task_queue.map(|task_queue| task_queue.with_best_restored())
+        task_queue.map(|task_queue| task_queue.with_best_restored().with_new_run(cluster.version))
     } else {
-        manifest.task_queue.clone()
+        saved_task_queue(&handle.cluster(), manifest, skip_until_ms)?
     };
     let checkpoint_spec = v1::RestoreSpec {
         uri,
@@ -147,4 +150,39 @@ pub async fn command(
         temporary,
     };
     Ok((command, manifest.checkpoint.clone()))
+}
+
+/// Returns the task queue with which a job continues from `manifest`.
+fn saved_task_queue(
+    cluster: &Cluster,
+    manifest: &Manifest,
+    skip_until_ms: Option<u64>,
+) -> Result<Option<TaskQueue>, Failure> {
+    let name = manifest.checkpoint.as_str();
+    let running = cluster.jobs.values().find(|job| job.view.spec.name == manifest.job.name);
+    let running = running.and_then(|job| cluster.task_queues.get(&job.view.job));
+    let mut task_queue = manifest.task_queue.clone();
+    if let Some(until_ms) = skip_until_ms {
+        // The last good checkpoint may be from before the job went on to its stream.
+        if let Some(plan) = running.map(|queue| queue.plan()).filter(|plan| plan.is_stream()) {
+            task_queue = Some(match task_queue {
+                Some(saved) if saved.plan().data == plan.data || !saved.is_finished() => saved,
+                Some(saved) => saved.followed_by(plan.clone()),
+                None => TaskQueue::new(plan.clone(), 0),
+            });
+        }
+        let no_stream = || Failure::Invalid(format!("checkpoint {name} has not read a stream"));
+        let skipping = task_queue.ok_or_else(no_stream)?.skipping(until_ms);
+        task_queue = Some(skipping.map_err(|error| Failure::Invalid(error.to_string()))?);
+    }
+    // A checkpoint cannot record its own approval, and the one that it names may be deleted.
+    let approved = running.and_then(|queue| queue.stream()?.quality.approved.as_ref());
+    let is_approved = approved.is_some_and(|approved| name <= approved.checkpoint.as_str());
+    if let Some(queue) = task_queue.as_mut().filter(|_| is_approved || skip_until_ms.is_some())
+        && let Some(tasks) = queue.stream().map(|stream| stream.tasks)
+        && let Some(quality) = queue.quality_mut().filter(|quality| quality.breach.is_none())
+    {
+        quality.accept(tasks, Some(name));
+    }
+    Ok(task_queue)
 }

@@ -200,6 +200,14 @@ impl Operator for Service {
         Ok(Response::new(v1::CancelCheckpointResponse { canceled }))
     }
 
+    async fn accept_quality(
+        &self,
+        request: Request<v1::AcceptQualityRequest>,
+    ) -> RpcResult<v1::AcceptQualityResponse> {
+        self.propose(Body::AcceptQuality(request.into_inner())).await?;
+        Ok(Response::new(v1::AcceptQualityResponse {}))
+    }
+
     async fn evict_session(
         &self,
         request: Request<v1::EvictSessionRequest>,

@@ -31,7 +31,9 @@ impl Service {
     ) -> Result<v1::AdvanceTaskQueueResponse, Status> {
         let job = command::job(request.job)?;
         let session = command::session(request.session)?;
-        let advance = Advance::try_from(request.clone())?;
+        let mut advance = Advance::try_from(request.clone())?;
+        // A proposal that will be ignored is no reason for a commit.
+        advance.stream.proposal.take_if(|_| !self.handle.cluster().may_cut(job));
         let task_request = TaskRequest { job, session, generation: request.generation, advance };
         let wait = Duration::from_millis(request.wait_ms);
         if task_request.update(&self.handle.cluster()) == Update::None {
@@ -121,6 +123,6 @@ impl TaskRequest {
         let Some(task_queue) = cluster.task_queues.get(&self.job) else {
             return v1::AdvanceTaskQueueResponse::default();
         };
-        v1::AdvanceTaskQueueResponse::new(task_queue, self.session)
+        v1::AdvanceTaskQueueResponse::new(task_queue, self.session, self.advance.stream.revision)
     }
 }

@@ -138,6 +138,9 @@ impl State {
         {
             return Ok(Reply::Done);
         }
+        if end.error.is_empty() {
+            self.add_candidate(end.job);
+        }
         let job = self.job_mut(end.job);
         job.view_mut().version = version;
         match end.error.is_empty() {
@@ -202,7 +205,9 @@ impl State {
             let restored_from = &job.view.requests.restore;
             // Treat a retry after a lost response as success. If the job has since been used or has
             // lost a shard, a replace request restores it again.
+            let skipped = self.cluster.stream(view.job).and_then(|stream| stream.skip_until_ms);
             let untouched = job.sessions.is_empty()
+                && skipped == task_queue.as_ref().and_then(|queue| queue.stream()?.skip_until_ms)
                 && job.checkpoints.current_at_restore == current_at_restore
                 && job.checkpoints.locations.iter().all(|location| !location.taken_over)
                 && view.sessions.high_water == high_water

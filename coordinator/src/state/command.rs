@@ -20,6 +20,7 @@ use downpour_core::id::{
 };
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_core::protocol::quality::Limits;
 use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
@@ -34,7 +35,7 @@ pub use restoring::{JobRestore, RestoreJob};
 use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint, UpdateLocation};
 
 /// Maximum size of an encoded command, in bytes.
-pub const COMMAND_BYTES_MAX: usize = 1 << 20;
+pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of variables in one request. An empty variable is two bytes encoded but much
 /// larger once decoded.
 const VARIABLES_MAX: u64 = 4096;
@@ -50,7 +51,7 @@ const TEXT_BYTES_MAX: usize = 256;
 const URI_BYTES_MAX: usize = 1024;
 /// Maximum length of a label value, in bytes. A job's model description is one value, and a
 /// compare-and-set must fit two values into one command.
-const LABEL_VALUE_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 16;
+const LABEL_VALUE_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 32;
 
 /// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -59,7 +60,7 @@ pub struct LoggedCommand {
     #[prost(
         oneof = "Body",
         tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
-                23, 24, 25, 26, 27, 28, 29, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+                23, 24, 25, 26, 27, 28, 29, 60, 61, 62, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -137,6 +138,8 @@ pub enum Body {
     DefineTaskQueue(v1::DefineTaskQueueRequest),
     #[prost(message, tag = "61")]
     AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
+    #[prost(message, tag = "62")]
+    AcceptQuality(v1::AcceptQualityRequest),
     #[prost(message, tag = "70")]
     SetConsistency(v1::SetConsistencyRequest),
     #[prost(message, tag = "120")]
@@ -371,7 +374,9 @@ pub enum Command {
     /// Closes a session for the given reason, or at an operator's request if there is none.
     EvictSession(JobId, SessionId, Option<String>),
     /// Defines the job's task queue from a worker's plan.
-    DefineTaskQueue(JobId, SessionId, Plan),
+    DefineTaskQueue(JobId, SessionId, Plan, Limits),
+    /// Approves all training of a job's stream so far.
+    AcceptQuality(JobId),
     /// Reports a worker's finished tasks and requests new ones from the task queue of this
     /// generation.
     AdvanceTaskQueue(JobId, SessionId, u64, Advance),
@@ -584,10 +589,12 @@ impl TryFrom<Body> for Command {
                 Command::EvictSession(job(request.job)?, session(request.session)?, reason)
             }
             Body::DefineTaskQueue(request) => {
-                let v1::DefineTaskQueueRequest { job: id, session: one, plan } = request;
+                let v1::DefineTaskQueueRequest { job: id, session: one, plan, limits } = request;
+                let limits = limits.unwrap_or_default().try_into()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
-                Command::DefineTaskQueue(job(id)?, session(one)?, plan)
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan, limits)
             }
+            Body::AcceptQuality(request) => Command::AcceptQuality(job(request.job)?),
             Body::AdvanceTaskQueue(request) => {
                 let id = job(request.job)?;
                 let one = session(request.session)?;

@@ -90,7 +90,7 @@ impl Deletions {
 
 impl Cluster {
     /// Returns the checkpoints that must be kept: those that shards load from or would be rolled
-    /// back to, the bases of open checkpoints, best checkpoints and pinned checkpoints.
+    /// back to, the bases of open checkpoints, and the best, servable and pinned ones.
     #[must_use]
     pub fn checkpoints_in_use(&self) -> BTreeSet<CheckpointRef> {
         let used = self.jobs.values().flat_map(|job| {
@@ -112,6 +112,7 @@ impl Cluster {
         });
         let best = self.task_queues.values().filter_map(|one| one.validation().best.as_ref());
         let used = used.chain(best.map(|best| (&*best.uri, &*best.job, &*best.checkpoint)));
+        let used = used.chain(self.servable_checkpoints());
         let used = used.map(|(uri, job, checkpoint)| CheckpointRef::new(uri, job, checkpoint));
         used.chain(self.deletions.pins.iter().map(|(checkpoint_ref, _)| checkpoint_ref.clone()))
             .collect()

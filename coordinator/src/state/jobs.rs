@@ -30,10 +30,10 @@ const BLOCKS_MAX: u64 = 4 << 20;
 const LABELS_MAX: usize = 256;
 /// Maximum total size of a job's labels, in bytes. A restore or rollback must fit them into one
 /// command.
-const LABELS_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
+const LABELS_BYTES_MAX: usize = COMMAND_BYTES_MAX / 4;
 /// Maximum total size of a job's variable definitions, in bytes. A restore must fit them into the
 /// same command.
-const VARIABLES_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 16;
+const VARIABLES_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 32;
 
 impl State {
     pub(super) fn create_job(&mut self, spec: JobSpec) -> Outcome {

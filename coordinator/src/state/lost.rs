@@ -258,7 +258,8 @@ impl State {
         job.revoke_initializers();
         self.abort_checkpoint(id, "a shard was rolled back to an older checkpoint", None);
         if all {
-            self.set_task_queue(id, task_queue);
+            // Workers may have pushed to some shards since their rollback, and raised their floors.
+            self.set_task_queue(id, task_queue.map(|queue| queue.with_new_run(version)));
         }
         Ok(Reply::Done)
     }

@@ -1,7 +1,9 @@
 //! Limits the size of the state, so that a snapshot always fits into one message.
 
 use downpour_core::cluster::checkpoint::Rollback;
-use downpour_core::protocol::task_queue::{OFFSETS_MAX, OUTSTANDING_MAX, Plan};
+use downpour_core::protocol::task_queue::{
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan,
+};
 use prost::Message as _;
 
 use super::checkpoints::SAVED_BYTES;
@@ -25,6 +27,8 @@ const LABEL_BYTES: usize = 16;
 /// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
 const ROLLBACK_SHARD_BYTES: usize = 30;
 const TASK_QUEUE_BYTES: usize = 512;
+/// Bytes of a stream. The margin is for the last proposal and the quality windows.
+const STREAM_BYTES: usize = CURSOR_BYTES_MAX + DEFINITIONS_BYTES_MAX + (96 << 10);
 /// Bytes of a leased task, which in the worst case is a range of its own.
 const TASK_BYTES: usize = 12;
 /// Bytes of the offset of a task that was handed over.
@@ -47,6 +51,7 @@ pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
     TASK_QUEUE_BYTES
         + OUTSTANDING_MAX.min(tasks) * TASK_BYTES
         + OFFSETS_MAX.min(tasks) * OFFSET_BYTES
+        + if plan.is_stream() { STREAM_BYTES } else { 0 }
 }
 
 fn rollback_bytes(rollback: &Rollback) -> usize {
@@ -90,7 +95,11 @@ impl State {
                 .cluster
                 .task_queues
                 .values()
-                .map(|one| task_queue_bytes(one.plan()) + one.validation().text_bytes())
+                .map(|one| {
+                    task_queue_bytes(one.plan())
+                        + one.validation().text_bytes()
+                        + one.earlier_cursor_bytes()
+                })
                 .sum::<usize>()
     }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::model::spec::Variable;
-use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue, unversioned};
+use downpour_core::protocol::task_queue::{
+    Advance, CURSOR_BYTES_MAX, Plan, TaskQueue, unversioned,
+};
 use downpour_proto::v1;
 use prost::Message as _;
 
@@ -31,6 +33,7 @@ impl State {
                 self.resize_tasks(id, &plan);
                 return Ok(Reply::Done);
             }
+            check_may_leave_stream(task_queue, &differences)?;
             if !task_queue.is_finished() && !task_queue.is_untouched() {
                 let epoch = task_queue.epoch() + 1;
                 let epochs = task_queue.plan().epochs;
@@ -41,9 +44,16 @@ impl State {
             }
         }
         self.check_size_limit(task_queue_bytes(&plan))?;
-        // Keep the clock, so that learning rate schedules continue.
-        let clock = self.cluster.task_queues.get(&id).map_or(0, |before| before.totals().clock);
-        self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
+        let task_queue = match self.cluster.task_queues.get(&id) {
+            Some(previous) => previous.followed_by(plan),
+            None => TaskQueue::new(plan, 0),
+        };
+        if task_queue.earlier_cursor_bytes() > CURSOR_BYTES_MAX {
+            let problem = "the job cannot remember its position in yet another stream; \
+                           warm-start a new job from it";
+            return Err(Rejection::FailedPrecondition(problem.into()));
+        }
+        self.set_task_queue(id, Some(task_queue));
         self.revise_variables(id, Variable::start_new_data);
         // No checkpoint contains any task of the new queue.
         self.recount_saved_tasks(id, |_| 0);
@@ -79,22 +89,37 @@ impl State {
         id: JobId,
         session: SessionId,
         generation: u64,
-        request: &Advance,
+        mut request: Advance,
     ) -> Outcome {
         check_worker(self.job(id)?, session)?;
+        request.stream.proposal.take_if(|_| !self.cluster.may_cut(id));
         let task_queue = self.cluster.task_queues.get_mut(&id);
-        if let Some(task_queue) =
-            task_queue.filter(|task_queue| task_queue.generation() == generation)
-        {
-            let was_finished = task_queue.is_finished();
-            Arc::make_mut(task_queue).advance(session, request);
-            // A run whose training is discarded must not age the rows of the model before it.
-            let validation = task_queue.validation();
-            let is_discarded = validation.restore_due && validation.best_is_start;
-            if task_queue.is_finished() && !was_finished && !is_discarded {
-                let data = unversioned(&task_queue.plan().data).to_owned();
-                self.revise_variables(id, |variable| variable.finish_run(&data));
-            }
+        let Some(task_queue) = task_queue.filter(|queue| queue.generation() == generation) else {
+            return Ok(Reply::Done);
+        };
+        let revision = |queue: &TaskQueue| queue.stream().map(|stream| stream.revision);
+        let breach = |queue: &TaskQueue| queue.stream()?.quality.breach.clone();
+        let was_finished = task_queue.is_finished();
+        let was_breached = breach(task_queue).is_some();
+        let revision_before = revision(task_queue);
+        Arc::make_mut(task_queue).advance(session, &request);
+        let task_queue = Arc::clone(task_queue);
+        if revision(&task_queue) != revision_before {
+            self.capture_new_tasks(id);
+        }
+        if let Some(breach) = breach(&task_queue).filter(|_| !was_breached) {
+            let name = &self.job(id)?.view.spec.name;
+            let text = format!("the checkpoints of job {name} are withheld, because {breach}");
+            self.record_event("checkpoint", text);
+        }
+        // A run whose training is discarded must not age the rows of the model before it.
+        let validation = task_queue.validation();
+        let is_discarded = validation.restore_due && validation.best_is_start;
+        if task_queue.is_finished() && !was_finished && !is_discarded {
+            let mut data = unversioned(&task_queue.plan().data).to_owned();
+            // Each run on a stream has other data, unless it has found nothing new.
+            data.extend(task_queue.stream().map(|stream| stream.tasks.to_string()));
+            self.revise_variables(id, |variable| variable.finish_run(&data));
         }
         Ok(Reply::Done)
     }
@@ -132,6 +157,23 @@ impl Cluster {
     pub(super) fn captured_task_queue_bytes(&self, id: JobId) -> usize {
         self.captured_task_queue(id).map_or(0, |task_queue| task_queue.encoded_len())
     }
+}
+
+fn check_may_leave_stream(task_queue: &TaskQueue, differences: &[String]) -> Result<(), Rejection> {
+    let Some(stream) = task_queue.stream() else { return Ok(()) };
+    if let Some(breach) = &stream.quality.breach {
+        return Err(Rejection::FailedPrecondition(format!(
+            "the job's checkpoints are withheld, because {breach}; run `psctl checkpoint accept` \
+             or restore an earlier one before training on other data"
+        )));
+    }
+    if task_queue.is_finished() || task_queue.is_untouched() {
+        return Ok(());
+    }
+    Err(Rejection::AlreadyExists(format!(
+        "the job follows a stream, and can leave it only after a run that stops at its end: {}",
+        differences.join("; ")
+    )))
 }
 
 fn check_worker(job: &Job, session: SessionId) -> Result<(), Rejection> {

@@ -491,8 +491,9 @@ impl Catalog {
         let later =
             complete.keys().filter(|name| latest.is_some_and(|latest| *name > latest)).count();
         let newest = complete.values().rev().take(later.saturating_add(count));
+        let recent = complete.values().rev().take(later + 1);
         let best: Vec<_> =
-            complete.values().rev().take(later + 1).filter_map(Manifest::best).collect();
+            recent.flat_map(|manifest| [manifest.best(), manifest.approved()]).flatten().collect();
         // Abandoned checkpoints and those of an unfinished import must not displace a usable one.
         let whole = self.whole_models(job, count).await?;
         let used = used.iter().chain(&best).chain(&whole).filter_map(|name| complete.get(name));
@@ -512,7 +513,7 @@ impl Catalog {
     }
 
     /// Deletes the checkpoints of all lives that [`Catalog::plan_retention`] reports as surplus,
-    /// except the current model and its best checkpoint.
+    /// except the current model and its best and approved checkpoints.
     ///
     /// # Errors
     /// Fails if a store operation fails.
@@ -526,6 +527,7 @@ impl Catalog {
         match self.latest(job).await {
             Ok(Latest { manifest, .. }) => {
                 used.extend(manifest.best());
+                used.extend(manifest.approved());
                 used.push(manifest.checkpoint);
             }
             Err(Error::Missing(_)) => {}

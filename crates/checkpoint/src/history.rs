@@ -1,5 +1,6 @@
 //! The checkpoints that lead to the current model of a location (docs/internals/protocol.md 8.12).
 
+use downpour_core::protocol::task_queue::StreamState;
 use downpour_core::sim_bugs::{Bug, planted};
 
 use crate::catalog::Catalog;
@@ -22,6 +23,8 @@ pub struct History<'a> {
     claim: Option<Claim>,
     end: Option<CheckpointName>,
     has_yielded: bool,
+    /// Whether a manifest has approved all remaining checkpoints.
+    is_approved: bool,
 }
 
 impl<'a> History<'a> {
@@ -39,7 +42,15 @@ impl<'a> History<'a> {
         while let Some(fence) = claim.take_if(|claim| claim.is_fence() && claim.epoch > 0) {
             claim = catalog.claim(job, fence.epoch - 1).await?;
         }
-        Ok(History { catalog, job, names, claim, end: None, has_yielded: false })
+        Ok(History {
+            catalog,
+            job,
+            names,
+            claim,
+            end: None,
+            has_yielded: false,
+            is_approved: false,
+        })
     }
 
     /// Ends the history before the checkpoint `known`, unless a restore has abandoned it.
@@ -77,6 +88,26 @@ impl<'a> History<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`History::next`], but leaves out the checkpoints that a quality limit withholds.
+    ///
+    /// # Errors
+    /// Fails as [`History::next`] does.
+    pub async fn next_servable(
+        &mut self,
+    ) -> Result<Option<(CheckpointName, Result<Manifest, Error>)>, Error> {
+        loop {
+            let next = self.next().await?;
+            let Some((_, Ok(manifest))) = &next else { return Ok(next) };
+            if self.is_approved || !manifest.stream().is_some_and(StreamState::is_withheld) {
+                return Ok(next);
+            }
+            if let Some(approved) = manifest.approved() {
+                self.names.retain(|name| *name <= approved);
+                self.is_approved = true;
+            }
+        }
     }
 
     async fn go_to_parent(&mut self, claim: &Claim) -> Result<(), Error> {

@@ -12,7 +12,7 @@ use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_range};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_core::protocol::dedup::ClosedSessions;
-use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -163,6 +163,18 @@ impl Manifest {
         }
         let best = queue.validation().best.as_ref()?;
         CheckpointName::new(best.checkpoint.as_str()).ok()
+    }
+
+    /// Returns the job's progress through its stream, if it read one.
+    #[must_use]
+    pub fn stream(&self) -> Option<&StreamState> {
+        self.task_queue.as_ref()?.stream()
+    }
+
+    /// Returns the newest checkpoint that had passed the job's quality limit when this one started.
+    #[must_use]
+    pub fn approved(&self) -> Option<CheckpointName> {
+        CheckpointName::new(self.stream()?.quality.approved.as_ref()?.checkpoint.as_str()).ok()
     }
 
     /// Serializes the manifest to its stored form.

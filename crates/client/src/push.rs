@@ -19,6 +19,7 @@ use std::time::Duration;
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_core::protocol::marks::TaskStep;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
@@ -78,6 +79,9 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
+    /// The step of a task that the gradients come from. If set, shards that have applied it ignore
+    /// the push. A session must push the steps of a task in order.
+    pub step: Option<TaskStep>,
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,
     /// For some tables, the weights that the gradients were computed from, in the same order. The

@@ -604,6 +604,7 @@ impl Session {
                 view_version,
                 read,
                 sequences: batch.sequences.clone(),
+                step: batch.step.map(Into::into),
                 traceparent,
                 parts,
                 lanes,

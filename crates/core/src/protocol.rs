@@ -4,5 +4,7 @@ pub mod clocks;
 pub mod consistency;
 pub mod dedup;
 pub mod lineage;
+pub mod marks;
+pub mod quality;
 pub mod ramp;
 pub mod task_queue;

@@ -58,6 +58,8 @@ pub enum Setting<'a> {
     PlateauFloor,
     /// Training on data that a model cannot learn from.
     AllowUnlearnable,
+    /// The share of a stream's records that may be malformed.
+    MaxMalformed,
     /// The data that an export profiles and counts.
     ExportData,
     /// The number of occurrences that a row needs to be exported.
@@ -123,6 +125,7 @@ impl Setting<'_> {
             Self::Patience => "`Validation::patience`",
             Self::PlateauFloor => "`Plateau::floor`",
             Self::AllowUnlearnable => "`CheckOptions::allow_unlearnable`",
+            Self::MaxMalformed => "`Streaming::max_malformed`",
             Self::ExportData => "`Options::data`",
             Self::MinCount => "`Options::min_count`",
             Self::Labels => "`labels`",

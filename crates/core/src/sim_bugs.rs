@@ -59,11 +59,21 @@ pub enum Bug {
     KeepWritingAfterTakeover,
     /// The checkpoint with the highest name is the current model, even after a restore.
     NewestNameWins,
+    /// A shard applies a step of a task again.
+    IgnoreMarks,
+    /// A shard snapshot omits the marks.
+    ForgetMarks,
+    /// A task queue accepts tasks that do not start at its cursor.
+    AcceptStaleCut,
+    /// A checkpoint lacks the tasks that were cut after its start.
+    ForgetLateTasks,
+    /// A lost shard rolls back alone, although the job could train its tasks again.
+    RollBackAlone,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 26] = [
+    pub const ALL: [(&'static str, Bug); 31] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -90,6 +100,11 @@ impl Bug {
         ("accept-other-cluster", Bug::AcceptOtherCluster),
         ("keep-writing-after-takeover", Bug::KeepWritingAfterTakeover),
         ("newest-name-wins", Bug::NewestNameWins),
+        ("ignore-marks", Bug::IgnoreMarks),
+        ("forget-marks", Bug::ForgetMarks),
+        ("accept-stale-cut", Bug::AcceptStaleCut),
+        ("forget-late-tasks", Bug::ForgetLateTasks),
+        ("roll-back-alone", Bug::RollBackAlone),
     ];
 }
 

@@ -57,7 +57,9 @@ pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 use sessions::Sessions;
 pub use tasks::StartPosition;
-pub(crate) use tasks::{NextTask, ReadOptions, StepEnd, TaskRows, Tasks, ValidationPlan, data_id};
+pub(crate) use tasks::{
+    NextTask, ReadOptions, StepEnd, TaskRows, TaskSource, Tasks, ValidationPlan, data_id,
+};
 pub use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
@@ -721,6 +723,12 @@ impl Job {
 
     pub(crate) fn asynchrony(&self) -> &Arc<Mutex<Asynchrony>> {
         &self.inner.asynchrony
+    }
+
+    /// Returns a token that is canceled when the worker is told to stop.
+    #[must_use]
+    pub fn stop_token(&self) -> tokio_util::sync::CancellationToken {
+        self.cluster().stop().child_token()
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

@@ -69,6 +69,7 @@ pub use downpour_core::model::init::Init;
 pub use downpour_core::model::optimizer::{Average, Length, LrDecay, OptimizerSpec, Schedule};
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_core::model::storage::{Age, Eviction, Storage};
+pub use downpour_data::stream::{Start, StreamOptions};
 pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};
@@ -80,7 +81,7 @@ pub use job::{Import, ImportOptions, Piece, SavedModel, SavedVariable, VariableS
 pub use loss::Targets;
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
-    RowwiseAdagrad, Sgd, Source, Table, TableHandle,
+    RowwiseAdagrad, Sgd, Source, Streaming, Table, TableHandle,
 };
 pub use tokio_util::sync::CancellationToken;
 pub use train::{

@@ -53,7 +53,7 @@ impl Targets {
     }
 }
 
-fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usize) -> Error {
+pub(crate) fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usize) -> Error {
     let origin = &batch.origins[row];
     // Many datasets mark unlabeled rows with -1, which a threshold would turn into negatives.
     let unlabeled = match value < 0.0 {

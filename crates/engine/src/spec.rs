@@ -3,9 +3,12 @@
 mod features;
 mod optimizer;
 mod source;
+mod stream;
 mod table;
 
 pub use features::{Feature, Features, Layout};
 pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
 pub use source::{Parquet, Paths, Source};
+pub use stream::Streaming;
+pub(crate) use stream::{StreamSource, wait_for_source};
 pub use table::{Table, TableHandle};

@@ -9,6 +9,7 @@ mod early_stopping;
 mod epoch_progress;
 mod evaluate;
 mod feed;
+mod join;
 mod loss_check;
 mod manual;
 mod metrics_log;
@@ -17,6 +18,7 @@ mod passes;
 mod pipeline;
 mod predictor;
 mod progress;
+mod progressive;
 mod pulled_rows;
 mod reader;
 mod step;
@@ -39,9 +41,9 @@ use tokio::task::JoinHandle;
 use crate::batch::pull;
 use crate::job::{
     BestModel, Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
-    ValidationPlan, data_id, with_session_error,
+    with_session_error,
 };
-use crate::spec::{Features, Layout, Source};
+use crate::spec::{Features, Layout, Paths, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
@@ -57,7 +59,7 @@ pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
 use progress::Progress;
-use reader::ReaderEvent;
+use reader::{Assignment, ReaderEvent};
 use step::Context;
 pub use step::{DenseWeights, Step};
 pub use step_state::{BatchRows, DenseValues, Found, Lookup, StepState};
@@ -217,45 +219,6 @@ impl TrainBuilder {
         self
     }
 
-    /// Opens the files and the Delta versions of the job's current run. Returns true if that
-    /// changed the dataset.
-    fn pin_data(&mut self) -> Result<bool> {
-        let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, self.source.paths()) else {
-            return Ok(false);
-        };
-        // After a stop signal, the loop has no steps.
-        if self.job.stopping() || !self.job.pin_to_run(&paths)? {
-            return Ok(false);
-        }
-        *dataset = Arc::new(paths.files(&layout.schema)?);
-        Ok(true)
-    }
-
-    /// Joins the job's task queue, if the loop shares its data.
-    fn join(
-        &self,
-        validation: Option<ValidationPlan>,
-    ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
-        let (Ok((_, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
-            return Ok(None);
-        };
-        let cluster = self.job.cluster();
-        let optimizers = self.job.optimizers();
-        let joined = Tasks::join(
-            cluster.coordinators(),
-            self.job.session(),
-            &self.read_options,
-            dataset.as_ref(),
-            self.job.request_seq(),
-            validation,
-            |status, plan| {
-                let view = self.job.session().state().view.clone();
-                optimizers.check_join(view, status, plan, self.restart_schedule)
-            },
-        );
-        cluster.block_on(joined)?.map(Some)
-    }
-
     /// Restarts the learning rate schedules when the loop starts. Default: false, so a schedule in
     /// steps continues from the previous run.
     ///
@@ -266,15 +229,6 @@ impl TrainBuilder {
         self
     }
 
-    /// Identifies the data and its order. With [dynamic sharding](TrainBuilder::dynamic_sharding),
-    /// a loop continues the job's epochs if it has the ID of the previous loop, and otherwise
-    /// starts at epoch 0. The ID is empty if the data cannot be opened.
-    fn plan_id(&self) -> Result<String> {
-        let Ok((_, dataset)) = &self.opened else { return Ok(String::new()) };
-        let seed = self.read_options.shuffle_seed();
-        Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))
-    }
-
     /// Starts the reader and the pipeline, and returns the steps.
     ///
     /// # Errors
@@ -282,6 +236,9 @@ impl TrainBuilder {
     /// [checks](TrainBuilder::checks), if the data differs from that of the job's other workers, or
     /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
+        self.prepare_stream()?;
+        // The files of a stream are only a sample.
+        let finished_paths = self.source.paths().filter(|paths| paths.stream.is_none());
         let validation = self.validation_plan()?;
         let (layout, mut data) = self.check_data()?;
         let best_location =
@@ -301,7 +258,7 @@ impl TrainBuilder {
         };
         if let Some((tasks, start)) = &joined {
             if !start.done && !self.job.stopping() {
-                let files = self.source.paths().and_then(|paths| paths.opened());
+                let files = finished_paths.as_ref().and_then(Paths::opened);
                 self.job.record_run(files.as_ref())?;
             }
             self.job.schedule_checkpoints()?;
@@ -339,7 +296,7 @@ impl TrainBuilder {
             self.job.finish_warm_start()?;
             self.job.require_whole_model()?;
             if layout.checked && !start_position.done {
-                self.job.record_data(self.source.paths());
+                self.job.record_data(finished_paths);
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
@@ -384,7 +341,7 @@ impl TrainBuilder {
     ) -> Result<Option<u64>> {
         let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
         let before = if self.dynamic_sharding { 0 } else { start_position.samples };
-        Ok(rows.map(|rows| {
+        Ok(rows.filter(|_| !start_position.is_stream).map(|rows| {
             rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
                 .saturating_add(before)
         }))
@@ -461,6 +418,12 @@ impl Steps {
         start_position: StartPosition,
         tasks: Option<Arc<Tasks>>,
     ) -> Result<Self> {
+        let assignment = match (tasks.clone(), builder.stream()) {
+            (None, None) => Assignment::All,
+            (Some(tasks), None) => Assignment::Shared(tasks),
+            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream),
+            (None, Some(_)) => return Err(Error::usage("a stream can only be trained on")),
+        };
         let TrainBuilder { job, read_options, options, .. } = builder;
         if read_options.batch_size == 0 {
             return Err(Error::usage("the batch size must be positive"));
@@ -469,8 +432,7 @@ impl Steps {
         let checked = (data.clone(), job.warning_log().clone());
         let losses = LossCheck::new(layout.schema.labels(), data.options().labels);
         let ahead = options.depth.unwrap_or(1) + 1;
-        let prepared =
-            reader::start(checked, layout, read_options, tasks.clone(), ahead, progress)?;
+        let prepared = reader::start(checked, layout, read_options, assignment, ahead, progress)?;
         let input = Input { prepared, data: Some((data, losses)), tasks: tasks.clone() };
         let started = Self::run(job, options, input, metrics, start_position);
         // The reader would wait for a task forever.

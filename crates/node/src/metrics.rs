@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use prometheus::core::{Collector, Metric as _};
 pub use prometheus::{
-    CounterVec, Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    CounterVec, Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec,
 };
 use prometheus::{HistogramOpts, Opts, TextEncoder};
 
@@ -84,6 +85,11 @@ impl Registry {
     /// Registers an integer gauge.
     pub fn gauge(&self, name: &str, help: &str) -> IntGauge {
         self.register(IntGauge::new(name, help))
+    }
+
+    /// Registers a labeled gauge of real numbers.
+    pub fn float_gauge_by(&self, name: &str, help: &str, labels: &[&str]) -> GaugeVec {
+        self.register(GaugeVec::new(Opts::new(name, help), labels))
     }
 
     /// Registers a labeled integer gauge.

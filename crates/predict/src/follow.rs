@@ -24,7 +24,7 @@ use crate::runtime::Network;
 use crate::table::Changes;
 use crate::{Error, Predictor, Result, blocking};
 
-/// Follows the current model of one job: its last save or restore.
+/// Follows the current model of one job: its last save or restore that no quality limit withholds.
 ///
 /// When the job starts fresh, the follower stays with the trained model until
 /// [`go_to`](Follower::go_to) names a checkpoint of the new life.
@@ -104,7 +104,7 @@ impl Follower {
             restored.map(|claim| claim.life.as_str()).or_else(|| self.life()).map(str::to_owned);
         let version = self.version().filter(|_| life.as_deref() == self.life());
         let mut history = History::new(&catalog, &job, claim).await?.since(version);
-        while let Some((name, manifest)) = history.next().await? {
+        while let Some((name, manifest)) = history.next_servable().await? {
             let moved = match manifest {
                 _ if self.refused.contains(&name) => continue,
                 Ok(manifest) if life.as_ref().is_some_and(|life| *life != manifest.life) => {

@@ -12,6 +12,8 @@ use crate::{Invalid, v1};
 
 /// Maximum long-poll time that a worker may request, in milliseconds.
 const WAIT_MS_MAX: u64 = 1000;
+/// The number of quality windows that a worker gets with each response.
+const RESPONSE_WINDOWS: usize = 4;
 
 impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
@@ -57,6 +59,7 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             unfinished: request.unfinished.map(progress),
             unpushed: unpushed_tasks(request.unpushed)?,
             validation: request.validation.unwrap_or_default().try_into()?,
+            stream: request.stream.map(|stream| *stream).unwrap_or_default().try_into()?,
         })
     }
 }
@@ -92,21 +95,33 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             clock,
             finished_by: task_queue.finished_by().map_or(0, |session| session.0),
             validation: validation::to_wire(task_queue.validation()),
+            run: task_queue.run(),
+            floor: task_queue.floor(),
+            stream: task_queue.stream().map(|stream| Box::new(stream.into())),
         }
     }
 }
 
 impl v1::AdvanceTaskQueueResponse {
-    /// Describes the queue and the tasks that `session` leases.
+    /// Describes the queue and the tasks that `session` leases. The worker has the stream's cursor
+    /// of `revision`.
     #[must_use]
-    pub fn new(task_queue: &TaskQueue, session: SessionId) -> Self {
+    pub fn new(task_queue: &TaskQueue, session: SessionId, revision: Option<u64>) -> Self {
         let no_leases = WorkerLeases::default();
         let WorkerLeases { started, ahead, .. } = task_queue.leases(session).unwrap_or(&no_leases);
         let mut view = v1::TaskQueueView::from(task_queue);
         // Workers do not use this list, which may name all of them.
         view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
         let offset = |&position| v1::TaskOffset { position, rows: task_queue.offset(position) };
+        if let Some(stream) = &mut view.stream {
+            stream.windows.drain(..stream.windows.len().saturating_sub(RESPONSE_WINDOWS));
+        }
+        let stream = task_queue.stream();
+        let definition = |position| stream?.definitions.get_key_value(position).map(Into::into);
+        let moved = stream.filter(|stream| view.pending == 0 && Some(stream.revision) != revision);
         Self {
+            definitions: started.iter().filter_map(definition).collect(),
+            cursor: moved.map(|stream| stream.cursor.to_string()),
             started: started.iter().copied().collect(),
             ahead: ahead.iter().copied().collect(),
             offsets: started.iter().map(offset).filter(|offset| offset.rows > 0).collect(),
@@ -129,7 +144,14 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             totals,
             finished_by,
             validation,
+            run,
+            floor,
+            stream,
+            earlier_cursors,
         } = task_queue.to_parts();
+        let earlier_cursors = earlier_cursors
+            .into_iter()
+            .map(|(data, cursor)| v1::EarlierCursor { data, cursor: cursor.to_string() });
         let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
             session: session.0,
             sequence: holder.turn,
@@ -156,6 +178,10 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             clock: totals.clock,
             finished_by: finished_by.map_or(0, |session| session.0),
             validation: validation::to_wire(&validation),
+            run,
+            floor,
+            stream: stream.map(|stream| Box::new(stream.into())),
+            earlier_cursors: earlier_cursors.collect(),
         }
     }
 }
@@ -202,6 +228,12 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
             validation: record.validation.unwrap_or_default().try_into()?,
+            run: record.run,
+            floor: record.floor,
+            stream: record.stream.map(|stream| (*stream).try_into()).transpose()?,
+            earlier_cursors: (record.earlier_cursors.into_iter())
+                .map(|earlier| (earlier.data, earlier.cursor.into()))
+                .collect(),
         })?)
     }
 }

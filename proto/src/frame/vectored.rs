@@ -306,6 +306,7 @@ impl Gather for v1::PushRequest {
         out.uint(6, self.clock);
         self.parts.iter().for_each(|part| out.message(7, part));
         out.bytes(8, &self.traceparent);
+        out.optional(9, self.step.as_ref());
     }
 }
 
@@ -417,6 +418,7 @@ impl Gather for v1::PushRecord {
         out.uint(3, self.clock);
         out.optional(4, self.rejection.as_ref());
         self.updates.iter().for_each(|update| out.message(5, update));
+        out.optional(6, self.step.as_ref());
     }
 }
 
@@ -568,6 +570,7 @@ mod tests {
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
                 request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
+                step: Some(v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }),
             })?;
             let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys });
             let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard }; 2];
@@ -609,7 +612,8 @@ mod tests {
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();
-            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates };
+            let step = rejected.then_some(v1::TaskStep { run: lsn, task: clock, rows: 3, floor: 1 });
+            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates, step };
             let bodies = [
                 None,
                 Some(record::Body::Push(push)),

@@ -138,6 +138,9 @@ impl Cluster {
             {
                 add(false, format!("job {name}: shard {shard} cannot be loaded: {failure}"));
             }
+            if let Some(withheld) = job.stream.as_ref().and_then(super::Stream::warning) {
+                add(false, format!("job {name}: {withheld}"));
+            }
             if let Some(unsaved) = &job.unsaved {
                 add(false, format!("job {name}: {unsaved}"));
             }

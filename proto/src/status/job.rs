@@ -7,7 +7,7 @@ use downpour_core::protocol::consistency::Consistency;
 use serde::Serialize;
 
 use super::overdue::unsaved_warning;
-use super::{Checkpoint, Shard, Staleness, Validation};
+use super::{Checkpoint, Shard, Staleness, Stream, Validation};
 use crate::v1;
 
 /// A job and its totals.
@@ -52,6 +52,9 @@ pub struct Job {
     pub variables: Vec<Variable>,
     /// Progress through the data, if the job uses dynamic sharding.
     pub data: Option<DataProgress>,
+    /// The lag and the quality, if the data is a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<Stream>,
     /// The state of early stopping, if the model has been validated on the current data.
     pub validation: Option<Validation>,
     /// The latest complete checkpoint, or else the one that the job was restored from.
@@ -70,7 +73,7 @@ pub struct DataProgress {
     /// Number of epochs that the run trains for.
     #[serde(rename = "passes")]
     pub epochs: u64,
-    /// Number of tasks per epoch.
+    /// Number of tasks per epoch, or those that have been cut from a stream.
     pub tasks: u32,
     /// Tasks completed in the current epoch.
     pub done: u32,
@@ -90,7 +93,11 @@ impl DataProgress {
         Some(Self {
             epoch: (view.epoch + 1).min(plan.epochs),
             epochs: plan.epochs,
-            tasks: plan.tasks,
+            tasks: if view.stream.is_some() {
+                view.done + view.leased + view.pending
+            } else {
+                plan.tasks
+            },
             done: view.done,
             leased: view.leased,
             pending: view.pending,
@@ -146,6 +153,7 @@ impl Job {
             labels: status.labels.clone().into_iter().collect(),
             variables: view.variables.iter().filter_map(Variable::new).collect(),
             data: status.task_queue.as_ref().and_then(DataProgress::new),
+            stream: status.task_queue.as_ref().and_then(Stream::new),
             validation: status.task_queue.as_ref().and_then(Validation::new),
             latest_checkpoint: latest_checkpoint(status),
             unsaved: unsaved_warning(status),

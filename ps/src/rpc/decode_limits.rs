@@ -62,7 +62,7 @@ const RECORD: &[List] = &[
 pub(crate) const INSTALL_SNAPSHOT: Lists = Lists {
     parts: 2,
     items: &[
-        list(1, &[list(4, &[list(30, TABLE)]), list(5, &[]), list(70, CLOCK_TABLE)]),
+        list(1, &[list(4, &[list(30, TABLE)]), list(5, &[]), list(8, &[]), list(70, CLOCK_TABLE)]),
         list(2, &[list(1, &[list(4, &[])])]),
         list(70, &[list(3, &[])]),
     ],

@@ -7,6 +7,7 @@ use downpour_core::model::tensor_bytes::all_finite;
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, Rejection, SessionState};
 use downpour_core::protocol::lineage::Lineage;
+use downpour_core::protocol::marks::{Marks, RUNS_MAX, RunMarks};
 use downpour_proto::convert::validate;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
@@ -124,7 +125,10 @@ impl Loader {
             }
             variables.push((variable, steps));
         }
-        let sessions = DedupTable::with_closed(closed);
+        let mut sessions = DedupTable::with_closed(closed);
+        check_range("metadata.marks", metadata.marks.len() as u64, 0, RUNS_MAX as u64)?;
+        let marks = metadata.marks.into_iter().map(RunMarks::try_from);
+        sessions.marks = Marks(marks.collect::<Result<_, _>>()?);
         if lineage.last().epoch() < PrimaryEpoch(metadata.rollback_epoch) {
             return Err(Invalid::new(
                 "metadata.rollback_epoch",

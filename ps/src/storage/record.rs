@@ -7,6 +7,7 @@ use downpour_core::model::optimizer::{PushRate, StepScalars};
 use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
+use downpour_core::protocol::marks::TaskStep;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
@@ -87,6 +88,8 @@ pub struct Push {
     pub rejection: Option<Rejection>,
     /// The updates, in ascending variable order.
     pub updates: Vec<Update>,
+    /// The step of a task that the updates come from.
+    pub step: Option<TaskStep>,
 }
 
 /// The shard version that a pull returned. A client sends it with the gradients computed from that
@@ -158,9 +161,9 @@ pub struct Blocks {
     pub floats: Bytes,
 }
 
-/// Overhead in bytes of a push record over its push part, when sent alone to a backup: six message
-/// headers and ten numeric fields of up to 11 bytes each.
-const ENVELOPE_BYTES: usize = 160;
+/// Overhead in bytes of a push record over its push part, when sent alone to a backup: seven
+/// message headers and 14 numeric fields of up to 11 bytes each.
+const ENVELOPE_BYTES: usize = 208;
 /// Overhead in bytes per update: a header of up to 6 bytes, plus the values that the primary
 /// resolves.
 const RESOLVED_BYTES: usize = 6 + 5 + 11 + 2 * 9;
@@ -495,6 +498,7 @@ impl From<&Push> for v1::PushRecord {
             clock: push.clock,
             rejection: push.rejection.map(Into::into),
             updates: push.updates.iter().map(Into::into).collect(),
+            step: push.step.map(Into::into),
         }
     }
 }
@@ -579,6 +583,7 @@ impl TryFrom<v1::PushRecord> for Push {
             session: SessionId(push.session),
             sequence: push.sequence,
             clock: push.clock,
+            step: push.step.map(Into::into),
             rejection,
             updates,
         })

@@ -333,6 +333,7 @@ impl Snapshots {
             epoch: epoch.0,
             previous_lsn: previous.0,
         };
+        let marks = dedup_table.marks.0.iter().filter(|_| !planted(Bug::ForgetMarks));
         self.open.push(OpenSnapshot {
             range,
             variables: variables.len() as u32,
@@ -345,6 +346,7 @@ impl Snapshots {
                 closed: Some(dedup_table.closed().into()),
                 rollback_epoch: rollback_epoch.0,
                 clock_table: Some(clock_table.into()),
+                marks: marks.map(Into::into).collect(),
             }),
             dedup_table: dedup_table.clone(),
             last_session: SessionId(0),

@@ -93,6 +93,8 @@ class Batch:
         self.weights = optional("weights")
         self.users = optional("users")
         self.epoch: int = arrays["epoch"]
+        #: The loader's number for the batch, which copies on other devices keep.
+        self._number: int | None = arrays.get("number")
         lengths = arrays["lengths"].reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self._longest: list[int] = lengths.max(1).tolist()

@@ -17,7 +17,9 @@ from tqdm.auto import tqdm
 from downpour import _check, _environment, _native
 from downpour._model import AttachedModel
 from downpour.data._batch import Batch
+from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
+from downpour.data._stream import Stream
 from downpour.errors import DownpourError
 
 if TYPE_CHECKING:
@@ -133,6 +135,7 @@ class Loader:
         #: The versions of the Delta tables in the first iteration, which later ones keep.
         self._versions: list[int] = []
         self._loop: _native.Loop | None = None
+        self._progressive: ProgressiveValidation | None = None
         self._report: dict[str, Any] = {}
         self.schema = schema
         self.best: dict[str, Any] | None = None
@@ -163,6 +166,26 @@ class Loader:
         if self._options["train"]:
             self._job._set_passes(state_dict)
 
+    def score(self, batch: Batch, logits: torch.Tensor) -> None:
+        """Passes the model's logits for a batch of a `Stream` to its progressive validation.
+
+        The loader takes them from the model's result by itself if that has the shape of
+        `batch.labels`. For any other model, call this before `optimizer.step()`. It does nothing
+        if the data is not a stream.
+
+        Args:
+            batch: A batch of the current iteration.
+            logits: The predictions of the schema's first label, with shape `[batch]`.
+
+        Raises:
+            ValueError: `logits` does not have one value per sample.
+        """
+        if _check.instance("logits", logits, torch.Tensor).numel() != len(batch):
+            raise ValueError(f"logits must have shape [{len(batch)}], got {list(logits.shape)}")
+        if self._progressive is not None:
+            self._progressive.stop_watching()
+            self._progressive.score(batch, logits)
+
     def __reduce__(self) -> Any:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
@@ -189,9 +212,12 @@ class Loader:
             job._close_loop()
             model.start_loop()
         source = options["source"]
-        paths = _native.Paths(source.paths, self._versions)
-        if job._validation_data is not None and not source.is_frame:
-            paths = job._validation_data.setdefault(source.paths, paths)
+        if isinstance(source, Stream):
+            paths = source._paths(model.native)
+        else:
+            paths = _native.Paths(source.paths, self._versions)
+            if job._validation_data is not None and not source.is_frame:
+                paths = job._validation_data.setdefault(source.paths, paths)
         self.schema = Schema(self.schema._native.with_list_lengths(paths))
         loop = _native.Loop(model.native, paths, self.schema._native, options)
         self._versions = paths.versions()
@@ -225,6 +251,8 @@ class Loader:
         is_waiting = False
         has_bar = not bar.disable
         longest = 1
+        if isinstance(self._options["source"], Stream):
+            self._progressive = ProgressiveValidation(model, self.schema, loop)
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.is_continuation()
@@ -246,6 +274,8 @@ class Loader:
                 starts_over = False
                 batch = Batch(self.schema, arrays)
                 model.observe(self.schema, arrays["labels"])
+                if self._progressive is not None:
+                    self._progressive.expect(batch, arrays)
                 if trains and arrays["size"] > longest:
                     # The training loop may replace the attributes of the batch that it gets.
                     model.batch = copy.copy(batch)
@@ -267,6 +297,9 @@ class Loader:
             raise
         finally:
             bar.close()
+            if self._progressive is not None:
+                self._progressive.stop_watching()
+                self._progressive = None
             model.batch_rows = None
             if self._loop is not None and job._is_usable():
                 loop.close()

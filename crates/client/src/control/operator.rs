@@ -185,6 +185,15 @@ impl Coordinators {
         Ok(call!(self, "cancel the checkpoint", cancel_checkpoint(request))?.canceled)
     }
 
+    /// Lets model servers use all training of a job's stream so far, from its next checkpoint on.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist or reads no stream.
+    pub async fn accept_quality(&self, job: JobId) -> Result<(), Error> {
+        let request = v1::AcceptQualityRequest { job: job.0 };
+        call!(self, "accept the checkpoints", accept_quality(request)).map(drop)
+    }
+
     /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
     /// session was already closed.
     ///

@@ -7,7 +7,8 @@ use downpour_proto::v1;
 use crate::{Coordinators, Error};
 
 impl Coordinators {
-    /// Defines the data that this worker trains on together with the job's other workers.
+    /// Defines the data that this worker trains on together with the job's other workers. For a
+    /// stream, `limits` replace the job's.
     ///
     /// # Errors
     /// Fails with "already exists" if the job is partway through different data. See also
@@ -17,10 +18,11 @@ impl Coordinators {
         job: JobId,
         session: SessionId,
         plan: &Plan,
+        limits: Option<v1::QualityLimits>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
-        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()) };
+        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()), limits };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

@@ -147,6 +147,7 @@ struct Pending {
     view_version: u64,
     /// The pull that the gradients were computed from.
     read: Option<Arc<PullPosition>>,
+    step: Option<v1::TaskStep>,
     traceparent: Bytes,
     parts_left: usize,
     outcome: PushOutcome,
@@ -266,7 +267,7 @@ impl Outbox {
 
     /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
-        self.push_read(clock, view_version, None, Bytes::new(), parts)
+        self.push_read(clock, view_version, None, None, Bytes::new(), parts)
     }
 
     /// Accepts a push and assigns each part the next sequence number of its shard.
@@ -275,6 +276,7 @@ impl Outbox {
         clock: u64,
         view_version: u64,
         read: Option<Arc<PullPosition>>,
+        step: Option<v1::TaskStep>,
         traceparent: Bytes,
         parts: Vec<OutPart>,
     ) -> PushId {
@@ -289,8 +291,15 @@ impl Outbox {
             self.completed.push((push, Ok(outcome)));
             return push;
         }
-        let pending =
-            Pending { clock, view_version, read, traceparent, parts_left: parts.len(), outcome };
+        let pending = Pending {
+            clock,
+            view_version,
+            read,
+            step,
+            traceparent,
+            parts_left: parts.len(),
+            outcome,
+        };
         self.pushes.insert(push, pending);
         for part in parts {
             let OutPart { shard, updates, bytes } = part;
@@ -389,6 +398,7 @@ impl Outbox {
             incarnation: server.incarnation.0,
             view_version: pending.map_or(0, |pending| pending.view_version),
             clock: pending.map_or(0, |pending| pending.clock),
+            step: pending.and_then(|pending| pending.step),
             parts: Vec::new(),
             traceparent: pending.map(|pending| pending.traceparent.clone()).unwrap_or_default(),
         };

@@ -11,6 +11,7 @@ use std::ops::Bound;
 use thiserror::Error;
 
 use crate::id::{Lsn, SessionId, VariableId};
+use crate::protocol::marks::Marks;
 use crate::sim_bugs::{Bug, planted};
 
 /// Number of most recent pushes for which a session's rejections are remembered. A client may have
@@ -158,6 +159,8 @@ pub enum DedupRestoreError {
 pub struct DedupTable {
     sessions: BTreeMap<SessionId, SessionState>,
     closed: ClosedSessions,
+    /// The steps that any session has pushed. They outlast their sessions.
+    pub marks: Marks,
 }
 
 impl DedupTable {
@@ -241,7 +244,7 @@ impl DedupTable {
     /// Creates an empty table with the given closed sessions, ready for [`DedupTable::restore`].
     #[must_use]
     pub fn with_closed(closed: ClosedSessions) -> Self {
-        DedupTable { sessions: BTreeMap::new(), closed }
+        DedupTable { closed, ..DedupTable::default() }
     }
 
     /// Iterates over the states of the sessions whose ID is greater than `after`, in order.

@@ -16,17 +16,24 @@
 //! if its session ended before finishing it.
 
 mod hand_over;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod validation;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use crate::hash::{mix64, salt};
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
+pub use stream::{
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamState,
+    StreamTask, TASK_OVERHEAD_BYTES, TaskReport,
+};
 pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,
     ValidationSchedule,
@@ -53,7 +60,7 @@ const DATA_BYTES_MAX: u64 = 64;
 pub struct Plan {
     /// A fingerprint that identifies the dataset.
     pub data: String,
-    /// The number of tasks in the dataset.
+    /// The number of tasks in the dataset, or [`STREAM_TASKS`].
     pub tasks: u32,
     /// The number of epochs to train.
     pub epochs: u64,
@@ -124,6 +131,11 @@ pub struct TaskQueue {
     /// The session that completed the last task of the last epoch.
     finished_by: Option<SessionId>,
     validation: Validation,
+    run: u64,
+    floor: u64,
+    stream: Option<StreamState>,
+    /// The cursors of the streams that the job has left, by their [data ID](Plan::data).
+    earlier_cursors: BTreeMap<String, Arc<str>>,
 }
 
 /// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
@@ -140,6 +152,10 @@ pub struct TaskQueueParts {
     pub totals: Totals,
     pub finished_by: Option<SessionId>,
     pub validation: Validation,
+    pub run: u64,
+    pub floor: u64,
+    pub stream: Option<StreamState>,
+    pub earlier_cursors: BTreeMap<String, Arc<str>>,
 }
 
 /// A worker's progress report and request for tasks. `turn` increases with each request, so
@@ -170,6 +186,8 @@ pub struct Advance {
     pub unpushed: Vec<UnpushedTask>,
     /// The worker's part in validating the model.
     pub validation: ValidationRequest,
+    /// The worker's part in reading a stream.
+    pub stream: StreamRequest,
 }
 
 /// How far a task has been trained.
@@ -190,6 +208,13 @@ pub fn unversioned(id: &str) -> &str {
     id.split('@').next().unwrap_or(id)
 }
 
+/// Returns the number within its run of the task that has `position` in `epoch`.
+#[must_use]
+pub fn task_number(epoch_tasks: u32, epoch: u64, position: u32) -> u64 {
+    let origin = epoch.saturating_sub((position / epoch_tasks).into());
+    origin.min(EPOCHS_MAX) * u64::from(epoch_tasks) + u64::from(position % epoch_tasks)
+}
+
 impl Plan {
     /// Checks that all fields are within bounds.
     ///
@@ -197,13 +222,24 @@ impl Plan {
     /// Fails with the name of the invalid field.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_range("data", self.data.len() as u64, 1, DATA_BYTES_MAX)?;
-        check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
+        if self.is_stream() {
+            check_range("epochs", self.epochs, 1, 1)?;
+        } else {
+            check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
+        }
         check_range("window_tasks", self.window_tasks.into(), 1, LEASED_MAX.into())?;
         if !self.tasks.is_multiple_of(self.window_tasks) {
             return Err(InvalidSpec::new("window_tasks", "must divide the number of tasks"));
         }
         check_range("batch_size", self.batch_size.into(), 1, u32::MAX.into())?;
         check_range("epochs", self.epochs, 1, EPOCHS_MAX)
+    }
+
+    /// Returns the ID of a [run](TaskQueue::run) of this plan that follows the run `previous`.
+    fn run_after(&self, previous: u64) -> u64 {
+        let sizes = [self.tasks, self.window_tasks, self.batch_size, self.shuffled.into()];
+        let words = sizes.map(u64::from).into_iter().chain([self.seed, salt(&self.data)]);
+        words.fold(previous, |hash, word| mix64(hash ^ word))
     }
 
     /// Returns the window of the task at `position`.
@@ -216,7 +252,7 @@ impl Plan {
     #[must_use]
     pub fn differences(&self, now: &Plan) -> Vec<String> {
         let mut differences = Vec::new();
-        if self.data != now.data {
+        if self.data != now.data || self.is_stream() != now.is_stream() {
             differences.push("the training data has different files or rows".into());
         }
         match (self.shuffled, now.shuffled) {
@@ -236,6 +272,10 @@ impl TaskQueue {
     #[must_use]
     pub fn new(plan: Plan, generation: u64) -> Self {
         TaskQueue {
+            run: plan.run_after(0),
+            floor: 0,
+            stream: plan.is_stream().then(StreamState::default),
+            earlier_cursors: BTreeMap::new(),
             plan,
             generation,
             epoch: 0,
@@ -249,11 +289,57 @@ impl TaskQueue {
         }
     }
 
-    /// Continues counting steps from `clock`, for a job that has already trained on other data.
+    /// Returns the queue with which the job goes on to other data. It keeps the clock, so that
+    /// learning rate schedules continue.
     #[must_use]
-    pub fn starting_at_clock(mut self, clock: u64) -> Self {
-        self.totals.clock = clock;
-        self
+    pub fn followed_by(&self, plan: Plan) -> Self {
+        let mut queue = TaskQueue { run: plan.run_after(self.run), ..TaskQueue::new(plan, 0) };
+        queue.totals.clock = self.totals.clock;
+        queue.inherit_cursors(self);
+        queue
+    }
+
+    /// Returns the ID under which shards [mark](super::marks) this queue's tasks. It depends only
+    /// on the job's plans so far, so a restored job that goes on to the same data gets it again.
+    #[must_use]
+    pub fn run(&self) -> u64 {
+        self.run
+    }
+
+    /// Makes the shards' marks void, for a queue that is not from the same checkpoint as they are.
+    #[must_use]
+    pub fn with_new_run(self, nonce: u64) -> Self {
+        TaskQueue { run: mix64(self.run ^ mix64(nonce)), ..self }
+    }
+
+    /// Returns a number of tasks, from the start of the run, whose pushes are all acknowledged.
+    #[must_use]
+    pub fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    fn raise_floor(&mut self) {
+        let number = |epoch, position| task_number(self.plan.tasks, epoch, position);
+        let unfinished = self.workers.values().flat_map(|leases| [&leases.started, &leases.ahead]);
+        // The tasks of earlier epochs sort last.
+        let oldest = unfinished.chain([&self.returned]).flat_map(|positions| {
+            positions.first().into_iter().chain(positions.range(self.plan.tasks..))
+        });
+        let unpushed = self.workers.values().flat_map(|leases| &leases.unpushed);
+        let unpushed = unpushed.map(|task| number(task.epoch, task.position));
+        let unleased = number(self.epoch, 0) + u64::from(self.next);
+        let numbers = oldest.map(|&position| number(self.epoch, position)).chain(unpushed);
+        self.floor = self.floor.max(numbers.fold(unleased, u64::min));
+    }
+
+    /// Returns the number of tasks in an epoch, or those that have been cut from a stream.
+    fn tasks(&self) -> u32 {
+        self.stream.as_ref().map_or(self.plan.tasks, |stream| stream.tasks)
+    }
+
+    fn is_epoch_done(&self) -> bool {
+        self.leased_and_pending() == (0, 0)
+            && self.stream.as_ref().is_none_or(|stream| stream.is_ending)
     }
 
     /// Returns the training plan.
@@ -315,20 +401,21 @@ impl TaskQueue {
         if self.is_exhausted() {
             return (0, 0);
         }
-        (self.workers.leased() as u32, self.plan.tasks - self.next + self.returned.len() as u32)
+        (self.workers.leased() as u32, self.tasks() - self.next + self.returned.len() as u32)
     }
 
     /// Returns the number of completed tasks in the current epoch.
     #[must_use]
     pub fn done(&self) -> u32 {
         let (leased, pending) = self.leased_and_pending();
-        self.plan.tasks.saturating_sub(leased + pending)
+        self.tasks().saturating_sub(leased + pending)
     }
 
     /// Returns true if no task has been completed and none is leased.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
-        self.totals.tasks == 0 && self.workers.leased() == 0
+        let has_cut = self.stream.as_ref().is_some_and(|stream| stream.tasks > 0);
+        self.totals.tasks == 0 && self.workers.leased() == 0 && !has_cut
     }
 
     /// Raises the number of epochs. A smaller number has no effect, and an early stop remains.
@@ -353,6 +440,8 @@ impl TaskQueue {
     pub fn resize_tasks(&mut self, plan: &Plan) {
         if self.can_resize_tasks(plan) {
             self.plan = Plan { epochs: self.plan.epochs, ..plan.clone() };
+            self.run = plan.run_after(self.run);
+            self.floor = 0;
             self.next = 0;
             self.returned.clear();
             // Checkpoint schedules and progress displays derive the epoch from this total.
@@ -366,6 +455,7 @@ impl TaskQueue {
         if !self.workers.update(session, |leases| request.turn > leases.turn) {
             return;
         }
+        self.cut(&request.stream);
         let started = self.started_limit(session, request);
         let mut completed = Vec::new();
         self.workers.update(session, |leases| {
@@ -388,17 +478,25 @@ impl TaskQueue {
                 }
             }
         });
-        for progress in completed {
+        for progress in &completed {
             self.complete(progress);
+            self.record_report(progress.position, &request.stream);
         }
         if request.leave {
             self.hand_over(session, request);
         }
-        if !self.is_exhausted() && self.leased_and_pending() == (0, 0) {
-            (self.epoch, self.next) = (self.epoch + 1, 0);
+        if !completed.is_empty() {
+            self.raise_floor();
+        }
+        if !self.is_exhausted() && self.is_epoch_done() {
+            self.epoch += 1;
+            if self.stream.is_none() {
+                self.next = 0;
+            }
             self.finished_by = self.is_exhausted().then_some(session);
             self.hold_after_epoch();
         }
+        self.settle_stream(request.stream.clock_ms);
         self.advance_validation(session, request);
         if !request.leave && !self.is_exhausted() {
             self.grant(session, started, request);
@@ -421,12 +519,13 @@ impl TaskQueue {
         let started_limit = self.started_limit(session, request);
         let leases_more = (wants(started, started_limit) && (self.can_take() || can_start))
             || (wants(ahead, request.ahead) && self.can_take());
-        let progresses = leases_more || self.leased_and_pending() == (0, 0);
+        let progresses = leases_more || self.is_epoch_done();
         // Leaving counts even without tasks: it must prevent the session's delayed requests from
         // leasing any.
         request.turn > leases.turn
             && (request.leave
                 || reports
+                || self.acceptable(&request.stream).is_some()
                 || (progresses && !self.is_exhausted())
                 || request.unpushed != leases.unpushed
                 || request.validation.schedule != leases.validates
@@ -472,7 +571,7 @@ impl TaskQueue {
     /// Returns true if a pending task may be leased.
     fn can_take(&self) -> bool {
         !self.returned.is_empty()
-            || (self.next < self.plan.tasks && self.workers.leased() < OUTSTANDING_MAX)
+            || (self.next < self.tasks() && self.workers.leased() < OUTSTANDING_MAX)
     }
 
     fn first_pending(&self) -> u32 {
@@ -524,6 +623,9 @@ impl TaskQueue {
     pub fn release(&mut self, session: SessionId) {
         self.validation.forget(session);
         let WorkerLeases { started, ahead, unpushed, .. } = self.workers.remove(session);
+        if let Some(stream) = &mut self.stream {
+            stream.mark_replays(started.iter().copied());
+        }
         self.returned.extend(started.into_iter().chain(ahead));
         unpushed.iter().for_each(|task| self.reopen(task));
     }
@@ -535,6 +637,12 @@ impl TaskQueue {
         let mut queue = self.clone();
         let sessions: Vec<SessionId> = queue.workers.iter().map(|(session, _)| session).collect();
         sessions.into_iter().for_each(|session| queue.release(session));
+        if let Some(stream) = &mut queue.stream {
+            // These change in an idle job, whose checkpoints should be equal.
+            stream.caught_up_ms = 0;
+            stream.quality.candidates.clear();
+            stream.mark_replays(self.floor as u32..stream.tasks);
+        }
         TaskQueue { generation, finished_by: None, ..queue }
     }
 
@@ -552,6 +660,10 @@ impl TaskQueue {
             totals,
             finished_by,
             validation,
+            run,
+            floor,
+            stream,
+            earlier_cursors,
         } = self.clone();
         let workers = workers.iter().map(|(session, leases)| (session, leases.clone())).collect();
         TaskQueueParts {
@@ -565,6 +677,10 @@ impl TaskQueue {
             totals,
             finished_by,
             validation,
+            run,
+            floor,
+            stream,
+            earlier_cursors,
         }
     }
 
@@ -584,6 +700,10 @@ impl TaskQueue {
             totals,
             finished_by,
             validation,
+            run,
+            floor,
+            stream,
+            earlier_cursors,
         } = parts;
         plan.validate()?;
         check_range("epoch", epoch, 0, plan.epochs)?;
@@ -605,6 +725,15 @@ impl TaskQueue {
         if offsets.keys().any(|position| !seen.contains(position)) {
             return Err(InvalidSpec::new("offsets", "a task is neither leased nor returned"));
         }
+        let is_complete = |stream: &StreamState| {
+            let mut unfinished = seen.iter().copied().chain(floor as u32..stream.tasks);
+            floor <= next.into()
+                && (next..STREAM_TASKS).contains(&stream.tasks)
+                && unfinished.all(|position| stream.definitions.contains_key(&position))
+        };
+        if stream.as_ref().map(is_complete) != plan.is_stream().then_some(true) {
+            return Err(InvalidSpec::new("stream", "does not define the queue's unfinished tasks"));
+        }
         let workers = workers.into_iter().collect();
         Ok(TaskQueue {
             plan,
@@ -617,6 +746,10 @@ impl TaskQueue {
             totals,
             finished_by,
             validation,
+            run,
+            floor,
+            stream,
+            earlier_cursors,
         })
     }
 }

@@ -182,7 +182,7 @@ impl Encoded {
     }
 
     /// Appends some rows of a batch that has the same schema.
-    pub(crate) fn extend(&mut self, source: &Encoded, rows: Range<usize>) {
+    pub fn extend(&mut self, source: &Encoded, rows: Range<usize>) {
         if rows.is_empty() {
             return;
         }
@@ -205,7 +205,7 @@ impl Encoded {
 
     /// Moves row `order[i]` to row `i`. It copies one column at a time, which fits in the CPU's
     /// cache and needs little extra memory.
-    pub(crate) fn reorder(&mut self, order: &[usize]) {
+    pub fn reorder(&mut self, order: &[usize]) {
         for feature in &mut self.features {
             feature.reorder(order);
         }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use downpour_core::protocol::marks::TaskStep;
 use downpour_data::Encoded;
 
 use super::{JaggedIndices, UniqueKeys, unique};
@@ -19,6 +20,10 @@ pub(crate) struct PreparedBatch {
     pub(crate) epoch: u64,
     /// The job's progress through its data before this batch, in epochs.
     pub(crate) progress: f32,
+    /// The place of the batch in the job's tasks, if shards can recognize it.
+    pub(crate) step: Option<TaskStep>,
+    /// Whether the batch counts in the progressive validation of a stream.
+    pub(crate) is_scored: bool,
     /// The unique keys of each table in the layout.
     pub(crate) keys: Vec<UniqueKeys>,
     /// The pooling indices of each feature.
@@ -58,6 +63,16 @@ impl PreparedBatch {
             .collect();
         let layout = layout.clone();
         let read = started..SystemTime::now();
-        Self { layout, encoded, epoch: 0, progress: 0.0, keys, bags, read }
+        Self {
+            layout,
+            encoded,
+            epoch: 0,
+            progress: 0.0,
+            step: None,
+            is_scored: false,
+            keys,
+            bags,
+            read,
+        }
     }
 }

@@ -12,16 +12,17 @@
 mod hold;
 mod leases;
 mod ledger;
+mod stream;
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX};
+use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX, task_number};
 use downpour_core::setting::Setting;
 use downpour_data::{Dataset, TaskLayout};
 use downpour_proto::v1;
@@ -29,12 +30,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Job, resume, unversioned, versioned_id, with_session_error};
+use crate::spec::Streaming;
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
 use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
+use stream::StreamLeases;
 
 /// Interval for reporting completed tasks when no other request is due.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -90,6 +93,15 @@ pub struct StartPosition {
     /// True if all tasks of all epochs are complete, in which case increasing the number of epochs
     /// continues the training, or if the job was stopped early.
     pub done: bool,
+    /// True if the data is a stream, which has no epochs and no last task.
+    pub is_stream: bool,
+}
+
+/// The data of a task queue.
+pub(crate) enum TaskSource<'a> {
+    Dataset(&'a dyn Dataset),
+    /// A stream's [ID](Plan::data) and options.
+    Stream(String, &'a Streaming),
 }
 
 /// Task state shared by the reader, the pipeline and the lease loop.
@@ -110,6 +122,10 @@ struct State {
     leases: TaskLeases,
     ledger: Ledger,
     hold: Hold,
+    stream: Option<StreamLeases>,
+    /// See [`TaskStep`].
+    run: u64,
+    floor: u64,
     /// The queue's layout, which may differ from that of this worker's plan.
     layout: TaskLayout,
     /// When the tasks of the last [`RESERVE_TIME`] were completed.
@@ -138,7 +154,17 @@ impl State {
         self.completions.retain(|completed| completed.elapsed() < RESERVE_TIME);
         self.leases.set_pace(self.completions.len());
         self.completions.push_back(Instant::now());
+        self.stream.iter_mut().for_each(|stream| stream.complete(task.position));
         self.leases.done(task);
+    }
+
+    /// Returns true if the worker has something besides tasks to report at once.
+    fn has_news(&self) -> bool {
+        self.hold.has_news() || self.has_proposal()
+    }
+
+    fn has_proposal(&self) -> bool {
+        self.stream.as_ref().is_some_and(StreamLeases::has_proposal)
     }
 }
 
@@ -162,23 +188,33 @@ impl NextTask {
 }
 
 impl Tasks {
-    /// Defines or joins the job's task queue and returns the job's position in it. `request_seq`
-    /// numbers the session's requests. `check` may refuse the plan before anything changes.
+    /// Defines or joins the job's task queue and returns the job's position in it. `check` may
+    /// refuse the plan before anything changes.
     pub(crate) async fn join(
-        coordinators: &Coordinators,
-        session: &Session,
+        job: &Job,
         read_options: &ReadOptions,
-        dataset: &dyn Dataset,
-        request_seq: &Arc<AtomicU64>,
+        source: TaskSource<'_>,
         validation: Option<ValidationPlan>,
         check: impl FnOnce(&v1::JobStatus, &Plan) -> Result<()>,
     ) -> Result<(Arc<Self>, StartPosition)> {
+        let coordinators = job.cluster().coordinators();
+        let session = job.session();
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
-        let plan = with_known_data_id(plan(read_options, dataset)?, known);
+        let (plan, streaming) = match source {
+            TaskSource::Dataset(dataset) => {
+                (with_known_data_id(plan(read_options, dataset)?, known), None)
+            }
+            TaskSource::Stream(id, streaming) => {
+                let ReadOptions { batch_size, seed, shuffle: shuffled, .. } = *read_options;
+                (Plan { seed, shuffled, ..Plan::stream(id, batch_size as u32) }, Some(streaming))
+            }
+        };
+        let limits = streaming.map(Streaming::limits);
         status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
-        let defined = coordinators.define_task_queue(session.job(), session.id(), &plan).await;
+        let defined =
+            coordinators.define_task_queue(session.job(), session.id(), &plan, limits).await;
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
                 "cannot resume job {name:?}: {message}. Use the job's original data and options, \
@@ -188,9 +224,10 @@ impl Tasks {
             error => error.into(),
         });
         let view = with_session_error(session, defined).await?;
-        let leases = TaskLeases::new(&view, request_seq);
+        let leases = TaskLeases::new(&view, job.request_seq());
         let layout = layout_of(&view)?;
-        if !leases.is_finished() && !layout.batch_size().is_multiple_of(plan.batch_size) {
+        let fits = plan.is_stream() || layout.batch_size().is_multiple_of(plan.batch_size);
+        if !leases.is_finished() && !fits {
             tracing::warn!(
                 "the tasks of job {name:?} consist of batches of {} rows, so with a batch size of \
                  {}, each task may end with a short batch; keep the job's batch size, or use a \
@@ -211,10 +248,15 @@ impl Tasks {
                 .and_then(resume::restored_from)
                 .map(|(uri, name)| (name.to_owned(), uri.to_owned())),
             done: leases.is_finished(),
+            is_stream: plan.is_stream(),
         };
         let state = State {
             leases,
             hold: Hold::new(validation, session.id().0, &view),
+            stream: streaming
+                .map(|options| StreamLeases::new(options.clone(), job.tracker().clone())),
+            run: view.run,
+            floor: view.floor,
             ledger: Ledger::default(),
             layout,
             completions: VecDeque::new(),
@@ -293,6 +335,14 @@ impl Tasks {
         let found = state.leases.unread().find(|&position| task.layout.window(position) != window);
         let is_current = task.origin().0 == state.leases.epoch();
         found.filter(|&position| is_current && position < task.layout.tasks())
+    }
+
+    /// Returns the step that the push of `batch` names. A task that was reopened below the floor
+    /// has none, because shards would drop it.
+    pub(crate) fn step_of(&self, batch: &TaskRows) -> Option<TaskStep> {
+        let State { run, floor, layout, .. } = *self.state();
+        let task = task_number(layout.tasks(), batch.epoch, batch.position);
+        (task >= floor).then_some(TaskStep { run, task, rows: batch.rows.end, floor })
     }
 
     /// Marks a task as done that has no rows after its offset.
@@ -495,7 +545,7 @@ impl Tasks {
             return Pause::Leave;
         }
         Pause::Until(match () {
-            () if state.hold.is_parked() || state.hold.has_news() => Duration::ZERO,
+            () if state.hold.is_parked() || state.has_news() => Duration::ZERO,
             () if leases.is_reader_waiting() && !state.suspended => Duration::ZERO,
             // Report immediately, because other workers are already waiting at the barrier.
             () if leases.has_unreported() && state.suspended => Duration::ZERO,
@@ -508,10 +558,11 @@ impl Tasks {
     fn request(&self, leave: bool) -> (v1::AdvanceTaskQueueRequest, bool) {
         let mut state = self.state();
         let parked = state.hold.is_parked() && !state.leases.has_unreported();
-        let idle = state.leases.is_idle() || parked;
+        let idle = (state.leases.is_idle() || parked) && !state.has_proposal();
         let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
+        request.stream = state.stream.as_mut().map(|stream| stream.request(&request.done).into());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
         request.unpushed = match (leave, state.leases.is_finished()) {
             (false, _) => state.ledger.unpushed(),
@@ -531,6 +582,9 @@ impl Tasks {
         let applied = state.leases.apply_response(response);
         if let (Ok(()), Some(view)) = (applied, &response.task_queue) {
             state.hold.apply_response(view);
+            state.stream.iter_mut().for_each(|stream| stream.apply_response(response));
+            state.run = view.run;
+            state.floor = view.floor;
         }
         drop(state);
         self.wake_caller.notify_one();
@@ -544,7 +598,7 @@ impl Tasks {
     async fn interrupted(&self, idle: bool) {
         let keep_waiting = || {
             let state = self.state();
-            !(state.closed || idle && (state.leases.has_unreported() || state.hold.has_news()))
+            !(state.closed || idle && (state.leases.has_unreported() || state.has_news()))
         };
         while keep_waiting() {
             self.wake_lease_loop.notified().await;

@@ -3,7 +3,9 @@ use std::sync::Arc;
 
 use downpour_data::{CheckOptions, DataCheck, Dataset, Encoded, Files, LabelUse, Schema, Spec};
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
+use super::{StreamSource, Streaming};
 use crate::Result;
 use crate::loss::Targets;
 
@@ -39,8 +41,12 @@ fn check(
     schema: &Schema,
     options: CheckOptions,
 ) -> Result<Arc<DataCheck>> {
+    // A stream's sample may be tiny, and its bad records are skipped.
+    let is_stream = source.paths().is_some_and(|paths| paths.is_stream());
+    let options =
+        CheckOptions { allow_unlearnable: options.allow_unlearnable || is_stream, ..options };
     let check_labels = |batch: &Encoded| match options.labels {
-        LabelUse::SchemaLoss => Targets::new(schema, batch).map(drop),
+        LabelUse::SchemaLoss if !is_stream => Targets::new(schema, batch).map(drop),
         _ => Ok(()),
     };
     DataCheck::run(schema, options, |schema| source.open(schema), check_labels).map(Arc::new)
@@ -58,6 +64,8 @@ pub struct Paths {
     versions: Vec<u64>,
     files: Arc<Mutex<Option<Files>>>,
     checks: Arc<Mutex<Vec<Arc<DataCheck>>>>,
+    /// Set if the data grows. `files` is then a sample of it.
+    pub(crate) stream: Option<Arc<StreamSource>>,
 }
 
 impl fmt::Debug for Paths {
@@ -80,13 +88,41 @@ impl Paths {
     /// Creates a source from paths, without listing them yet.
     pub fn new<P: Into<String>>(paths: impl IntoIterator<Item = P>) -> Self {
         let paths = paths.into_iter().map(Into::into).collect();
-        Self { paths, versions: Vec::new(), files: Arc::default(), checks: Arc::default() }
+        Self {
+            paths,
+            versions: Vec::new(),
+            files: Arc::default(),
+            checks: Arc::default(),
+            stream: None,
+        }
+    }
+
+    /// Creates a source that grows: `kafka://BROKERS/TOPIC`, a Delta table or a folder. The job's
+    /// workers share it, and train each record once.
+    ///
+    /// Opening it waits until the source answers and has a record, or until `stop` is canceled.
+    ///
+    /// ```
+    /// # use downpour_engine::{CancellationToken, Paths, Streaming};
+    /// let options = Streaming { min_auc: Some(0.7), ..Streaming::default() };
+    /// let clicks = Paths::stream("kafka://broker:9092/clicks", options, CancellationToken::new());
+    /// ```
+    #[must_use]
+    pub fn stream(path: &str, options: Streaming, stop: CancellationToken) -> Self {
+        let stream = StreamSource::new(path.into(), options, stop);
+        Self { stream: Some(Arc::new(stream)), ..Self::new([path]) }
+    }
+
+    /// Returns true if this is a [stream](Paths::stream), whose [files](Paths::files) are a sample.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.stream.is_some()
     }
 
     /// Returns these paths, to be listed anew with their Delta tables at `versions`.
     #[must_use]
     pub fn at_versions(self, versions: Vec<u64>) -> Self {
-        Self { versions, ..Self::new(self.paths) }
+        Self { versions, stream: self.stream, ..Self::new(self.paths) }
     }
 
     /// Returns the version of each Delta table whose path states none: the one that has been
@@ -107,9 +143,10 @@ impl Paths {
     /// Fails as [`downpour_data::open`] does.
     pub fn files(&self, schema: &Schema) -> Result<Files> {
         let mut opened = self.files.lock();
-        let files = match &*opened {
-            Some(files) => files.with_schema(schema)?,
-            None => downpour_data::open_at(&self.paths, schema, &self.versions)?,
+        let files = match (&*opened, &self.stream) {
+            (_, Some(stream)) => stream.sample(schema)?,
+            (Some(files), None) => files.with_schema(schema)?,
+            (None, None) => downpour_data::open_at(&self.paths, schema, &self.versions)?,
         };
         Ok(opened.insert(files).clone())
     }

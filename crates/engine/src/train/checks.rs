@@ -42,7 +42,9 @@ impl Steps {
     /// the one that finished the job reads the others. So does a run that had nothing left to do,
     /// which must not succeed where the previous one failed.
     pub(super) fn check_unseen_data(&self) -> Result<()> {
-        let Some(data) = &self.data else { return Ok(()) };
+        let (Some(data), false) = (&self.data, self.start_position.is_stream) else {
+            return Ok(());
+        };
         if self.job.stopping() || !(self.finished_by_us || self.start_position.done) {
             return Ok(());
         }

@@ -46,7 +46,7 @@ impl EpochProgress {
         Ok((epoch as f64 + self.fraction) as f32)
     }
 
-    fn is_needed(&self) -> bool {
+    pub(crate) fn is_needed(&self) -> bool {
         self.session.as_ref().is_some_and(|session| {
             let state = session.state();
             state.view.variables.iter().any(|one| one.spec.optimizer.schedule.counts_epochs())

@@ -194,7 +194,7 @@ impl ManualLoop {
         let session = self.context.session.clone();
         let round = grant.round(&session.state().view);
         // A stop signal must not interrupt this call, or only some shards would get the push.
-        let sent = push.send(&session, (round.as_ref(), false), self.pulled.clone(), span);
+        let sent = push.send(&session, (round.as_ref(), false), None, self.pulled.clone(), span);
         let ticket = self.job.cluster().block_on(sent)?;
         self.grant = None;
         let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;

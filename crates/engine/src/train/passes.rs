@@ -60,7 +60,9 @@ impl Passes {
         next.add_epochs(epochs, keeps_best)?;
         let mut steps = None;
         if !datasets.has_moved_past(&id) {
-            steps = Some(builder.epochs(next.epochs).start()?);
+            // Each loop on a stream goes on where the last one ended.
+            let epochs = if builder.stream().is_some() { epochs } else { next.epochs };
+            steps = Some(builder.epochs(epochs).start()?);
             job.labels().update(DATASETS, |datasets| {
                 datasets.get_or_insert_default().record(&id);
                 Ok(())

@@ -41,6 +41,7 @@ use downpour_client::{
 };
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_core::protocol::marks::TaskStep;
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -131,6 +132,7 @@ pub(crate) struct Push {
     /// See [`PushBatch::pulled`].
     pub(crate) pulled: BTreeMap<VariableId, Vec<f32>>,
     pub(crate) missed_steps: u32,
+    pub(crate) step: Option<TaskStep>,
     pub(crate) lr_scales: LrScales,
     /// Progress through the data before the step, in epochs.
     pub(crate) epoch: f32,
@@ -354,7 +356,9 @@ impl TrainPipeline {
                         // Submit pushes one at a time to keep them in step order.
                         let round = step.round.as_ref().map_or((None, false), |contribution| (Some(&contribution.round), contribution.retry));
                         let span = Span::client(&step.span.traceparent(), "push");
-                        let sent = push.send(&self.session, round, step.pulled.clone(), &span).await;
+                        // The mark of a step would make the shards drop the steps before it.
+                        let task_step = push.step.filter(|_| !scheduler.has_open_before(push.clock));
+                        let sent = push.send(&self.session, round, task_step, step.pulled.clone(), &span).await;
                         let ticket = step.span.check(span.check(sent))?;
                         let receipt = predicts.then(|| push.receipt.clone());
                         pushes.push(acknowledged((ticket, span), step, receipt, in_flight));
@@ -419,6 +423,7 @@ impl Push {
         &self,
         session: &Session,
         (round, retry): (Option<&StepRound>, bool),
+        step: Option<TaskStep>,
         pulled: Arc<PullPosition>,
         span: &Span,
     ) -> Result<PushTicket> {
@@ -446,6 +451,8 @@ impl Push {
             assignments: Vec::new(),
             round: round.cloned(),
             read: Some(pulled),
+            // A contribution takes effect only when its round ends, which it may never do.
+            step: step.filter(|_| round.is_none()),
             sequences: Some(self.receipt.sequences.clone()),
             pulled: self.pulled.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
             missed_steps: self.missed_steps,

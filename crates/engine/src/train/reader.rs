@@ -3,19 +3,23 @@
 //! With a task queue, each batch belongs to one task, so that a number of rows tells how far a task
 //! has been trained.
 
+mod stream;
+
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use downpour_core::protocol::marks::TaskStep;
 use downpour_data::{DataCheck, Dataset, Encoded, EpochOptions, TaskReader, read_epoch};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
 use crate::batch::PreparedBatch;
 use crate::job::{NextTask, ReadOptions, TaskRows, Tasks, Warnings};
-use crate::spec::Layout;
+use crate::spec::{Layout, StreamSource};
 use crate::{Error, Result};
+use stream::StreamReader;
 
 /// The reader and the threads that it starts work ahead, so the training thread goes first.
 const NICE: i32 = 5;
@@ -33,13 +37,23 @@ pub(crate) enum ReaderEvent {
     Pause,
 }
 
+/// The rows that a reader is responsible for.
+pub(crate) enum Assignment {
+    /// All of the dataset.
+    All,
+    /// The dataset's tasks that the job assigns to this worker.
+    Shared(Arc<Tasks>),
+    /// The stream's tasks that the job assigns to this worker.
+    Stream(Arc<Tasks>, Arc<StreamSource>),
+}
+
 /// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
-/// dropped. Without `shared`, it reads every task itself.
+/// dropped.
 pub(crate) fn start(
     (check, warnings): (Arc<DataCheck>, Warnings),
     layout: Arc<Layout>,
     read_options: ReadOptions,
-    shared: Option<Arc<Tasks>>,
+    assignment: Assignment,
     ahead: usize,
     progress: EpochProgress,
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
@@ -53,14 +67,10 @@ pub(crate) fn start(
         if cfg!(target_os = "linux") {
             _ = rustix::process::nice(NICE);
         }
-        let read = || match shared {
-            Some(tasks) => reader.read_shared(&tasks),
-            None => reader.read_all(),
-        };
-        // Datasets can be user code. Catch panics, or a dead thread would look like the end of the
-        // data.
-        let ended = catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| {
-            Err(ReaderExit::Failed(Error::usage("the data reader panicked; see the panic message")))
+        let ended = catch_panic(|| match assignment {
+            Assignment::All => reader.read_all(),
+            Assignment::Shared(tasks) => reader.read_shared(&tasks),
+            Assignment::Stream(tasks, source) => StreamReader::new(&reader, &tasks, &source).run(),
         });
         if let Err(ReaderExit::Failed(error)) = ended {
             // Ignore the failure if the receiver has been dropped.
@@ -74,9 +84,29 @@ pub(crate) fn start(
     Ok(receive)
 }
 
+/// Datasets can be user code, and a dead thread would look like the end of the data.
+fn catch_panic(
+    read: impl FnOnce() -> std::result::Result<(), ReaderExit>,
+) -> std::result::Result<(), ReaderExit> {
+    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err(panicked().into()))
+}
+
+fn panicked() -> Error {
+    Error::usage("the data reader panicked; see the panic message")
+}
+
 enum ReaderExit {
     Failed(Error),
     LoopEnded,
+}
+
+impl From<Error> for ReaderExit {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Stopped => ReaderExit::LoopEnded,
+            error => ReaderExit::Failed(error),
+        }
+    }
 }
 
 impl From<downpour_data::Error> for ReaderExit {
@@ -111,7 +141,7 @@ impl Reader {
                 if self.check.observe(&encoded) {
                     self.report_check()?;
                 }
-                self.batch(epoch, encoded, None)?;
+                self.batch(epoch, encoded, None, None)?;
             }
         }
         Ok(())
@@ -127,15 +157,37 @@ impl Reader {
             let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch);
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
                 self.read_task(&mut reader, task, shared)?;
-                next = shared.try_next();
-                if next.is_none() {
-                    self.send(ReaderEvent::Pause)?;
-                    next = shared.next();
-                    self.started.set(SystemTime::now());
-                }
+                next = self.next_task(shared)?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the next task, and tells the pipeline if it has to wait for one.
+    fn next_task(&self, shared: &Tasks) -> std::result::Result<Option<NextTask>, ReaderExit> {
+        let mut next = shared.try_next();
+        if next.is_none() {
+            self.send(ReaderEvent::Pause)?;
+            next = shared.next();
+            self.started.set(SystemTime::now());
+        }
+        Ok(next)
+    }
+
+    /// Waits until `batch` may be trained, and returns the step that its push names.
+    fn admit(
+        &self,
+        shared: &Tasks,
+        batch: TaskRows,
+    ) -> std::result::Result<Option<TaskStep>, ReaderExit> {
+        let step = shared.step_of(&batch);
+        // If the receiver is gone, the next send fails as well.
+        let is_admitted = shared.admit_batch(batch, || _ = self.send(ReaderEvent::Pause));
+        if is_admitted { Ok(step) } else { Err(ReaderExit::LoopEnded) }
+    }
+
+    fn prepare(&self, encoded: Encoded) -> PreparedBatch {
+        PreparedBatch::new(&self.layout, encoded, self.started.get())
     }
 
     fn read_task(
@@ -164,11 +216,8 @@ impl Reader {
             let rows = offset..offset + encoded.rows() as u64;
             offset = rows.end;
             let batch = TaskRows { epoch, position, rows, ends_task: !has_more };
-            // If the receiver is gone, the next send fails as well.
-            if !shared.admit_batch(batch, || _ = self.send(ReaderEvent::Pause)) {
-                return Err(ReaderExit::LoopEnded);
-            }
-            self.batch(epoch, encoded, Some(shared))?;
+            let step = self.admit(shared, batch)?;
+            self.batch(epoch, encoded, Some(shared), step)?;
             if !has_more {
                 return Ok(());
             }
@@ -185,14 +234,15 @@ impl Reader {
         epoch: u64,
         encoded: Encoded,
         shared: Option<&Tasks>,
+        step: Option<TaskStep>,
     ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
         }
         let progress =
             self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
-        let prepared = PreparedBatch::new(&self.layout, encoded, self.started.get());
-        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, ..prepared }))
+        let prepared = self.prepare(encoded);
+        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, step, ..prepared }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {

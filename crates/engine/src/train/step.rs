@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{DenseCache, JobState, Session};
 use downpour_core::id::VariableId;
-use downpour_data::{Encoded, Pooling};
+use downpour_core::protocol::marks::TaskStep;
+use downpour_data::{Encoded, Objective, Pooling};
 use downpour_node::trace::Span;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -45,6 +46,9 @@ pub struct Step {
     epoch: u64,
     /// The progress through the data before this step, in epochs.
     progress: f32,
+    /// See [`PushBatch::step`](downpour_client::PushBatch::step).
+    pub(super) task_step: Option<TaskStep>,
+    is_scored: bool,
     guard: StepGuard,
 }
 
@@ -242,8 +246,17 @@ impl Step {
         let span = Span::internal(&loaded.traceparent, "compute");
         context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
-        let PreparedBatch { layout, encoded: batch, epoch, progress, keys, bags, .. } =
-            loaded.prepared;
+        let PreparedBatch {
+            layout,
+            encoded: batch,
+            epoch,
+            progress,
+            step: task_step,
+            is_scored,
+            keys,
+            bags,
+            ..
+        } = loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
             .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
             .collect();
@@ -260,7 +273,28 @@ impl Step {
         });
         let samples = batch.rows() as u64;
         let number = loaded.number;
-        Self { rows, gathers, weights, layout, batch, samples, number, epoch, progress, guard }
+        Self {
+            rows,
+            gathers,
+            weights,
+            layout,
+            batch,
+            samples,
+            number,
+            epoch,
+            progress,
+            task_step,
+            is_scored,
+            guard,
+        }
+    }
+
+    /// Returns true if the model's results for this batch should go to [`super::Steps::score`]: it
+    /// comes from a stream, the model has not seen it, and its first label is no regression.
+    #[must_use]
+    pub fn wants_scores(&self) -> bool {
+        let label = self.layout.schema.labels().first();
+        self.is_scored && label.is_some_and(|label| label.objective != Some(Objective::Regression))
     }
 
     /// Returns the number of the batch, which rises by 1 with each. A batch that is trained again,
@@ -363,7 +397,7 @@ impl Step {
         }
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
         match self.guard.span.check(push)? {
-            Some(push) => self.guard.push(push),
+            Some(push) => self.guard.push(Push { step: self.task_step, ..push }),
             None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())

@@ -85,6 +85,8 @@ impl BatchRows {
 struct Consumer {
     tasks: Arc<Tasks>,
     fetched: usize,
+    /// The value of `fetched` at the latest push.
+    fetched_at_push: usize,
     /// The value of `fetched` at the first forward pass.
     fetched_at_start: Option<usize>,
     /// The number of batches that the program fetches beyond the one that it trains, as its first
@@ -161,6 +163,7 @@ impl StepState {
             Consumer {
                 tasks: tasks.clone(),
                 fetched: 0,
+                fetched_at_push: 0,
                 fetched_at_start: None,
                 look_ahead: None,
                 is_complete: false,
@@ -374,6 +377,11 @@ impl StepState {
             // A model without tables has no lookup that could show how far it fetches ahead.
             if let Some(consumer) = &mut self.consumer {
                 consumer.infer_look_ahead(consumer.look_ahead.is_some());
+                // A shard may drop a push only if it has the gradients of this batch and no other.
+                let before = std::mem::replace(&mut consumer.fetched_at_push, consumer.fetched);
+                if consumer.look_ahead != Some(0) || consumer.fetched != before + 1 {
+                    step.task_step = None;
+                }
             }
             return step.push(loss, tables, dense).map(|()| None);
         }

@@ -13,6 +13,7 @@ use crate::cli::{Exit, TargetArgs};
 use crate::output::{Format, Row, bytes, count};
 use crate::progress::Progress;
 
+mod accept;
 mod cancel;
 mod create;
 mod delete;
@@ -29,6 +30,9 @@ pub(crate) enum Command {
     /// Cancel a job's checkpoint that is in progress
     #[command(after_help = cancel::HELP)]
     Cancel(TargetArgs),
+    /// Let model servers use the checkpoints that a quality limit withholds
+    #[command(after_help = accept::HELP)]
+    Accept(TargetArgs),
     /// Configure periodic checkpoints for a job
     Schedule(schedule::Args),
     /// List the checkpoints in a directory or bucket
@@ -47,6 +51,7 @@ impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
         match self {
             Self::Create(args) => create::run(args, format).await,
+            Self::Accept(args) => accept::run(args, format).await,
             Self::Cancel(args) => cancel::run(args, format).await,
             Self::Schedule(args) => schedule::run(args, format).await,
             Self::List(args) => list::run(args, format).await,

@@ -61,6 +61,12 @@ impl ShardState {
             ];
             words.into_iter().for_each(&mut sink);
         }
+        for marks in &self.dedup_table.marks.0 {
+            [marks.run, marks.floor]
+                .into_iter()
+                .chain(marks.rows.values().copied())
+                .for_each(&mut sink);
+        }
         for (epoch, previous) in self.lineage.starts() {
             [epoch.0, previous.0].into_iter().for_each(&mut sink);
         }

@@ -21,13 +21,14 @@ pub(crate) struct Data {
 
 impl Data {
     /// Returns the inputs of `train`. Those with the same paths share their listing.
-    pub(crate) fn for_training(options: &Options) -> Self {
+    pub(crate) fn for_training(options: &Options) -> anyhow::Result<Self> {
         let given = [&options.train, &options.eval_data, &options.test];
         let paths = given.map(|paths| paths.as_ref().map(Paths::new));
         let [train, validation, test] = given.map(|wanted| {
             given.iter().position(|other| *other == wanted).and_then(|first| paths[first].clone())
         });
-        Self { train, validation, test, only_scores: false }
+        let train = options.stream_paths()?.or(train);
+        Ok(Self { train, validation, test, only_scores: false })
     }
 
     fn all(&self) -> impl Iterator<Item = &Paths> {

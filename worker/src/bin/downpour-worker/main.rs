@@ -10,6 +10,7 @@ mod optimizers;
 mod options;
 mod setup;
 mod stored;
+mod stream;
 mod train;
 mod validation;
 mod wording;
@@ -189,7 +190,7 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_STOPPED: u8 = 143;
 
 fn init(options: &Options) -> anyhow::Result<()> {
-    let data = data::Data { validation: None, test: None, ..data::Data::for_training(options) };
+    let data = data::Data { validation: None, test: None, ..data::Data::for_training(options)? };
     let setup = setup::Setup::new(options, setup::Purpose::Train, &data, None)?;
     setup.job.save()?;
     setup.job.schedule_checkpoints()?;

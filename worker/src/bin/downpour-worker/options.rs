@@ -11,6 +11,7 @@ use downpour::{Checkpoints, Every, Length, RowFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::optimizers::{LrSchedule, Optimizer};
+use crate::stream::StreamMode;
 
 /// A missing, invalid or conflicting option. The process exits with status 2.
 #[derive(Debug, thiserror::Error)]
@@ -210,6 +211,39 @@ pub(crate) struct Options {
     /// Seed for initialization, shuffling and negative sampling [default: 0]
     #[arg(long, help_heading = "Data")]
     pub(crate) seed: Option<u64>,
+
+    /// Train on a Kafka topic, Delta table or folder as it grows [default: follow for
+    /// kafka://BROKERS/TOPIC]
+    #[arg(long, value_name = "MODE", help_heading = "Streams")]
+    pub(crate) stream: Option<StreamMode>,
+    /// Where a job begins that has not read the stream before: earliest, latest, or a UTC time such
+    /// as 2026-12-01T00:00:00Z [default: earliest]
+    #[arg(long, value_name = "WHEN", help_heading = "Streams")]
+    pub(crate) start: Option<String>,
+    /// A property of librdkafka, such as security.protocol=SSL. Put passwords in the --config file
+    #[arg(long, value_name = "NAME=VALUE", help_heading = "Streams")]
+    pub(crate) kafka_property: Option<Vec<String>>,
+    /// The Confluent schema registry that describes the topic's values
+    #[arg(long, value_name = "URL", help_heading = "Streams")]
+    pub(crate) schema_registry: Option<String>,
+    /// Skip the commits of a Delta table that update or delete rows [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Streams")]
+    pub(crate) skip_rewrites: Option<bool>,
+    /// How long new records collect before they are trained [default: 500ms]
+    #[arg(long, value_name = "TIME", help_heading = "Streams")]
+    pub(crate) max_delay: Option<String>,
+    /// The share of recent records that may be malformed and skipped [default: 0.01]
+    #[arg(long, value_name = "SHARE", help_heading = "Streams")]
+    pub(crate) max_malformed: Option<f64>,
+    /// The length of a window of progressive validation [default: 5m]
+    #[arg(long, value_name = "TIME", help_heading = "Streams")]
+    pub(crate) window: Option<String>,
+    /// Withhold checkpoints from model servers after a window with a higher log loss
+    #[arg(long, value_name = "LOSS", help_heading = "Streams")]
+    pub(crate) max_log_loss: Option<f64>,
+    /// Withhold checkpoints from model servers after a window with a lower AUC
+    #[arg(long, value_name = "AUC", help_heading = "Streams")]
+    pub(crate) min_auc: Option<f64>,
 
     /// Unique index of this worker, from 0. Worker 0 is the chief: it resets the job if --fresh is
     /// set. Data is shared dynamically among any number of workers [default: 0]

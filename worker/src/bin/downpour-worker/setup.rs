@@ -480,6 +480,10 @@ fn factorization(
 ) -> anyhow::Result<MatrixFactorization> {
     // `evaluate` reads the training data only here.
     let train = data.train.clone().or_else(|| options.train.as_ref().map(Paths::new));
+    if train.as_ref().is_some_and(Paths::is_stream) {
+        let problem = "this model draws its negatives from all of the data, so it needs files";
+        anyhow::bail!(Usage(format!("--train is a stream, but {problem}")));
+    }
     let seen = Catalog::read(required(&train, "--train")?.clone(), schema)?;
     let table = |feature: usize| tables[&schema.features()[feature].table].clone();
     let worker = options.worker_index.unwrap_or(0) as u64;

@@ -32,7 +32,7 @@ struct LostPushes {
 pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()> {
     let mut options = options.clone();
     let mut lost = LostPushes::default();
-    let data = Data::for_training(&options);
+    let data = Data::for_training(&options)?;
     loop {
         match train(&options, &data, &mut lost, local) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
@@ -161,7 +161,7 @@ fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Res
             steps.validated(&setup.evaluate(data)?)?;
             continue;
         };
-        let loss = loss(setup, &step, l2)?;
+        let loss = loss(setup, steps, &step, l2)?;
         let mut grads = step.backward(&loss)?;
         if let Some(norm) = options.clip_norm {
             grads.clip_norm(norm);
@@ -260,6 +260,7 @@ fn print_start_position(
         None => format!("job {job:?}"),
     };
     let line = match (done, samples, &options.checkpoint_to) {
+        _ if start.is_stream => format!("{from}: reading the stream after {samples} samples"),
         (true, ..) if stopped_early => format!(
             "{from}: training on this data has already stopped early; train on new data, or use \
              --fresh to start over"
@@ -288,12 +289,14 @@ fn print_start_position(
     writeln!(std::io::stderr(), "{line}").context("cannot write to stderr")
 }
 
-fn loss(setup: &Setup, step: &Step, l2: f64) -> Result<Tensor> {
+fn loss(setup: &Setup, steps: &Steps, step: &Step, l2: f64) -> Result<Tensor> {
     let model = match &setup.builtin {
         BuiltinModel::Ranker(model) => return model.loss(step),
         BuiltinModel::Predictor { model, .. } => model,
     };
-    let loss = downpour::models::loss(&model.forward(step, true)?, step)?;
+    let outputs = model.forward(step, true)?;
+    steps.score(step, &outputs)?;
+    let loss = downpour::models::loss(&outputs, step)?;
     if l2 == 0.0 {
         return Ok(loss);
     }

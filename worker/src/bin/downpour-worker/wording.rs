@@ -20,6 +20,7 @@ pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
         Setting::RestartSchedule => "--restart-schedule",
         Setting::ConstantSchedule => "--lr-schedule constant",
         Setting::Monitor => "--monitor",
+        Setting::MaxMalformed => "--max-malformed",
         Setting::Patience => "--patience",
         Setting::PlateauFloor => "--plateau-floor",
         Setting::AllowUnlearnable => "--allow-unlearnable",

@@ -74,7 +74,7 @@ impl TaskQueue {
         let has_chosen = self.validation.stopped || self.validation.best.is_some();
         if self.is_finished() && !has_chosen {
             self.epoch -= 1;
-            self.next = self.plan.tasks;
+            self.next = self.tasks();
             self.finished_by = None;
         }
         if !self.is_exhausted() && self.is_done(position) {
@@ -91,7 +91,10 @@ impl TaskQueue {
         let tasks = u64::from(self.plan.tasks);
         let position = u64::from(task.position) + epoch.checked_sub(task.epoch)? * tasks;
         let is_valid = position / tasks <= epoch && position < u32::MAX.into();
-        is_valid.then_some(position as u32)
+        let position = position as u32;
+        let is_known =
+            self.stream().is_none_or(|stream| stream.definitions.contains_key(&position));
+        (is_valid && is_known).then_some(position)
     }
 
     fn is_done(&self, position: u32) -> bool {

@@ -461,7 +461,7 @@ mod tests {
                         leases.take();
                     }
                     apply_request(&mut queue, session, &leases.request(rounds_per_task, false));
-                    let response = v1::AdvanceTaskQueueResponse::new(&queue, session);
+                    let response = v1::AdvanceTaskQueueResponse::new(&queue, session, None);
                     leases.apply_response(&response).unwrap();
                 }
                 assert!(round > 3 || !leases.open.is_empty(), "{session} idles in round {round}");

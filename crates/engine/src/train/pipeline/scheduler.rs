@@ -228,6 +228,11 @@ impl Scheduler {
         self.open_steps.remove(&clock).inspect(|_| self.pushes += 1)
     }
 
+    /// Returns true if a step before `clock` may still be pushed.
+    pub(super) fn has_open_before(&self, clock: u64) -> bool {
+        self.open_steps.range(..clock).next().is_some()
+    }
+
     /// Records an acknowledged push. Returns the step, unless it has to wait for its round.
     pub(super) fn on_acknowledged(
         &mut self,

@@ -28,6 +28,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                 job.labels.iter().map(|(key, value)| format!("\n{key}={value}")).collect();
             let data = job.data.as_ref().map_or_else(String::new, |data| {
                 let DataProgress { epoch, epochs, tasks, done, leased, samples, .. } = data;
+                if let Some(stream) = &job.stream {
+                    return format!("\n\ndata: a stream; {samples} samples trained\n{stream}");
+                }
                 if job.validation.as_ref().is_some_and(|validation| validation.stopped_early) {
                     return format!("\n\ndata: stopped early; {samples} samples in finished tasks");
                 }

@@ -114,7 +114,7 @@ impl Totals {
         let uses_queue =
             workers.iter().any(|worker| worker.tasks_leased > 0 || worker.tasks_done > 0);
         let tasks = job.task_queue.as_ref().filter(|_| uses_queue).and_then(|queue| {
-            let plan = queue.plan.as_ref()?;
+            let plan = queue.plan.as_ref().filter(|_| queue.stream.is_none())?;
             Some((queue.tasks_done, plan.epochs.saturating_mul(plan.tasks.into())))
         });
         let reports = workers.iter().filter_map(|worker| worker.progress.as_ref());

@@ -1,0 +1,140 @@
+//! Where a job's stream meets its checkpoints (docs/internals/protocol.md 7.12 and 7.14).
+
+use std::sync::Arc;
+
+use downpour_core::id::JobId;
+use downpour_core::protocol::quality::{Candidate, Limits, Quality};
+use downpour_core::protocol::task_queue::{
+    DEFINITIONS_BYTES_MAX, StreamState, TASK_OVERHEAD_BYTES,
+};
+use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::v1;
+
+use super::{Cluster, Job, Outcome, Rejection, Reply, State};
+
+impl Job {
+    /// Returns the open checkpoint while further pushes can still get into its files.
+    fn unsaved_checkpoint(&self) -> Option<&v1::OpenCheckpoint> {
+        self.checkpoints.open.as_ref().filter(|open| open.saved.len() < self.view.shards.len())
+    }
+
+    /// Returns the location of the job's schedule, and its newest checkpoint there.
+    pub(crate) fn scheduled_checkpoint(&self) -> Option<(&str, &str)> {
+        let uri = &self.checkpoints.schedule.as_ref()?.uri;
+        Some((uri, self.base(uri)?))
+    }
+}
+
+impl Cluster {
+    /// Returns the job's progress through its stream, if it reads one.
+    #[must_use]
+    pub fn stream(&self, id: JobId) -> Option<&StreamState> {
+        self.task_queues.get(&id)?.stream()
+    }
+
+    /// Returns false while the job's open checkpoint could not record another task of its stream.
+    #[must_use]
+    pub fn may_cut(&self, id: JobId) -> bool {
+        let Some(open) = self.job(id).and_then(Job::unsaved_checkpoint) else { return true };
+        let run = self.task_queues.get(&id).map(|task_queue| task_queue.run());
+        let captured = open.task_queue.as_ref().filter(|captured| Some(captured.run) == run);
+        captured.and_then(|captured| captured.stream.as_ref()).is_some_and(|stream| {
+            let bytes = |task: &v1::StreamTask| task.definition.len() + TASK_OVERHEAD_BYTES;
+            stream.definitions.iter().map(bytes).sum::<usize>() < DEFINITIONS_BYTES_MAX
+        })
+    }
+
+    /// Returns the location, job and name of each checkpoint that is approved or may be next.
+    pub(super) fn servable_checkpoints(&self) -> impl Iterator<Item = (&str, &str, &str)> {
+        let of_jobs = self.jobs.iter().filter_map(|(&id, job)| {
+            let Quality { approved, candidates, .. } = &self.stream(id)?.quality;
+            let uri = &job.checkpoints.schedule.as_ref()?.uri;
+            let all = approved.iter().chain(candidates);
+            Some(all.map(|candidate| (&**uri, &*job.view.spec.name, &*candidate.checkpoint)))
+        });
+        of_jobs.flatten()
+    }
+}
+
+impl State {
+    fn quality_mut(&mut self, id: JobId) -> Option<&mut Quality> {
+        Arc::make_mut(self.cluster.task_queues.get_mut(&id)?).quality_mut()
+    }
+
+    /// Lets a worker continue the job's stream with its `limits`.
+    pub(super) fn join_stream(&mut self, id: JobId, limits: Limits) {
+        let Some(Quality { limits: before, breach, .. }) =
+            self.cluster.stream(id).map(|stream| &stream.quality)
+        else {
+            return;
+        };
+        // Model servers have been using everything so far, and need a version to start with.
+        if limits.is_set() && !before.is_set() && breach.is_none() {
+            self.approve_all(id);
+        }
+        if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
+            Arc::make_mut(task_queue).continue_stream();
+        }
+        if let Some(quality) = self.quality_mut(id) {
+            quality.limits = limits;
+        }
+    }
+
+    fn approve_all(&mut self, id: JobId) {
+        let job = Arc::clone(&self.cluster.jobs[&id]);
+        let tasks = self.cluster.stream(id).map_or(0, |stream| stream.tasks);
+        if let Some(quality) = self.quality_mut(id) {
+            quality.accept(tasks, job.scheduled_checkpoint().map(|(_, checkpoint)| checkpoint));
+        }
+    }
+
+    pub(super) fn accept_quality(&mut self, id: JobId) -> Outcome {
+        let name = &self.job(id)?.view.spec.name;
+        if self.cluster.stream(id).is_none() {
+            let problem = format!("job {name:?} reads no stream, so it withholds no checkpoint");
+            return Err(Rejection::FailedPrecondition(problem));
+        }
+        self.record_event("checkpoint", format!("the checkpoints of job {name} were accepted"));
+        self.approve_all(id);
+        Ok(Reply::Done)
+    }
+
+    /// Adds the tasks that have just been cut to the open checkpoint. Its shards may get their
+    /// marks, which are right only if a restored job trains the very same tasks.
+    pub(super) fn capture_new_tasks(&mut self, id: JobId) {
+        let is_saving = self.cluster.job(id).and_then(Job::unsaved_checkpoint).is_some();
+        if !is_saving || planted(Bug::ForgetLateTasks) {
+            return;
+        }
+        let task_queue = Arc::clone(&self.cluster.task_queues[&id]);
+        let open = self.job_mut(id).checkpoints.open.as_mut();
+        let Some(record) = open.and_then(|open| open.task_queue.as_mut()) else { return };
+        let Some((captured, stream)) = record.stream.as_mut().zip(task_queue.stream()) else {
+            return;
+        };
+        let new = stream.definitions.range(captured.tasks..).map(v1::StreamTask::from);
+        captured.definitions.extend(new.map(|task| v1::StreamTask { is_replay: true, ..task }));
+        captured.tasks = stream.tasks;
+        captured.cursor = stream.cursor.to_string();
+        captured.revision = stream.revision;
+        captured.is_ending = false;
+        record.epoch = 0;
+    }
+
+    /// Offers the open checkpoint, which is complete, to the job's quality gate.
+    pub(super) fn add_candidate(&mut self, id: JobId) {
+        let Some(task_queue) = self.cluster.task_queues.get(&id) else { return };
+        let v1::JobCheckpoints { open, schedule, .. } = &self.cluster.jobs[&id].checkpoints;
+        let candidate = open.as_ref().zip(schedule.as_ref()).and_then(|(open, schedule)| {
+            let spec = open.spec.as_ref().filter(|spec| spec.uri == schedule.uri)?;
+            let captured = open.task_queue.as_ref().filter(|record| record.run == task_queue.run());
+            let stream = captured.and_then(|record| record.stream.as_ref());
+            let tasks = stream.map_or(0, |stream| stream.tasks);
+            Some(Candidate { checkpoint: spec.checkpoint.clone(), tasks })
+        });
+        let done = task_queue.floor() as u32;
+        if let Some((candidate, quality)) = candidate.zip(self.quality_mut(id)) {
+            quality.add_candidate(candidate, done);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! How far a shard has applied each task (docs/internals/protocol.md 7.13).
+//!
+//! Sequence numbers recognize a push that one session sends twice. Marks recognize a step that is
+//! trained twice, by any session: after a worker has failed, or after a restore. Forgetting a mark
+//! can repeat a step, but never loses one.
+
+use std::collections::BTreeMap;
+
+use crate::sim_bugs::{Bug, planted};
+
+/// The number of runs whose marks are kept. A checkpoint may span the start of the next few.
+pub const RUNS_MAX: usize = 4;
+/// Maximum number of marks of a run. They pile up only while an old task stays unfinished.
+pub const MARKS_MAX: usize = 16_384;
+
+/// The place of a push in the job's data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TaskStep {
+    /// See [`TaskQueue::run`](super::task_queue::TaskQueue::run).
+    pub run: u64,
+    /// The number of the task, counted over all epochs of the run.
+    pub task: u64,
+    /// The number of the task's rows up to the end of this step.
+    pub rows: u64,
+    /// See [`TaskQueue::floor`](super::task_queue::TaskQueue::floor).
+    pub floor: u64,
+}
+
+/// The marks of one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunMarks {
+    /// See [`TaskStep::run`].
+    pub run: u64,
+    /// All tasks before this one are applied.
+    pub floor: u64,
+    /// The number of applied rows of each later task.
+    pub rows: BTreeMap<u64, u64>,
+}
+
+/// The marks of a shard's latest runs, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Marks(pub Vec<RunMarks>);
+
+impl Marks {
+    /// Returns true if all rows of `step` have been applied.
+    #[must_use]
+    pub fn contains(&self, step: &TaskStep) -> bool {
+        let marks = self.0.iter().find(|marks| marks.run == step.run);
+        marks.filter(|_| !planted(Bug::IgnoreMarks)).is_some_and(|marks| {
+            step.task < marks.floor || marks.rows.get(&step.task) >= Some(&step.rows)
+        })
+    }
+
+    /// Records that `step` has been applied.
+    pub fn record(&mut self, step: &TaskStep) {
+        let known = self.0.iter().position(|marks| marks.run == step.run);
+        let index = known.unwrap_or_else(|| {
+            if self.0.len() >= RUNS_MAX {
+                self.0.remove(0);
+            }
+            self.0.push(RunMarks { run: step.run, ..RunMarks::default() });
+            self.0.len() - 1
+        });
+        let marks = &mut self.0[index];
+        marks.rows.insert(step.task, step.rows);
+        if step.floor > marks.floor {
+            marks.floor = step.floor;
+            marks.rows = marks.rows.split_off(&step.floor);
+        }
+        // The unfinished tasks are the oldest and the newest ones.
+        if marks.rows.len() > MARKS_MAX
+            && let Some(&middle) = marks.rows.keys().nth(MARKS_MAX / 2)
+        {
+            marks.rows.remove(&middle);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(run: u64, task: u64, rows: u64) -> TaskStep {
+        TaskStep { run, task, rows, floor: 0 }
+    }
+
+    #[test]
+    fn a_mark_covers_only_earlier_steps_of_its_task_and_run() {
+        let mut marks = Marks::default();
+        marks.record(&step(1, 5, 20));
+        assert!(marks.contains(&step(1, 5, 10)) && marks.contains(&step(1, 5, 20)));
+        for other in [step(1, 5, 21), step(1, 4, 10), step(1, 6, 10), step(2, 5, 10)] {
+            assert!(!marks.contains(&other), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn the_floor_replaces_earlier_marks_and_never_falls() {
+        let mut marks = Marks::default();
+        marks.record(&step(1, 0, 10));
+        marks.record(&TaskStep { floor: 3, ..step(1, 4, 10) });
+        marks.record(&step(1, 3, 10));
+        assert_eq!(marks.0[0].rows.len(), 2);
+        assert!(marks.contains(&step(1, 2, 99)) && !marks.contains(&step(1, 3, 20)));
+    }
+
+    #[test]
+    fn marks_stay_bounded_and_keep_the_unfinished_tasks() {
+        let mut marks = Marks::default();
+        (0..10).for_each(|run| marks.record(&step(run, 0, 1)));
+        let last = MARKS_MAX as u64 + 10;
+        (1..=last).for_each(|task| marks.record(&step(9, task, 1)));
+        assert_eq!((marks.0.len(), marks.0[RUNS_MAX - 1].rows.len()), (RUNS_MAX, MARKS_MAX));
+        assert!(marks.contains(&step(9, 0, 1)) && marks.contains(&step(9, last, 1)));
+    }
+}

@@ -1,0 +1,263 @@
+//! A task queue that grows (docs/internals/protocol.md 7.12).
+//!
+//! Workers look at the source and propose its next tasks. The queue accepts a proposal only if it
+//! starts at the queue's cursor, so the tasks cover the stream without gaps or overlaps. It never
+//! interprets a cursor or a definition.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Plan, TaskQueue};
+use crate::model::spec::InvalidSpec;
+use crate::protocol::quality::{Quality, Scores, Times};
+use crate::sim_bugs::{Bug, planted};
+
+/// The [number of tasks](Plan::tasks) in the plan of a stream.
+pub const STREAM_TASKS: u32 = 1 << 31;
+/// Maximum length of a cursor, and of all cursors of a job's earlier streams, in bytes.
+pub const CURSOR_BYTES_MAX: usize = 256 << 10;
+/// No task is cut while the unfinished ones of a queue or a checkpoint take this many bytes.
+pub const DEFINITIONS_BYTES_MAX: usize = 384 << 10;
+/// Upper bound on the stored size of a task without its definition, in bytes.
+pub const TASK_OVERHEAD_BYTES: usize = 16;
+
+/// A job's progress through a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct StreamState {
+    /// Where the next task begins. It is empty until a worker has found the start.
+    pub cursor: Arc<str>,
+    /// The number of proposals that have changed the cursor.
+    pub revision: u64,
+    /// If set, the start is at this time in milliseconds, whatever the worker's options say.
+    pub skip_until_ms: Option<u64>,
+    /// The number of tasks that have been cut.
+    pub tasks: u32,
+    /// The tasks that may still be trained, by position.
+    pub definitions: BTreeMap<u32, StreamTask>,
+    /// Whether the queue finishes once these tasks are done.
+    pub is_ending: bool,
+    /// The estimated number of records after the cursor.
+    pub backlog: u64,
+    /// When the newest trained record was written, in milliseconds since the Unix epoch.
+    pub written_ms: u64,
+    /// When the job was last seen to have trained every record, or 0.
+    pub caught_up_ms: u64,
+    /// The number of records that were skipped.
+    pub malformed: u64,
+    /// The results of progressive validation.
+    pub quality: Quality,
+}
+
+/// One task of a stream.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct StreamTask {
+    /// Says which records the task has.
+    pub definition: Arc<str>,
+    /// The estimated number of its records, or 0 once it is done.
+    pub records: u64,
+    /// Whether the model may have seen some of the records, so that their scores are too good.
+    pub is_replay: bool,
+}
+
+/// The part of a worker's request that concerns a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamRequest {
+    /// The [revision](StreamState::revision) whose cursor the worker has.
+    pub revision: Option<u64>,
+    /// The worker's time, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// The tasks after that cursor.
+    pub proposal: Option<Proposal>,
+    /// What the worker has seen in each task that it reports done, by position.
+    pub reports: BTreeMap<u32, TaskReport>,
+}
+
+/// The next tasks of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Proposal {
+    /// The definitions of the tasks. There may be none.
+    pub tasks: Vec<String>,
+    /// The cursor after the tasks, or `None` if it stays.
+    pub cursor: Option<String>,
+    /// The estimated number of records in the tasks.
+    pub records: u64,
+    /// See [`StreamState::backlog`].
+    pub backlog: u64,
+    /// See [`StreamState::is_ending`].
+    pub is_last: bool,
+}
+
+/// What a worker has seen in a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct TaskReport {
+    pub written_ms: u64,
+    pub malformed: u64,
+    pub scores: Scores,
+}
+
+impl Plan {
+    /// Returns the plan of the stream that `data` identifies, without shuffling.
+    #[must_use]
+    pub fn stream(data: String, batch_size: u32) -> Self {
+        let tasks = STREAM_TASKS;
+        Plan { data, tasks, epochs: 1, seed: 0, shuffled: false, window_tasks: 1, batch_size }
+    }
+
+    /// Returns true if workers cut the tasks as the data arrives.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.tasks == STREAM_TASKS
+    }
+}
+
+impl StreamState {
+    /// Returns the estimated number of records that are not trained yet.
+    #[must_use]
+    pub fn lag_records(&self) -> u64 {
+        self.definitions.values().map(|task| task.records).fold(self.backlog, u64::saturating_add)
+    }
+
+    /// Returns the time up to which the stream is trained, in milliseconds, or 0 if it is unknown.
+    #[must_use]
+    pub fn trained_ms(&self) -> u64 {
+        self.written_ms.max(self.caught_up_ms)
+    }
+
+    /// Returns true if model servers must not use a checkpoint that has this state.
+    #[must_use]
+    pub fn is_withheld(&self) -> bool {
+        self.quality.withholds(self.tasks)
+    }
+
+    fn has_room(&self) -> bool {
+        let bytes = |task: &StreamTask| task.definition.len() + TASK_OVERHEAD_BYTES;
+        self.definitions.values().map(bytes).sum::<usize>() < DEFINITIONS_BYTES_MAX
+    }
+
+    pub(super) fn mark_replays(&mut self, positions: impl IntoIterator<Item = u32>) {
+        for position in positions {
+            self.definitions.entry(position).and_modify(|task| task.is_replay = true);
+        }
+    }
+}
+
+impl TaskQueue {
+    /// Returns the progress through the stream, if the data is one.
+    #[must_use]
+    pub fn stream(&self) -> Option<&StreamState> {
+        self.stream.as_ref()
+    }
+
+    /// Returns the quality of a stream's model, for the job's checkpoints and its operator.
+    pub fn quality_mut(&mut self) -> Option<&mut Quality> {
+        self.stream.as_mut().map(|stream| &mut stream.quality)
+    }
+
+    /// Returns the length of the cursors of the streams that the job has left, in bytes.
+    #[must_use]
+    pub fn earlier_cursor_bytes(&self) -> usize {
+        self.earlier_cursors.iter().map(|(data, cursor)| data.len() + cursor.len()).sum()
+    }
+
+    /// Takes over the cursors of `previous`, so that a job can return to a stream.
+    pub(super) fn inherit_cursors(&mut self, previous: &TaskQueue) {
+        self.earlier_cursors.clone_from(&previous.earlier_cursors);
+        if let Some(stream) = &previous.stream {
+            self.earlier_cursors.insert(previous.plan.data.clone(), stream.cursor.clone());
+        }
+        if let Some(stream) = &mut self.stream {
+            stream.cursor = self.earlier_cursors.remove(&self.plan.data).unwrap_or_default();
+        }
+    }
+
+    /// Lets a stream whose run is ending or has ended go on from its cursor.
+    pub fn continue_stream(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            stream.is_ending = false;
+            self.epoch = 0;
+            self.finished_by = None;
+        }
+    }
+
+    /// Returns a copy that leaves out all untrained records from before `until_ms`.
+    ///
+    /// # Errors
+    /// Fails if the data is not a stream, or if a later record has been trained.
+    pub fn skipping(&self, until_ms: u64) -> Result<TaskQueue, InvalidSpec> {
+        let mut queue = self.without_leases(0);
+        let Some(stream) = &mut queue.stream else {
+            return Err(InvalidSpec::new("skip_until", "the checkpoint has not read a stream"));
+        };
+        if until_ms <= stream.written_ms {
+            let problem = "the checkpoint has later records, which would be trained twice; choose \
+                           a later time or an earlier checkpoint";
+            return Err(InvalidSpec::new("skip_until", problem));
+        }
+        stream.cursor = Arc::default();
+        stream.skip_until_ms = Some(until_ms);
+        stream.definitions.clear();
+        queue.next = stream.tasks;
+        queue.floor = stream.tasks.into();
+        queue.returned.clear();
+        queue.offsets.clear();
+        queue.continue_stream();
+        Ok(queue.with_new_run(until_ms))
+    }
+
+    /// Returns the request's proposal if the queue would accept it.
+    #[must_use]
+    pub fn acceptable<'a>(&self, request: &'a StreamRequest) -> Option<&'a Proposal> {
+        let proposal = request.proposal.as_ref()?;
+        let stream = self.stream.as_ref()?;
+        let is_current = request.revision == Some(stream.revision) || planted(Bug::AcceptStaleCut);
+        let fits = proposal.tasks.len() < (STREAM_TASKS - stream.tasks) as usize;
+        (is_current && fits && !stream.is_ending && stream.has_room()).then_some(proposal)
+    }
+
+    pub(super) fn cut(&mut self, request: &StreamRequest) {
+        let is_drained = self.leased_and_pending() == (0, 0);
+        let (Some(proposal), Some(stream)) = (self.acceptable(request), &mut self.stream) else {
+            return;
+        };
+        if let Some(cursor) = &proposal.cursor {
+            stream.cursor = cursor.as_str().into();
+            stream.revision += 1;
+        }
+        for definition in &proposal.tasks {
+            let definition = definition.as_str().into();
+            let records = proposal.records / proposal.tasks.len() as u64;
+            let task = StreamTask { definition, records, is_replay: false };
+            stream.definitions.insert(stream.tasks, task);
+            stream.tasks += 1;
+        }
+        stream.backlog = proposal.backlog;
+        stream.is_ending = proposal.is_last;
+        if is_drained && proposal.tasks.is_empty() && proposal.backlog == 0 {
+            stream.caught_up_ms = request.clock_ms;
+        }
+    }
+
+    /// Records what the worker has seen in the task at `position`, which it has completed.
+    pub(super) fn record_report(&mut self, position: u32, request: &StreamRequest) {
+        let Some(stream) = &mut self.stream else { return };
+        stream.definitions.entry(position).and_modify(|task| task.records = 0);
+        if let Some(report) = request.reports.get(&position) {
+            // One record from the future must not hide the lag of all later ones.
+            stream.written_ms = stream.written_ms.max(report.written_ms.min(request.clock_ms));
+            stream.malformed = stream.malformed.saturating_add(report.malformed);
+            let now = Times { clock_ms: request.clock_ms, written_ms: stream.written_ms };
+            stream.quality.add(&report.scores, now);
+        }
+    }
+
+    /// Forgets the tasks below the floor, and closes the quality window if it is due.
+    pub(super) fn settle_stream(&mut self, clock_ms: u64) {
+        let is_last = self.is_exhausted();
+        let Some(stream) = &mut self.stream else { return };
+        let floor = self.floor as u32;
+        stream.definitions = stream.definitions.split_off(&floor);
+        let now = Times { clock_ms, written_ms: stream.written_ms };
+        stream.quality.close_if_due(now, if is_last { stream.tasks } else { floor }, is_last);
+    }
+}

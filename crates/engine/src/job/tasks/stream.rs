@@ -1,0 +1,246 @@
+//! This worker's side of a task queue that reads a stream (docs/internals/protocol.md 7.12).
+//!
+//! A thread looks at the source whenever the queue has no pending task, and the lease loop carries
+//! its proposals to the coordinators.
+
+use std::collections::BTreeMap;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use downpour_core::protocol::quality::Scores;
+use downpour_data::Schema;
+use downpour_data::stream::{Cut, CutLimits};
+use downpour_proto::v1;
+
+use super::Tasks;
+use crate::job::Tracker;
+use crate::spec::{StreamSource, Streaming, wait_for_source};
+use crate::{Error, Result};
+
+/// The most tasks in one proposal.
+const CUT_TASKS: usize = 4;
+/// A task of a backlog has this many batches, within [`TASK_RECORDS`].
+const TASK_BATCHES: u64 = 32;
+const TASK_RECORDS: (u64, u64) = (1 << 13, 1 << 16);
+/// An idle job confirms this often that it is up to date, so that its lag rises if nobody looks.
+const HEARTBEAT_MS: u64 = 5000;
+/// With a quality limit, the number of batches in a row that may go without scores.
+const UNSCORED_BATCHES_MAX: u64 = 256;
+
+/// What this worker knows of the job's stream, and has to tell about it.
+pub(super) struct StreamLeases {
+    options: Streaming,
+    tracker: Tracker,
+    view: v1::StreamView,
+    has_pending: bool,
+    /// The latest cursor that the coordinators have sent, and its revision.
+    cursor: Option<(u64, String)>,
+    /// When to look at the source again.
+    next_look: Instant,
+    /// The proposal for `cursor`, until it is answered.
+    proposal: Option<v1::Proposal>,
+    /// The time in the latest request, and whether that had the proposal.
+    sent: (u64, bool),
+    definitions: Vec<v1::StreamTask>,
+    /// The reports of the tasks that the reader has begun.
+    reports: BTreeMap<u32, v1::TaskReport>,
+    /// The scores since the last task was done.
+    scores: Scores,
+    unscored_batches: u64,
+}
+
+impl StreamLeases {
+    pub(super) fn new(options: Streaming, tracker: Tracker) -> Self {
+        Self {
+            options,
+            tracker,
+            view: v1::StreamView::default(),
+            has_pending: true,
+            cursor: None,
+            next_look: Instant::now(),
+            proposal: None,
+            sent: (0, false),
+            definitions: Vec::new(),
+            reports: BTreeMap::new(),
+            scores: Scores::default(),
+            unscored_batches: 0,
+        }
+    }
+
+    pub(super) fn has_proposal(&self) -> bool {
+        self.proposal.is_some()
+    }
+
+    fn report(&mut self, position: u32) -> &mut v1::TaskReport {
+        let empty = || v1::TaskReport { position, ..v1::TaskReport::default() };
+        self.reports.entry(position).or_insert_with(empty)
+    }
+
+    /// Sends the scores so far with this task, so that a repeated request counts them once.
+    pub(super) fn complete(&mut self, position: u32) {
+        self.report(position).scores = Some(std::mem::take(&mut self.scores).into());
+    }
+
+    pub(super) fn request(&mut self, done: &[v1::TaskProgress]) -> v1::StreamRequest {
+        self.sent = (unix_ms(), self.has_proposal());
+        let reports = done.iter().filter_map(|task| self.reports.get(&task.position));
+        v1::StreamRequest {
+            revision: self.cursor.as_ref().map(|(revision, _)| *revision),
+            clock_ms: self.sent.0,
+            proposal: self.proposal.clone(),
+            reports: reports.cloned().collect(),
+        }
+    }
+
+    pub(super) fn apply_response(&mut self, response: &v1::AdvanceTaskQueueResponse) {
+        let Some(queue) = &response.task_queue else { return };
+        let Some(view) = queue.stream.as_deref() else { return };
+        let has_moved = view.revision != self.view.revision;
+        if has_moved || self.sent.1 {
+            self.proposal = None;
+            let is_behind = has_moved && (view.backlog > 0 || !self.options.follow);
+            let delay = if is_behind { Duration::ZERO } else { self.options.max_delay };
+            self.next_look = Instant::now() + delay;
+        }
+        if let Some(cursor) = &response.cursor {
+            self.cursor = Some((view.revision, cursor.clone()));
+        }
+        self.has_pending = queue.pending > 0;
+        self.definitions.clone_from(&response.definitions);
+        self.reports.retain(|position, _| response.started.contains(position));
+        self.log_quality(view);
+        self.view.clone_from(view);
+    }
+
+    fn log_quality(&self, view: &v1::StreamView) {
+        if let Some(breach) = view.breach.as_ref().filter(|_| self.view.breach.is_none()) {
+            tracing::warn!(
+                "model servers get no new checkpoints, because {breach}; see `psctl checkpoint \
+                 accept --help`"
+            );
+        }
+        // Each window is tracked by the worker whose request has closed it.
+        let mut closed = view.windows.iter().filter(|window| !self.view.windows.contains(window));
+        if let Some(window) = closed.find(|window| window.clock_ms == self.sent.0) {
+            let metrics = [
+                ("stream/log_loss", window.log_loss),
+                ("stream/auc", window.auc),
+                ("stream/calibration", window.calibration),
+                ("stream/lag_records", Some(view.lag_records as f64)),
+                ("stream/lag_seconds", view.lag_seconds(window.clock_ms)),
+            ];
+            let metrics = metrics.into_iter().filter_map(|(name, value)| Some((name, value?)));
+            self.tracker.log_metrics(&Vec::from_iter(metrics), None);
+        }
+    }
+
+    /// Returns the cursor at which the queue needs more tasks.
+    fn wanted(&self) -> Option<&String> {
+        let (revision, cursor) = self.cursor.as_ref()?;
+        let is_served = self.has_pending || self.has_proposal() || self.view.is_ending;
+        (*revision == self.view.revision && !is_served).then_some(cursor)
+    }
+
+    /// Takes the result of a look at the source from `cursor`.
+    fn offer(&mut self, cursor: &str, cut: Cut) {
+        if self.wanted().is_none_or(|wanted| wanted != cursor) {
+            return;
+        }
+        self.next_look = Instant::now() + self.options.max_delay;
+        let Cut { tasks, cursor: next, records, backlog } = cut;
+        let is_last = !self.options.follow && tasks.is_empty();
+        let is_due = self.view.lag_records == self.view.backlog
+            && unix_ms() > self.view.trained_ms + HEARTBEAT_MS;
+        let cursor = Some(next).filter(|next| next != cursor);
+        if cursor.is_some() || is_last || is_due {
+            self.proposal = Some(v1::Proposal { tasks, cursor, records, backlog, is_last });
+        }
+    }
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+impl Tasks {
+    /// Proposes tasks until the loop is closed.
+    pub(crate) fn cut_stream(&self, source: &StreamSource, schema: &Schema) -> Result<()> {
+        let opened = source.open(schema)?;
+        let end = || (!source.options.follow).then(|| opened.stream.end_cursor()).transpose();
+        let end = wait_for_source(end, || self.is_closed())?;
+        let records = TASK_BATCHES * u64::from(self.plan.batch_size);
+        let task_records = records.clamp(TASK_RECORDS.0, TASK_RECORDS.1);
+        let limits = CutLimits { tasks: CUT_TASKS, task_records };
+        while let Some((cursor, skip_until_ms)) = self.wait_until_wanted() {
+            let cut = || {
+                let first = || source.first_cursor(&opened, schema, skip_until_ms);
+                let first = cursor.is_empty().then(first).transpose()?;
+                opened.stream.cut(first.as_ref().unwrap_or(&cursor), end.as_deref(), limits)
+            };
+            let cut = wait_for_source(cut, || self.is_closed())?;
+            self.with_stream(|stream| stream.offer(&cursor, cut));
+            self.wake_lease_loop.notify_one();
+        }
+        Ok(())
+    }
+
+    fn wait_until_wanted(&self) -> Option<(String, Option<u64>)> {
+        let mut state = self.state();
+        while !state.closed {
+            let stream = state.stream.as_ref()?;
+            let delay = stream.next_look.saturating_duration_since(Instant::now());
+            let timeout = match stream.wanted() {
+                Some(cursor) if delay.is_zero() => {
+                    return Some((cursor.clone(), stream.view.skip_until_ms));
+                }
+                Some(_) => delay,
+                None => super::POLL_INTERVAL,
+            };
+            let woken = self.granted.wait_timeout(state, timeout);
+            (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
+        }
+        None
+    }
+
+    fn with_stream<T>(&self, call: impl FnOnce(&mut StreamLeases) -> T) -> Option<T> {
+        self.state().stream.as_mut().map(call)
+    }
+
+    /// Returns a task that this worker has started.
+    pub(crate) fn definition(&self, position: u32) -> Option<v1::StreamTask> {
+        let state = self.state();
+        state.stream.as_ref()?.definitions.iter().find(|task| task.position == position).cloned()
+    }
+
+    /// Records what the reader has seen in a block of a task.
+    pub(crate) fn report_block(&self, position: u32, written_ms: u64, malformed: u64) {
+        self.with_stream(|stream| {
+            let report = stream.report(position);
+            report.written_ms = report.written_ms.max(written_ms);
+            report.malformed += malformed;
+        });
+    }
+
+    /// Counts a batch that the model should score.
+    pub(crate) fn expect_scores(&self) -> Result<()> {
+        let is_blind = self.with_stream(|stream| {
+            stream.unscored_batches += 1;
+            stream.options.has_limit() && stream.unscored_batches > UNSCORED_BATCHES_MAX
+        });
+        if is_blind == Some(true) {
+            return Err(Error::usage(
+                "the stream has a quality limit, but its batches get no scores, so no checkpoint \
+                 would ever be served; pass the logits of a binary label to the loop's `score`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds the scores of a batch to the job's progressive validation.
+    pub(crate) fn add_scores(&self, scores: &Scores) {
+        self.with_stream(|stream| {
+            stream.unscored_batches = 0;
+            stream.scores.merge(scores);
+        });
+    }
+}

@@ -1,0 +1,165 @@
+//! Data that grows, and how a loop trains on it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use downpour_core::hash::salt;
+use downpour_data::stream::{Start, Stream, StreamOptions, open_stream};
+use downpour_data::{Error as DataError, Files, Schema};
+use downpour_proto::v1;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Error, Result};
+
+/// The time between two attempts to reach a source.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two warnings about a source that is still not there.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How a loop trains on a [stream](crate::Paths::stream). See `docs/guides/online-learning.md`.
+#[derive(Clone, PartialEq)]
+pub struct Streaming {
+    /// Where to start, and how to reach the source.
+    pub source: StreamOptions,
+    /// Whether to wait for new records. Otherwise the loop ends after those that the source has
+    /// now, and the job's next loop goes on from there. Default: true.
+    pub follow: bool,
+    /// How long records collect before they become a task. Default: 0.5 s.
+    pub max_delay: Duration,
+    /// The share of recent records that may be malformed, from 0 to 1. Default: 0.01.
+    pub max_malformed: f64,
+    /// The length of a window of progressive validation. Default: 5 minutes.
+    pub window: Duration,
+    /// If set, a window with a higher log loss withholds checkpoints from model servers.
+    pub max_log_loss: Option<f64>,
+    /// If set, a window with a lower AUC does the same.
+    pub min_auc: Option<f64>,
+}
+
+impl Default for Streaming {
+    fn default() -> Self {
+        Self {
+            source: StreamOptions::default(),
+            follow: true,
+            max_delay: Duration::from_millis(500),
+            max_malformed: 0.01,
+            window: Duration::from_secs(300),
+            max_log_loss: None,
+            min_auc: None,
+        }
+    }
+}
+
+impl Streaming {
+    pub(crate) fn limits(&self) -> v1::QualityLimits {
+        let window_ms = self.window.as_millis() as u64;
+        v1::QualityLimits { window_ms, log_loss_max: self.max_log_loss, auc_min: self.min_auc }
+    }
+
+    pub(crate) fn has_limit(&self) -> bool {
+        self.max_log_loss.or(self.min_auc).is_some()
+    }
+}
+
+/// A stream that is opened once its schema is known.
+pub(crate) struct StreamSource {
+    pub(crate) path: String,
+    pub(crate) options: Streaming,
+    stop: CancellationToken,
+    opened: Mutex<Option<Opened>>,
+    /// The latest sample, which has only the columns of its schema.
+    sample: Mutex<Option<(Schema, Files)>>,
+}
+
+/// A stream, and where a new job would start in it.
+#[derive(Clone)]
+pub(crate) struct Opened {
+    pub(crate) stream: Arc<dyn Stream>,
+    /// Set for [`Start::Latest`], which must not pass over the records that arrive during start-up.
+    first_cursor: Option<String>,
+}
+
+impl Opened {
+    /// Returns the [data ID](downpour_core::protocol::task_queue::Plan::data).
+    pub(crate) fn id(&self) -> String {
+        format!("stream-{:016x}", salt(&self.stream.name()))
+    }
+}
+
+impl StreamSource {
+    pub(crate) fn new(path: String, options: Streaming, stop: CancellationToken) -> Self {
+        Self { path, options, stop, opened: Mutex::default(), sample: Mutex::default() }
+    }
+
+    pub(crate) fn open(&self, schema: &Schema) -> Result<Opened> {
+        let mut opened = self.opened.lock();
+        if let Some(opened) = &*opened {
+            return Ok(opened.clone());
+        }
+        let options = &self.options.source;
+        let open = || {
+            let stream = open_stream(&self.path, schema, options)?;
+            let first_cursor = (options.start == Start::Latest).then(|| stream.first_cursor());
+            Ok(Opened { stream, first_cursor: first_cursor.transpose()? })
+        };
+        Ok(opened.insert(wait_for_source(open, || self.stop.is_cancelled())?).clone())
+    }
+
+    /// Returns some records, which stand for the data in checks. Waits for the first ones.
+    pub(crate) fn sample(&self, schema: &Schema) -> Result<Files> {
+        let mut latest = self.sample.lock();
+        if let Some((_, files)) = latest.as_ref().filter(|(known, _)| known == schema) {
+            return Ok(files.clone());
+        }
+        let stream = self.open(schema)?.stream;
+        let empty = || {
+            let path = self.path.clone();
+            let reason = "it has no records yet".into();
+            match self.options.follow {
+                true => DataError::Unavailable { path, reason },
+                false => DataError::NoData { path, reason },
+            }
+        };
+        let sample = || stream.sample(schema)?.ok_or_else(empty);
+        let files = wait_for_source(sample, || self.stop.is_cancelled())?;
+        *latest = Some((schema.clone(), files.clone()));
+        Ok(files)
+    }
+
+    /// Returns the cursor of a job that has none, which an operator may have sent to a later time.
+    pub(crate) fn first_cursor(
+        &self,
+        opened: &Opened,
+        schema: &Schema,
+        skip_until_ms: Option<u64>,
+    ) -> downpour_data::Result<String> {
+        let Some(until_ms) = skip_until_ms else {
+            return opened.first_cursor.clone().map_or_else(|| opened.stream.first_cursor(), Ok);
+        };
+        let start = Start::Time(UNIX_EPOCH + Duration::from_millis(until_ms));
+        let options = StreamOptions { start, ..self.options.source.clone() };
+        open_stream(&self.path, schema, &options)?.first_cursor()
+    }
+}
+
+/// Repeats `call` while its source is unavailable. Fails with [`Error::Stopped`] once `is_stopped`.
+pub(crate) fn wait_for_source<T>(
+    mut call: impl FnMut() -> downpour_data::Result<T>,
+    is_stopped: impl Fn() -> bool,
+) -> Result<T> {
+    let mut warned: Option<Instant> = None;
+    while !is_stopped() {
+        match call() {
+            Err(error @ DataError::Unavailable { .. }) => {
+                if warned.is_none_or(|warned| warned.elapsed() > WARNING_INTERVAL) {
+                    tracing::warn!("waiting for {error}");
+                    warned = Some(Instant::now());
+                }
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            result => return Ok(result?),
+        }
+    }
+    Err(Error::Stopped)
+}

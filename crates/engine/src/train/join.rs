@@ -1,0 +1,78 @@
+//! Joins a loop to the job's task queue.
+
+use std::sync::Arc;
+
+use super::{TrainBuilder, Validation};
+use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
+use crate::spec::StreamSource;
+use crate::{Error, Result};
+
+impl TrainBuilder {
+    /// Returns the stream that the loop reads, if its data is one.
+    pub(super) fn stream(&self) -> Option<Arc<StreamSource>> {
+        self.source.paths()?.stream
+    }
+
+    /// Adapts the options to a stream, and refuses those that need data with an end.
+    pub(super) fn prepare_stream(&mut self) -> Result<()> {
+        let Some(stream) = self.stream() else { return Ok(()) };
+        self.dynamic_sharding = true;
+        let problem = if self.read_options.epochs != 1 {
+            "each record of a stream is trained once; leave the number of epochs at 1"
+        } else if self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
+            "a stream cannot stop early or return to its best model; set a quality limit instead"
+        } else {
+            return Ok(());
+        };
+        Err(Error::usage(format!("{}: {problem}", stream.path)))
+    }
+
+    /// Opens the files and the Delta versions of the job's current run. Returns true if that
+    /// changed the dataset.
+    pub(super) fn pin_data(&mut self) -> Result<bool> {
+        let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, self.source.paths()) else {
+            return Ok(false);
+        };
+        // After a stop signal, the loop has no steps.
+        if self.job.stopping() || paths.stream.is_some() || !self.job.pin_to_run(&paths)? {
+            return Ok(false);
+        }
+        *dataset = Arc::new(paths.files(&layout.schema)?);
+        Ok(true)
+    }
+
+    /// Joins the job's task queue, if the loop shares its data.
+    pub(super) fn join(
+        &self,
+        validation: Option<ValidationPlan>,
+    ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
+        let (Ok((layout, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
+            return Ok(None);
+        };
+        let cluster = self.job.cluster();
+        let optimizers = self.job.optimizers();
+        let stream = self.stream();
+        let source = match &stream {
+            Some(stream) => TaskSource::Stream(stream.open(&layout.schema)?.id(), &stream.options),
+            None => TaskSource::Dataset(dataset.as_ref()),
+        };
+        let joined =
+            Tasks::join(&self.job, &self.read_options, source, validation, |status, plan| {
+                let view = self.job.session().state().view.clone();
+                optimizers.check_join(view, status, plan, self.restart_schedule)
+            });
+        cluster.block_on(joined)?.map(Some)
+    }
+
+    /// Identifies the data and its order. With [dynamic sharding](TrainBuilder::dynamic_sharding),
+    /// a loop continues the job's epochs if it has the ID of the previous loop, and otherwise
+    /// starts at epoch 0. The ID is empty if the data cannot be opened.
+    pub(super) fn plan_id(&self) -> Result<String> {
+        let Ok((layout, dataset)) = &self.opened else { return Ok(String::new()) };
+        if let Some(stream) = self.stream() {
+            return Ok(stream.open(&layout.schema)?.id());
+        }
+        let seed = self.read_options.shuffle_seed();
+        Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))
+    }
+}
