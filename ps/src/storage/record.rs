@@ -655,6 +655,7 @@ mod tests {
             clock: 6,
             rejection: None,
             updates: vec![update],
+            step: None,
         };
         let record = Record {
             lsn: Lsn::new(PrimaryEpoch(2), 1),
@@ -689,6 +690,7 @@ mod tests {
             clock: 2,
             rejection: None,
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
+            step: None,
         };
         let round = Round { number: 3, contributors: [SessionId(4), SessionId(9)].into() };
         let steps = vec![RoundStep { variable: VariableId(2), step: 5, scalars }];
@@ -741,6 +743,7 @@ mod tests {
                 clock: max,
                 rejection: None,
                 updates: resolved.collect(),
+                step: None,
             };
             let body = Some(v1::record::Body::Push(push));
             let shard = v1::ShardRecords {

@@ -454,6 +454,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
             beta1_power: 0.0,
             beta2_power: 0.0,
         }],
+        step: None,
     };
     let record = |count: u64, body| v1::Record {
         lsn: 1 << 40 | count,

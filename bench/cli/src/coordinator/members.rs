@@ -364,7 +364,7 @@ impl Tasks {
             batch_size: 1,
             ..Default::default()
         });
-        let request = v1::DefineTaskQueueRequest { job, session, plan };
+        let request = v1::DefineTaskQueueRequest { job, session, plan, limits: None };
         let defined = call!(connection, Other, define_task_queue, request).await?;
         let request = v1::AdvanceTaskQueueRequest {
             job,

@@ -40,7 +40,8 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let body = Some(v1::update::Body::Rows(update));
     let update =
         Update::unresolved(v1::Update { variable: 1, body, ..Default::default() }).expect("a body");
-    let push = Push { session, sequence, clock, rejection: None, updates: vec![update] };
+    let push =
+        Push { session, sequence, clock, rejection: None, updates: vec![update], step: None };
     let (push, _) = state.resolve(push, u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.scalars.learning_rate);
     log(state, Body::Push(push));
@@ -120,7 +121,7 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
             scalars,
         };
         let session = SessionId(1);
-        Push { session, sequence, clock: 0, rejection: None, updates: vec![update] }
+        Push { session, sequence, clock: 0, rejection: None, updates: vec![update], step: None }
     };
     // 1 and 2⁻⁹, whose sum needs more precision than bfloat16 has.
     for (sequence, bits) in [(1, 0x3F80u16), (2, 0x3B00)] {
@@ -163,7 +164,7 @@ fn key_of_another_shard_is_neither_read_nor_written() {
             ..Default::default()
         };
         let updates = vec![Update::unresolved(update).expect("a body")];
-        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates }
+        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates, step: None }
     };
     log(&mut state, Body::Push(push(1, &[own])));
 
@@ -236,6 +237,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 clock: 0,
                 rejection: None,
                 updates,
+                step: None,
             };
             let (push, _) = state.resolve(push, u64::MAX);
             assert_eq!(push.rejection, None);

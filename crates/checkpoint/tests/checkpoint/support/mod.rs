@@ -78,6 +78,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         closed: Some(v1::ClosedSessions { high_water: 4, open: vec![3] }),
         rollback_epoch: 0,
         clock_table: None,
+        marks: Vec::new(),
     };
     let sessions = (5..305).map(|session| v1::SnapshotSession {
         session,
