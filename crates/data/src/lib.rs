@@ -1,7 +1,7 @@
 //! Reads training data as a stream of Arrow record batches and encodes it into model inputs.
 //!
 //! [`open`] finds files and returns a [`Dataset`], which divides them into [`Split`]s and reads
-//! each split as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
+//! each split as Arrow batches ([`Chunk`]). Each [`Format`] has its own reader. The
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
 //! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and
 //! yields fixed-size batches in file order. [`TaskReader`] reads the shuffled tasks that workers

@@ -8,7 +8,7 @@ use crate::{Dataset as _, Error, Files, NumberSpec, Result, Schema, Spec, Split}
 
 impl Schema {
     /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
-    /// or vector in the Parquet files of `data`. It is the length of the first one that is not
+    /// or vector in the files of `data`. It is the length of the first one that is not
     /// null. `data` must have been opened for those columns.
     ///
     /// # Errors
@@ -17,7 +17,7 @@ impl Schema {
         let scalars = self.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
         let mut lengths = BTreeMap::new();
-        for file in data.parquet_files() {
+        for file in data.files_with_lists() {
             if unknown.is_empty() {
                 break;
             }

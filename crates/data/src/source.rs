@@ -3,6 +3,8 @@
 //! `discover` expands paths into files, with `selector`, `delta` and `filter`. `survey` examines
 //! each file, and `files` plans and opens the splits. All I/O goes through `storage`.
 
+mod avro;
+mod avro_file;
 mod bucket;
 mod csv;
 mod delta;
@@ -12,13 +14,20 @@ pub(crate) mod files;
 pub(crate) mod filter;
 mod format;
 pub(crate) mod frame;
+mod iceberg;
+mod json;
 mod kept;
 mod libfm;
 pub(crate) mod lines;
+pub(crate) mod messages;
 pub(crate) mod nested;
 mod parquet;
+mod record;
+mod record_file;
+mod rest;
 pub(crate) mod safetensors;
 pub(crate) mod selector;
 pub(crate) mod split;
 pub(crate) mod storage;
 mod survey;
+mod tfrecord;

@@ -28,10 +28,13 @@ impl Bag<'_> {
         let salt = self.salt;
         let scratch = &mut Scratch::default();
         let has_own_weights = self.values.is_vector() || self.values.map().is_some();
-        if has_own_weights && (self.weights.is_some() || self.separator.is_some()) {
+        if has_own_weights
+            && (self.weights.is_some() || self.separator.is_some())
+            && let Some(row) = (0..rows).find(|&i| !self.values.is_null(i))
+        {
             let fault = "a map or vector has its own keys and weights; remove `weights` and \
                          `separator` from the [[key]]";
-            return Err((0, fault.into()));
+            return Err((row, fault.into()));
         }
         if let Some(separator) = self.separator {
             let mut items = Vec::new();
@@ -54,7 +57,10 @@ impl Bag<'_> {
                 let range = range(i);
                 let mut first_weight = 0;
                 let mut weights = items;
-                if let Some((_, column)) = &self.weights {
+                // A null row must not depend on the type that other rows give its column.
+                if let Some((_, column)) = &self.weights
+                    && (column.is_list() || !range.is_empty())
+                {
                     let (theirs, list) = column.list().ok_or("expected a list of weights")?;
                     same_count(range.len(), theirs(i).len())?;
                     (first_weight, weights) = (theirs(i).start, list);
@@ -87,6 +93,10 @@ impl Bag<'_> {
             })
         } else if self.weights.is_some() {
             each_row(rows, out, |i, out| {
+                if let Some((_, column)) = self.weights.as_ref().filter(|_| self.values.is_null(i))
+                {
+                    return same_count(0, column.list().map_or(0, |(range, _)| range(i).len()));
+                }
                 self.push(i..i + 1, out, |i| {
                     self.weighted(self.values.key(i, salt, scratch)?, |column| column.number(i))
                 })

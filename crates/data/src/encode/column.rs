@@ -2,7 +2,7 @@
 
 mod convert;
 
-pub(crate) use convert::is_vector;
+pub(crate) use convert::{VECTOR_FIELDS, is_vector};
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -442,9 +442,7 @@ impl<'a> Column<'a> {
     /// is not text.
     pub(crate) fn bytes(&self, i: usize) -> Result<Option<&'a [u8]>, Fault> {
         match &self.values {
-            Values::Text(_) | Values::Dictionary { .. } | Values::AllNull if self.is_null(i) => {
-                Ok(None)
-            }
+            _ if self.is_null(i) => Ok(None),
             Values::Text(text) => {
                 Ok(Some(text.get(i)).filter(|value| !self.rules.is_missing(value)))
             }

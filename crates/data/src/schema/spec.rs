@@ -103,6 +103,12 @@ pub enum Format {
     Libfm,
     /// `label index:value …`
     Libsvm,
+    /// One JSON object per line or message.
+    Json,
+    /// Avro container files, or messages with the ID of a schema in a registry.
+    Avro,
+    /// TFRecord files of `tf.train.Example`.
+    Tfrecord,
 }
 
 /// A column name, or a list of names and ranges such as `"C1..C26"`.

@@ -88,7 +88,7 @@ fn inaccessible(url: &str, error: &StoreError) -> Error {
 }
 
 /// Returns the error's message and its root cause on one line.
-fn describe(error: &dyn std::error::Error) -> String {
+pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
     let text = error.to_string();
     let root = root.to_string();

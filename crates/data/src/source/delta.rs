@@ -1,9 +1,10 @@
 //! Delta Lake tables. The Delta kernel replays the log and reads the deletion vectors. The data
 //! files are then read like other Parquet files.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow_schema::{DataType, Field, Fields, Schema as ArrowSchema};
+use arrow_schema::{DataType, Field, FieldRef, Fields, Schema as ArrowSchema};
 use delta_kernel::Snapshot;
 use delta_kernel::engine::arrow_conversion::TryIntoArrow as _;
 use delta_kernel::scan::state::{DvInfo, ScanFile};
@@ -24,7 +25,7 @@ use crate::source::storage::{Object, join};
 use crate::{Error, Result};
 
 const PHYSICAL_NAME: &str = "delta.columnMapping.physicalName";
-const COLUMN_ID: &str = "delta.columnMapping.id";
+pub(crate) const COLUMN_ID: &str = "delta.columnMapping.id";
 
 /// One version of a table, with the means to read its deletion vectors.
 pub(crate) struct Table {
@@ -33,8 +34,8 @@ pub(crate) struct Table {
     pub(crate) schema: Arc<TableSchema>,
     /// The files of this version, sorted by path.
     pub(crate) files: Vec<LiveFile>,
-    url: Url,
-    engine: Box<dyn delta_kernel::Engine>,
+    /// `None` for an Iceberg table.
+    log: Option<(Url, Box<dyn delta_kernel::Engine>)>,
 }
 
 pub(crate) struct LiveFile {
@@ -43,15 +44,37 @@ pub(crate) struct LiveFile {
     deleted: DvInfo,
 }
 
+impl LiveFile {
+    /// Creates a file without deleted rows.
+    pub(crate) fn new(object: Object, partitions: Partitions) -> Self {
+        Self { object, partitions, deleted: DvInfo::default() }
+    }
+}
+
 /// The columns of a table. A data file may lack some, and may store them under other names.
 #[derive(Debug)]
 pub(crate) struct TableSchema {
     pub(crate) fields: Fields,
     pub(crate) columns: Vec<Flat>,
     mapping: ColumnMappingMode,
+    /// For an Iceberg table, the names of each field ID in the data files that have no IDs.
+    name_mapping: Option<HashMap<String, Vec<String>>>,
 }
 
 impl TableSchema {
+    /// Creates the schema of an Iceberg table. Each field has its ID in [`COLUMN_ID`].
+    pub(crate) fn iceberg(fields: Fields, name_mapping: HashMap<String, Vec<String>>) -> Self {
+        let columns = nested::flatten(&fields);
+        Self { fields, columns, mapping: ColumnMappingMode::Id, name_mapping: Some(name_mapping) }
+    }
+
+    /// Returns false if nothing tells which of the table's columns a data file has.
+    pub(crate) fn can_resolve(&self, stored: &[Flat]) -> bool {
+        let key = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+        self.name_mapping.as_ref().is_none_or(|names| !names.is_empty())
+            || stored.iter().any(|column| column.path[0].metadata().contains_key(key))
+    }
+
     /// Finds the table's column `name` among the columns of a data file.
     pub(crate) fn find<'a>(&self, name: &str, stored: &'a [Flat]) -> Option<&'a Flat> {
         fn id<'a>(column: &'a Flat, key: &str) -> Option<&'a String> {
@@ -63,6 +86,15 @@ impl TableSchema {
             && stored.iter().any(|field| field_id(field).is_some())
         {
             return stored.iter().find(|field| field_id(field) == id(column, COLUMN_ID));
+        }
+        if let Some(mapping) = &self.name_mapping {
+            let is_mapped = |(field, stored): (&FieldRef, &FieldRef)| {
+                let names = field.metadata().get(COLUMN_ID).and_then(|id| mapping.get(id));
+                names.is_some_and(|names| names.contains(stored.name()))
+            };
+            let mut candidates =
+                stored.iter().filter(|stored| stored.path.len() == column.path.len());
+            return candidates.find(|stored| column.path.iter().zip(&stored.path).all(is_mapped));
         }
         let physical = self.physical_name(column);
         let similar = || stored.iter().find(|field| field.name.eq_ignore_ascii_case(&physical));
@@ -90,6 +122,21 @@ impl TableSchema {
 }
 
 impl Table {
+    /// Creates a table whose files are already known.
+    pub(crate) fn without_log(
+        path: &str,
+        version: u64,
+        schema: TableSchema,
+        files: Vec<LiveFile>,
+    ) -> Self {
+        Self { path: path.into(), version, schema: schema.into(), files, log: None }.sorted()
+    }
+
+    fn sorted(mut self) -> Self {
+        self.files.sort_by(|a, b| a.object.path.cmp(&b.object.path));
+        self
+    }
+
     /// Reads the log of the table in the folder `path`, which must be canonical, up to `version` or
     /// to its end.
     pub(crate) fn open(path: &str, version: Option<u64>) -> Result<Self> {
@@ -138,7 +185,7 @@ impl Table {
         let fields: ArrowSchema = snapshot.schema().as_ref().try_into_arrow()?;
         let columns = nested::flatten(fields.fields());
         let mapping = configuration.column_mapping_mode();
-        let schema = TableSchema { fields: fields.fields, columns, mapping };
+        let schema = TableSchema { fields: fields.fields, columns, mapping, name_mapping: None };
         // The log keys partition values by physical name.
         let is_partition = |column: &&Flat| {
             let names = configuration.metadata().partition_columns();
@@ -169,15 +216,15 @@ impl Table {
                 });
             }
         }
-        files.sort_by(|a, b| a.object.path.cmp(&b.object.path));
         let version = snapshot.version();
         let schema = Arc::new(schema);
-        Ok(Self { path: path.into(), version, schema, files, url, engine })
+        Ok(Self { path: path.into(), version, schema, files, log: Some((url, engine)) }.sorted())
     }
 
     /// Returns the indices of the deleted rows of `file`, in increasing order.
     pub(crate) fn deleted_rows(&self, file: &LiveFile) -> Result<Vec<u64>> {
-        let rows = file.deleted.get_row_indexes(self.engine.as_ref(), &self.url);
+        let Some((url, engine)) = &self.log else { return Ok(Vec::new()) };
+        let rows = file.deleted.get_row_indexes(engine.as_ref(), url);
         rows.map(Option::unwrap_or_default).map_err(|error| {
             let fix = "check that the table was copied completely";
             Error::file(

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use crate::source::delta::{Table, TableSchema};
 use crate::source::filter::{self, Partitions};
 use crate::source::format::{FileName, is_hidden, is_marker};
-use crate::source::frame;
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
-use crate::{Error, Result};
+use crate::source::{frame, iceberg};
+use crate::{Error, Format, Result};
 
 /// A file that was selected. Its content has not been examined.
 #[derive(Clone, Debug)]
@@ -29,6 +29,7 @@ pub(crate) struct Found {
 pub(crate) enum Skipped {
     Folder,
     UnknownFormat,
+    Metadata,
     Underscore,
     CompressedCopy,
     NotInTable,
@@ -46,8 +47,11 @@ impl Skipped {
                  them or end the path with /**"
             }
             Self::UnknownFormat => {
-                "data files end in .parquet, .csv, .tsv, .libfm or .libsvm; to read other text \
-                 files, name them and set `format` under [file] in the schema"
+                "data files end in .parquet, .csv, .tsv, .jsonl, .avro, .tfrecord, .libfm or \
+                 .libsvm; to read other files, name them and set `format` under [file] in the schema"
+            }
+            Self::Metadata => {
+                "a .json file beside other data files is taken for metadata; to read it, name it"
             }
             Self::Underscore => "a name that starts with _ is hidden; to read it, name it",
             Self::CompressedCopy => "the decompressed file next to it is read instead",
@@ -107,6 +111,11 @@ impl Finder {
         let before = self.found.len();
         self.excluded = 0;
         let is_pattern = path.contains(['*', '?', '[']) && !std::path::Path::new(path).exists();
+        if iceberg::is_table(path) && !is_pattern {
+            self.add_table(&selector, &storage::canonical(path), path)?;
+            let is_empty = self.found.len() == before;
+            return if is_empty { Err(selector.error(self.why_empty())) } else { Ok(()) };
+        }
         let roots = match is_pattern {
             true => self.expand(&selector)?,
             false => Vec::from_iter(self.storage.find(path)?),
@@ -118,7 +127,9 @@ impl Finder {
         self.visit(&selector, roots)?;
         let is_table = self.tables.iter().any(|(_, version)| *version == selector.version);
         if selector.version.is_some() && !is_table {
-            return Err(selector.error("only a Delta table has versions; remove the @v suffix"));
+            return Err(
+                selector.error("only a Delta or Iceberg table has versions; remove the @v suffix")
+            );
         }
         // A shell expands `folder/*` to markers, empty partitions and obsolete files as well.
         let name = file_name(path);
@@ -216,10 +227,17 @@ impl Finder {
     /// Adds `roots` and descends into partition folders, one level at a time.
     fn visit(&mut self, selector: &Selector, mut entries: Vec<Entry>) -> Result<()> {
         let mut named = true;
+        let mut json_files = Vec::new();
+        let before = self.found.len();
         while !entries.is_empty() {
             let mut folders = Vec::new();
             for entry in entries {
-                folders.extend(self.visit_entry(selector, entry, named)?);
+                let is_json = FileName::new(file_name(entry.path())).may_be_metadata();
+                if is_json && !named && !matches!(entry, Entry::Folder(_)) {
+                    json_files.push(entry);
+                } else {
+                    folders.extend(self.visit_entry(selector, entry, named)?);
+                }
             }
             (entries, named) = (Vec::new(), false);
             for (folder, listing) in folders.iter().zip(self.list(&folders)?) {
@@ -229,6 +247,13 @@ impl Finder {
                         entries.extend(listing.iter().filter(|entry| self.admit(entry)).cloned());
                     }
                 }
+            }
+        }
+        let has_other_data = self.found[before..].iter().any(|file| file.object.size > 0);
+        for entry in json_files {
+            match has_other_data {
+                true => self.skip(Skipped::Metadata, entry.path()),
+                false => _ = self.visit_entry(selector, entry, false)?,
             }
         }
         Ok(())
@@ -266,9 +291,10 @@ impl Finder {
             self.skip(Skipped::Temporary, &join(output, "_temporary"));
             return Ok(None);
         }
-        // A link may lead into a table. Text files are never part of one.
+        // A link may lead into a table. Files of other formats are never part of one.
         let real = storage::canonical(&object.path);
-        if format.is_none_or(|format| format == crate::Format::Parquet)
+        if format
+            .is_none_or(|format| matches!(format, Format::Parquet | Format::Avro | Format::Json))
             && let Some(table) = self.table_of(parent(&real).unwrap_or_default())?
         {
             return self.add_table(selector, &table, &object.path).map(|()| None);
@@ -312,11 +338,10 @@ impl Finder {
         if let Some(known) = self.enclosing.get(&folder) {
             return Ok(known.clone());
         }
-        let refuse = |format: &str| {
+        let refuse = |format: &str, fix: &str| {
             let reason = format!(
-                "this is an Apache {format} table, which Downpour cannot read, and whose data files \
-                 include deleted and overwritten rows; write the table's current rows to a Parquet \
-                 folder or a Delta table"
+                "this is an Apache {format} table, whose data files include deleted and overwritten \
+                 rows; {fix}"
             );
             Err(Error::file(&folder, reason))
         };
@@ -324,14 +349,15 @@ impl Finder {
         let table = if self.has_folder(&folder, "_delta_log") {
             Some(folder.clone())
         } else if self.has_folder(&folder, ".hoodie") {
-            return refuse("Hudi");
+            return refuse("Hudi", "write its current rows to a Parquet folder or a Delta table");
         } else if self.has_folder(&folder, "metadata")
             && self
                 .storage
                 .list(&join(&folder, "metadata"))
                 .is_ok_and(|entries| entries.iter().any(is_iceberg))
         {
-            return refuse("Iceberg");
+            let fix = "name its current metadata file, or use iceberg://CATALOG/NAMESPACE.TABLE";
+            return refuse("Iceberg", fix);
         } else {
             parent(&folder).map(|parent| self.table_of(parent)).transpose()?.flatten()
         };
@@ -356,9 +382,20 @@ impl Finder {
         let is_it = |table: &&(Arc<Table>, _)| table.0.path == root && table.1 == selector.version;
         let table = match self.tables.iter().find(is_it) {
             Some((table, _)) => table.clone(),
+            // A shell expands `metadata/*.json` to all versions, whose files include deleted rows.
+            None if root.contains(".metadata.json")
+                && self.tables.iter().any(|(table, _)| parent(&table.path) == parent(root)) =>
+            {
+                let reason = "another path names the same Iceberg table; name only its current \
+                              metadata file";
+                return Err(selector.error(reason));
+            }
             None => {
                 let version = selector.version.or_else(|| self.pins.next());
-                let table = Arc::new(Table::open(root, version)?);
+                let table = Arc::new(match iceberg::is_table(root) {
+                    true => iceberg::open(&self.storage, root, version)?,
+                    false => Table::open(root, version)?,
+                });
                 self.tables.push((table.clone(), selector.version));
                 table
             }
@@ -377,7 +414,7 @@ impl Finder {
                 .collect()
         };
         if live.is_empty() && wanted == root {
-            let reason = format!("version {} of the Delta table has no rows", table.version);
+            let reason = format!("version {} of the table has no rows", table.version);
             return Err(selector.error(reason));
         }
         if live.is_empty() && !is_hidden(file_name(path)) {

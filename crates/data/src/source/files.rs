@@ -12,13 +12,15 @@ use downpour_core::hash::mix64;
 use lru::LruCache;
 use parking_lot::Mutex;
 
+use crate::source::avro_file::AvroFile;
 use crate::source::discover::{Finder, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer, ReadOrder};
+use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Expected, Survey};
-use crate::source::{csv, libfm, split};
+use crate::source::{csv, iceberg, libfm, split};
 use crate::{
     BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Split,
 };
@@ -36,8 +38,8 @@ const SPLIT_BYTES: (u64, u64) = (64 << 10, 16 << 20);
 const SAMPLE_BYTES: (u64, u64) = (128 << 10, 16 << 20);
 const CACHED_FOOTERS: NonZeroUsize = NonZeroUsize::new(32).unwrap();
 
-/// A [`Dataset`] of Parquet, CSV, TSV, libFM or libsvm files, which can be mixed. The list of files
-/// is fixed when it is opened, and clones share it.
+/// A [`Dataset`] of files, whose [formats](crate::Format) can be mixed. The list of files is fixed
+/// when it is opened, and clones share it.
 #[derive(Clone)]
 pub struct Files {
     listing: Arc<Listing>,
@@ -79,7 +81,7 @@ pub struct Summary {
     pub exact: bool,
     /// The size of the files as they are stored.
     pub bytes: u64,
-    /// The path and version of each Delta table.
+    /// The path and version of each table. The version of an Iceberg table is a snapshot ID.
     pub tables: Vec<(String, u64)>,
     /// The names of the partition columns.
     pub partitions: Vec<String>,
@@ -91,11 +93,12 @@ pub struct Summary {
 ///
 /// Each path is a file, a folder, a Delta table or a glob pattern, local or in a bucket (`s3://`,
 /// `gs://`, `az://`). `PATH@v12` selects a version of a Delta table, and `PATH where day >=
-/// 2026-12-01` selects partitions. See `docs/guides/data.md`.
+/// 2026-12-01` selects partitions. An Iceberg table is named by its metadata file, or as
+/// `iceberg://CATALOG/NAMESPACE.TABLE`. See `docs/guides/data.md`.
 ///
 /// # Errors
-/// Fails if a path has no data, is an Iceberg or Hudi table, or includes a file that is damaged or
-/// has an unsupported format or compression.
+/// Fails if a path has no data, is the folder of an Iceberg or Hudi table, or includes a file that
+/// is damaged or has an unsupported format or compression.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
     open_at(paths, schema, &[])
 }
@@ -187,7 +190,8 @@ impl Listing {
         for (unknown, _) in found.iter().zip(&examined).filter(|(_, file)| file.is_none()) {
             finder.skip(Skipped::UnknownFormat, &unknown.object.path);
         }
-        let files = Vec::from_iter(examined.into_iter().flatten());
+        let mut files = Vec::from_iter(examined.into_iter().flatten());
+        survey.share_columns(&mut files)?;
         if files.is_empty() {
             return Err(no_data(finder.why_empty()));
         }
@@ -262,7 +266,10 @@ impl fmt::Display for Summary {
         let plural = if *files == 1 { "" } else { "s" };
         let about = if self.exact { "" } else { "about " };
         write!(f, "{files} file{plural}, {about}{rows} rows, {bytes} bytes")?;
-        self.tables.iter().try_for_each(|(_, version)| write!(f, ", Delta version {version}"))
+        self.tables.iter().try_for_each(|(path, version)| match iceberg::is_table(path) {
+            true => write!(f, ", Iceberg snapshot {version}"),
+            false => write!(f, ", Delta version {version}"),
+        })
     }
 }
 
@@ -327,9 +334,12 @@ impl Files {
         &self.listing.summary
     }
 
-    pub(crate) fn parquet_files(&self) -> impl Iterator<Item = &str> {
+    /// Returns the files whose format can store lists of a fixed length.
+    pub(crate) fn files_with_lists(&self) -> impl Iterator<Item = &str> {
         let files = self.listing.files.iter();
-        files.filter(|file| matches!(file.content, Content::Parquet { .. })).map(DataFile::path)
+        files
+            .filter(|file| !matches!(file.content, Content::Delimited { .. } | Content::Libfm))
+            .map(DataFile::path)
     }
 
     /// Limits each split to `rows_max` rows (Parquet) or `bytes_max` bytes (uncompressed text).
@@ -351,7 +361,7 @@ impl Files {
                 return Ok(parquet::splits(&file.found, groups, self.split_max.0));
             }
             _ if file.columns.is_empty() && file.exact => return Ok(Vec::new()),
-            _ if file.compression.is_some() => return Ok(vec![Split::whole(file.path())]),
+            _ if !file.is_splittable() => return Ok(vec![Split::whole(file.path())]),
             Content::Delimited { layout, multiline: true } if ends.len() > 1 => {
                 let handle = self.listing.storage.open(&file.found.object)?;
                 let all = 0..u64::MAX;
@@ -380,8 +390,11 @@ impl Files {
                     constant.push((name, value.as_deref()));
                 }
                 _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
+                _ if file.has_object(name) && self.structs.iter().all(|parent| parent != name) => {
+                    stored.push(name);
+                }
                 _ if self.structs.iter().any(|parent| parent == name)
-                    && matches!(file.content, Content::Parquet { .. })
+                    && matches!(file.content, Content::Parquet { .. } | Content::Avro)
                     && has_fields_of(file, name) =>
                 {
                     stored.push(name);
@@ -400,6 +413,10 @@ impl Files {
             _ if self.summary().partitions.iter().any(|name| name == column) => {
                 Some("Other files have it in their folder names; move this file into such a folder")
             }
+            Content::Records { .. } => Some(
+                "These are the fields of the first records; for a rarer one, set `format` and list \
+                 it in `columns` under [file]",
+            ),
             Content::Delimited { .. } => csv::hint(&file.columns, &self.listing.spec),
             _ => None,
         };
@@ -484,7 +501,14 @@ impl Dataset for Files {
         }
         let (stored, constant) = self.columns(file)?;
         let handle = self.listing.storage.open(&file.found.object)?;
+        let names = || stored.iter().map(|&name| name.into()).collect();
         let reader = match &file.content {
+            Content::Avro => {
+                AvroFile::open(file.path(), &handle, byte_range(split, file)?)?.read(names())?
+            }
+            Content::Records { format, lists } => file
+                .records(&handle, split.clone(), *format, byte_range(split, file)?)?
+                .read(Projection::new(names(), self.wanted.is_some()), lists),
             Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
                 &file.found,
                 handle,
@@ -518,11 +542,13 @@ impl Dataset for Files {
     fn present(&self, file: &str) -> Result<Vec<String>> {
         let file = &self.listing.files[self.listing.index(file)?];
         let mut present = names(file);
-        if matches!(file.content, Content::Libfm) {
-            let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
-            let unseen = wanted.filter(|name| libfm::is_column(name) && !present.contains(name));
-            present.extend(Vec::from_iter(unseen));
-        }
+        let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
+        let unseen = wanted.filter(|name| match file.content {
+            Content::Libfm => libfm::is_column(name) && !present.contains(name),
+            Content::Records { .. } => !present.contains(name) && file.has_object(name),
+            _ => false,
+        });
+        present.extend(Vec::from_iter(unseen));
         Ok(present.into_iter().map(String::from).collect())
     }
 
@@ -578,7 +604,7 @@ pub(crate) fn column_index(column: &str, present: &[impl AsRef<str>], file: &str
 fn byte_range(split: &Split, file: &DataFile) -> Result<Range<u64>> {
     match split.part {
         Part::Whole => Ok(0..u64::MAX),
-        Part::Bytes { start, end } if file.compression.is_none() => Ok(start..end),
+        Part::Bytes { start, end } if file.is_splittable() => Ok(start..end),
         _ => Err(split::nonexistent(split)),
     }
 }

@@ -1,12 +1,13 @@
 //! Recognizes the format and the compression of a file by its name and its first bytes.
 
 use crate::Format;
-use crate::source::filter;
+use crate::source::{avro_file, filter, tfrecord};
 
-/// The compression of a whole text file.
+/// The compression of a whole text or TFRecord file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Compression {
     Gzip,
+    Zlib,
     Zstd,
 }
 
@@ -21,7 +22,7 @@ const COMPRESSIONS: [(&str, &[&str], &[u8]); 12] = [
     ("7-Zip", &["7z"], b"7z\xbc\xaf"),
     ("LZ4", &["lz4"], b"\x04\x22\x4d\x18"),
     ("Snappy", &["snappy", "sz"], b"\xff\x06\0\0sNaPpY"),
-    ("Deflate", &["deflate", "zz"], b""),
+    ("Deflate", &["deflate", "zz", "zlib"], b""),
     ("Brotli", &["br", "brotli"], b""),
     ("LZO", &["lzo", "lzo_deflate"], b"\x89LZO"),
 ];
@@ -51,7 +52,11 @@ impl<'a> FileName<'a> {
             "tsv" | "tab" => Some(Format::Tsv),
             "libfm" | "ffm" | "libffm" => Some(Format::Libfm),
             "libsvm" | "svm" | "svmlight" => Some(Format::Libsvm),
-            _ => None,
+            "json" | "jsonl" | "ndjson" => Some(Format::Json),
+            "avro" => Some(Format::Avro),
+            // TensorFlow's tools number their files, as in `train.tfrecord-00000-of-00010`.
+            other => matches!(other.split('-').next(), Some("tfrecord" | "tfrecords" | "tfrec"))
+                .then_some(Format::Tfrecord),
         });
         Self { plain, format, compression }
     }
@@ -61,6 +66,11 @@ impl<'a> FileName<'a> {
     pub(crate) fn may_be_data(self) -> bool {
         let is_archive = matches!(self.compression, Some("zip" | "7-Zip"));
         self.format.is_some() || !(self.plain.contains('.') || is_archive)
+    }
+
+    /// Returns true for `.json`, which beside other data files is more likely their description.
+    pub(crate) fn may_be_metadata(self) -> bool {
+        self.plain.to_ascii_lowercase().ends_with(".json")
     }
 
     /// Returns the format and compression of a file that starts with `head`, or `None` if the
@@ -76,7 +86,20 @@ impl<'a> FileName<'a> {
         {
             return Ok(Some((Format::Parquet, None)));
         }
-        let Some(format) = declared.or(self.format) else { return Ok(None) };
+        if head.starts_with(avro_file::MAGIC) {
+            return Ok(Some((Format::Avro, None)));
+        }
+        // The length of the first record may look like the start of a compressed stream.
+        if tfrecord::length(head).is_some() {
+            return Ok(Some((Format::Tfrecord, None)));
+        }
+        // Unlike `.csv`, these extensions leave no doubt.
+        let certain =
+            self.format.filter(|format| matches!(format, Format::Json | Format::Tfrecord));
+        let Some(format) = certain.or(declared).or(self.format) else { return Ok(None) };
+        if format == Format::Tfrecord && matches!(head, [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..]) {
+            return Ok(Some((format, Some(Compression::Zlib))));
+        }
         let by_content = COMPRESSIONS
             .iter()
             .find(|compression| !compression.2.is_empty() && head.starts_with(compression.2));
@@ -85,8 +108,8 @@ impl<'a> FileName<'a> {
         match (format, by_content.map(|compression| compression.0).or(by_name)) {
             (_, None) => Ok(Some((format, None))),
             (Format::Parquet, Some(_)) if by_content.is_none() => Ok(Some((format, None))),
-            (Format::Parquet, Some(name)) => {
-                Err(format!("the whole Parquet file is compressed with {name}; decompress it"))
+            (Format::Parquet | Format::Avro, Some(name)) => {
+                Err(format!("the whole {format:?} file is compressed with {name}; decompress it"))
             }
             (_, Some("gzip")) => Ok(Some((format, Some(Compression::Gzip)))),
             (_, Some("zstd")) => Ok(Some((format, Some(Compression::Zstd)))),
@@ -109,5 +132,6 @@ pub(crate) fn is_marker(name: &str) -> bool {
     const PREFIXES: [&str; 6] =
         ["_SUCCESS", "_started_", "_committed_", "_metadata", "_common_metadata", ".DS_Store"];
     let is_known = PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || name.ends_with(".crc");
-    is_known && FileName::new(name).format.is_none() || name.ends_with("_$folder$")
+    let parsed = FileName::new(name);
+    is_known && (parsed.format.is_none() || parsed.may_be_metadata()) || name.ends_with("_$folder$")
 }

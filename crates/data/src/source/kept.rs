@@ -109,6 +109,10 @@ pub(crate) fn convert(
             };
             Arc::new(StringArray::from_iter(array.as_fixed_size_binary().iter().map(digits)))
         }
+        // A cast would print the list. The first records of a JSON file may have had none.
+        (DataType::List(_), DataType::Utf8) => {
+            return Err(ArrowError::CastError("it is a list, unlike the first values".into()));
+        }
         // An INT96 timestamp is in UTC, but a cast would read it as a time in the target's zone.
         (DataType::Timestamp(unit, None), DataType::Timestamp(_, Some(_))) => {
             cast_with_options(array, &DataType::Timestamp(*unit, Some("+00:00".into())), &strict)?

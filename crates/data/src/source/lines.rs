@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::source::avro_file::{self, AvroFile};
 use crate::source::format::Compression;
 use crate::source::storage::{Handle, Storage};
 use crate::{Error, Result};
@@ -43,26 +44,7 @@ impl Lines {
     ) -> Result<Self> {
         // A line starts at `start` only if the previous byte is a newline.
         let position = range.start.saturating_sub(1);
-        let cursor = handle.cursor(position..range.end.saturating_add(OVERHANG));
-        let stored_position = cursor.position.clone();
-        let input: Box<dyn Read + Send> = match compression {
-            None => Box::new(cursor),
-            Some(Compression::Gzip) => Box::new(flate2::read::MultiGzDecoder::new(cursor)),
-            Some(Compression::Zstd) => {
-                Box::new(zstd::Decoder::new(cursor).map_err(|error| Error::file(file, error))?)
-            }
-        };
-        let mut lines = Self {
-            file: file.into(),
-            input,
-            stored_position,
-            buffer: vec![0; BUFFER_BYTES.min(handle.size().saturating_mul(8).max(64) as usize)],
-            unread: 0..0,
-            input_ended: false,
-            position,
-            end: u64::MAX,
-            number: 0,
-        };
+        let mut lines = Self::open_binary(file, handle, compression, position..range.end)?;
         let first = lines.peek()?.unwrap_or_default();
         let skipped = match range.start {
             0 if first.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
@@ -72,6 +54,37 @@ impl Lines {
         lines.consume(skipped, 0);
         lines.end = range.end;
         Ok(lines)
+    }
+
+    /// Opens a file exactly at `range.start`. The end of the range limits only the prefetching.
+    pub(crate) fn open_binary(
+        file: &str,
+        handle: &Handle,
+        compression: Option<Compression>,
+        range: Range<u64>,
+    ) -> Result<Self> {
+        let position = range.start;
+        let cursor = handle.cursor(position..range.end.saturating_add(OVERHANG));
+        let stored_position = cursor.position.clone();
+        let input: Box<dyn Read + Send> = match compression {
+            None => Box::new(cursor),
+            Some(Compression::Gzip) => Box::new(flate2::read::MultiGzDecoder::new(cursor)),
+            Some(Compression::Zlib) => Box::new(flate2::read::ZlibDecoder::new(cursor)),
+            Some(Compression::Zstd) => {
+                Box::new(zstd::Decoder::new(cursor).map_err(|error| Error::file(file, error))?)
+            }
+        };
+        Ok(Self {
+            file: file.into(),
+            input,
+            stored_position,
+            buffer: vec![0; BUFFER_BYTES.min(handle.size().saturating_mul(8).max(64) as usize)],
+            unread: 0..0,
+            input_ended: false,
+            position,
+            end: u64::MAX,
+            number: 0,
+        })
     }
 
     /// Opens all lines of an uncompressed file.
@@ -104,6 +117,12 @@ impl Lines {
                 return Err(Error::file(&self.file, reason));
             }
         }
+    }
+
+    /// Returns at least `count` unread bytes, unless the file ends or no row may be that long.
+    pub(crate) fn peek_bytes(&mut self, count: usize) -> Result<&[u8]> {
+        while self.unread.len() < count && self.fill()? {}
+        Ok(&self.buffer[self.unread.clone()])
     }
 
     /// Returns all complete lines that are in the buffer, also those beyond the range.
@@ -169,10 +188,13 @@ pub(crate) fn without_terminator(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-/// Returns the number of lines of an uncompressed file that start before byte `start`.
+/// Returns the number of lines or Avro records in the splits of a file before byte `start`.
 pub(crate) fn count_before(file: &str, start: u64) -> Result<u64> {
-    let mut lines = Lines::of_path(file)?;
-    lines.end = start;
+    let handle = Storage::default().open_path(file)?;
+    if handle.read(0..avro_file::MAGIC.len() as u64).is_ok_and(|head| head == avro_file::MAGIC) {
+        return AvroFile::open(file, &handle, 0..start)?.count();
+    }
+    let mut lines = Lines::open(file, &handle, None, 0..start)?;
     while lines.next()?.is_some() {}
     Ok(lines.number)
 }

@@ -1,18 +1,20 @@
 //! Examines each file once when a dataset is opened: its format, its columns and its size in rows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
 
+use crate::source::avro_file::AvroFile;
 use crate::source::dialect::{Dialect, Records};
 use crate::source::discover::Found;
 use crate::source::format::{Compression, FileName};
 use crate::source::lines::{Lines, OVERHANG};
+use crate::source::record_file::RecordFile;
 use crate::source::storage::{Handle, Storage, file_name};
 use crate::source::{csv, libfm, parquet};
-use crate::{Columns, Error, FileSpec, Format, Result};
+use crate::{Columns, Error, FileSpec, Format, Result, Split};
 
 /// Number of bytes that the fingerprint covers at each end of a file.
 const FINGERPRINT_BYTES: u64 = 16 << 10;
@@ -22,7 +24,7 @@ pub(crate) struct DataFile {
     pub(crate) found: Found,
     pub(crate) content: Content,
     pub(crate) compression: Option<Compression>,
-    /// The names of the stored columns. For libFM, those that the first lines use.
+    /// The names of the stored columns. Without a schema or header, those of the first rows.
     pub(crate) columns: Arc<[String]>,
     /// Number of rows. It is an estimate unless `exact` is set.
     pub(crate) rows: u64,
@@ -43,6 +45,12 @@ pub(crate) enum Content {
         multiline: bool,
     },
     Libfm,
+    Avro,
+    /// JSON Lines or TFRecord. `lists` names the columns that hold lists.
+    Records {
+        format: Format,
+        lists: Arc<[String]>,
+    },
 }
 
 /// Options for examining the files of one dataset.
@@ -71,8 +79,8 @@ impl Survey<'_> {
         let handle = self.storage.open(&found.object).map_err(|error| match found.table {
             Some(_) => Error::file(
                 path,
-                "the Delta table lists this file, but it is missing or damaged; \
-                 check that the table was copied completely and that VACUUM has kept this version",
+                "the table lists this file, but it is missing or damaged; check that the table was \
+                 copied completely, and that VACUUM or snapshot expiry has kept this version",
             ),
             None => error,
         })?;
@@ -93,8 +101,8 @@ impl Survey<'_> {
             None if !found.named || is_documentation(path) => return Ok(None),
             None => {
                 let reason = "cannot infer the format from the file name (.parquet, .csv, .tsv, \
-                     .libfm, .libsvm); set `format` under [file] in the schema, or use \
-                     `psctl data inspect --format`";
+                     .jsonl, .avro, .tfrecord, .libfm, .libsvm); set `format` under [file] in the \
+                     schema, or use `psctl data inspect --format`";
                 return Err(Error::file(path, reason));
             }
         };
@@ -118,6 +126,8 @@ impl Survey<'_> {
             (Format::Csv | Format::Tsv, _) => {
                 self.delimited(&mut file, &handle, format, self.spec)?;
             }
+            (Format::Avro, _) => self.avro(&mut file, &handle, &tail)?,
+            (Format::Json | Format::Tfrecord, _) => self.records(&mut file, &handle, format)?,
             (Format::Libfm | Format::Libsvm, _) => self.libfm(&mut file, &handle)?,
         }
         Ok(Some(file))
@@ -163,6 +173,10 @@ impl Survey<'_> {
 
     fn parquet(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
         let footer = parquet::Footer::read(file.path(), handle)?;
+        if file.found.table.as_ref().is_some_and(|table| !table.can_resolve(&footer.columns)) {
+            let fix = "set the Iceberg table's property `schema.name-mapping.default`";
+            return Err(Error::file(file.path(), format!("the file has no field IDs; {fix}")));
+        }
         let columns = file.found.table.as_ref().map_or(&footer.columns, |table| &table.columns);
         file.columns = columns.iter().map(|column| column.name.clone()).collect();
         let rows = footer.groups.iter().fold(0, |sum: u64, rows| sum.saturating_add(*rows));
@@ -219,6 +233,63 @@ impl Survey<'_> {
         Ok(())
     }
 
+    fn avro(&self, file: &mut DataFile, handle: &Handle, tail: &[u8]) -> Result<()> {
+        let mut avro = AvroFile::open(file.path(), handle, 0..u64::MAX)?;
+        avro.check_end(tail)?;
+        let Range { start, end } = avro.unread;
+        avro = AvroFile::open(file.path(), handle, start..start + self.sample_bytes)?;
+        let rows = avro.count()?;
+        let scale = (end - start) as f64 / (avro.unread.start - start).max(1) as f64;
+        file.rows = (rows as f64 * scale) as u64;
+        file.exact = avro.unread.start == end;
+        file.columns = avro.decoder()?.columns().into();
+        file.content = Content::Avro;
+        Ok(())
+    }
+
+    fn records(&self, file: &mut DataFile, handle: &Handle, format: Format) -> Result<()> {
+        let split = Split::whole(file.path());
+        let mut records = file.records(handle, split, format, 0..self.sample_bytes - OVERHANG)?;
+        records.lines.end = u64::MAX;
+        let (rows, outline) = records.sample(self.sample_bytes)?;
+        file.count(rows, &mut records.lines);
+        let columns = outline.columns();
+        if rows > 0 && columns.is_empty() {
+            return Err(Error::file(file.path(), "the records have no fields; check their writer"));
+        }
+        let lists = columns.iter().filter(|(_, is_list)| *is_list).map(|(name, _)| name.clone());
+        file.content = Content::Records { format, lists: lists.collect() };
+        file.columns = columns.into_iter().map(|(name, _)| name).collect();
+        Ok(())
+    }
+
+    /// Gives all JSON and TFRecord files the same columns, because writers leave out null fields.
+    pub(crate) fn share_columns(&self, files: &mut [DataFile]) -> Result<()> {
+        let listed = match self.spec.format {
+            Some(Format::Json | Format::Tfrecord) => self.spec.columns.expand()?,
+            _ => Vec::new(),
+        };
+        let mut seen = HashSet::new();
+        let mut columns = Vec::new();
+        let mut all_lists = HashSet::new();
+        for file in files.iter() {
+            if let Content::Records { lists, .. } = &file.content {
+                let names = file.columns.iter().chain(&listed);
+                columns.extend(names.filter(|&name| seen.insert(name)).cloned());
+                all_lists.extend(lists.iter());
+            }
+        }
+        let columns = Arc::<[String]>::from(columns);
+        let all_lists: Arc<[String]> = all_lists.into_iter().cloned().collect();
+        for file in files.iter_mut().filter(|file| !file.columns.is_empty()) {
+            if let Content::Records { lists, .. } = &mut file.content {
+                *lists = all_lists.clone();
+                file.columns = columns.clone();
+            }
+        }
+        Ok(())
+    }
+
     /// Opens a text file, and prefetches only the sample.
     fn sample(&self, file: &DataFile, handle: &Handle) -> Result<Lines> {
         let mut lines = file.lines(handle, 0..self.sample_bytes - OVERHANG)?;
@@ -241,6 +312,30 @@ impl DataFile {
 
     pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {
         Lines::open(self.path(), handle, self.compression, range)
+    }
+
+    pub(crate) fn records(
+        &self,
+        handle: &Handle,
+        split: Split,
+        format: Format,
+        range: Range<u64>,
+    ) -> Result<RecordFile> {
+        let open = if format == Format::Tfrecord { Lines::open_binary } else { Lines::open };
+        Ok(RecordFile { split, format, lines: open(self.path(), handle, self.compression, range)? })
+    }
+
+    /// Returns true if a reader can start at any byte. TFRecord has no markers between records.
+    pub(crate) fn is_splittable(&self) -> bool {
+        self.compression.is_none()
+            && !matches!(self.content, Content::Records { format: Format::Tfrecord, .. })
+    }
+
+    /// Returns true if some columns are fields of the JSON object `name`, which is also a map.
+    pub(crate) fn has_object(&self, name: &str) -> bool {
+        let prefix = format!("{name}.");
+        matches!(self.content, Content::Records { format: Format::Json, .. })
+            && self.columns.iter().any(|column| column.starts_with(&prefix))
     }
 
     /// Extrapolates the number of rows from the `rows` that have been read from `lines`.

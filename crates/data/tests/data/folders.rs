@@ -39,7 +39,7 @@ fn conditions_select_partitions() {
         ("t where day > 2027-01-01", "no partition meets the condition"),
         ("t where a = 1", "is not partitioned by \"a\" (its partition columns: day, hour)"),
         ("t where day > 20261201", "cannot compare"),
-        ("t@v1", "only a Delta table has versions"),
+        ("t@v1", "only a Delta or Iceberg table has versions"),
     ] {
         let error = message(open(&[dir.name(path)], &schema(NUMBER)));
         assert!(error.contains(expected), "{error}");

@@ -5,6 +5,7 @@ mod batches;
 mod cases;
 mod features;
 mod folders;
+mod formats;
 mod generate;
 mod hash;
 mod malformed_input;

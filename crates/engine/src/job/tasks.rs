@@ -655,7 +655,7 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         batch_size: layout.batch_size(),
     };
     let fix = match dataset.versions() {
-        [_, _, ..] => "; with this many Delta tables, state their versions, as in PATH@v12",
+        [_, _, ..] => "; with this many tables, state their versions, as in PATH@v12",
         _ => "",
     };
     plan.validate()

@@ -60,7 +60,7 @@ impl Paths {
             .ok()
             .filter(|files| data_id(files).is_ok_and(|found| found == unversioned(id)))?;
         if has_new_version {
-            tracing::info!("keeping the Delta table version that the job's run started with");
+            tracing::info!("keeping the table version that the job's run started with");
         } else {
             tracing::warn!(
                 "not reading {} new file(s), because the job's current run keeps the files that it \

@@ -67,7 +67,8 @@ pub(super) struct Common {
     #[arg(long)]
     threads: Option<NonZeroUsize>,
     /// Format of text files [default: as in training, or from the file name]
-    #[arg(long, value_parser = ["csv", "tsv", "libfm", "libsvm"], help_heading = "Text files")]
+    #[arg(long, help_heading = "Text files")]
+    #[arg(value_parser = ["csv", "tsv", "libfm", "libsvm", "json", "tfrecord"])]
     format: Option<String>,
     /// Comma-separated names or ranges, such as C1..C26, for files without a header line [default:
     /// as in training, with or without the labels]

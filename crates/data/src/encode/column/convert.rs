@@ -12,7 +12,7 @@ use super::{Column, Fault, INT128, Text, UINT128, Values, Vector, Width};
 use crate::encode::canonical::Moment;
 use crate::encode::rules::{PLAIN, Rules};
 
-const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
+pub(crate) const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
 
 impl<'a> Column<'a> {
     /// Wraps `array`, which `field` describes. Fails if the type is not supported.

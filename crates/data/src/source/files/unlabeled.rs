@@ -8,6 +8,7 @@ use arrow_array::{ArrayRef, new_empty_array};
 use arrow_schema::{DataType, Field, Fields};
 
 use super::{Files, Listing, SPLIT_ROWS, Summary, names};
+use crate::source::avro_file::AvroFile;
 use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
 use crate::source::survey::{Content, DataFile, Expected};
@@ -104,7 +105,7 @@ impl Unlabeled {
         let files = list(paths, schema, file, columns, true)?.files;
         let has = |file: &DataFile, name| match file.content {
             Content::Libfm if libfm::is_column(name) => true,
-            _ => names(file).contains(&name),
+            _ => names(file).contains(&name) || file.has_object(name),
         };
         Ok(columns
             .iter()
@@ -189,6 +190,14 @@ impl Files {
                 let handle = self.listing.storage.open(&file.found.object)?;
                 Footer::read(file.path(), &handle)?.declared_fields()
             }
+            (None, Content::Avro) if !keep.is_empty() => {
+                let handle = self.listing.storage.open(&file.found.object)?;
+                AvroFile::open(file.path(), &handle, 0..0)?.decoder()?.fields
+            }
+            (None, Content::Records { lists, .. }) => {
+                let list = DataType::new_list(DataType::Utf8, true);
+                lists.iter().map(|name| Field::new(name, list.clone(), true)).collect()
+            }
             _ => Fields::empty(),
         };
         let field = |&name: &&str| {
@@ -201,7 +210,7 @@ impl Files {
             let (field, _) = nested::extract(&found.path[0], &empty, &found.path[1..])
                 .map_err(|error| Error::file(file.path(), error))?;
             if file.found.table.as_ref().is_some_and(|table| table.renames_inside(&field)) {
-                let reason = "it has a struct, and the Delta table uses column mapping; keep the \
+                let reason = "it has a struct, and the table uses column mapping; keep the \
                               fields of the struct, such as `user.id`, instead";
                 let file = file.path().into();
                 let column = name.into();

@@ -45,7 +45,8 @@ pub(crate) struct Args {
     threads: Option<NonZeroUsize>,
 
     /// File format [default: from the file name]
-    #[arg(long, value_parser = ["parquet", "csv", "tsv", "libfm", "libsvm"], help_heading = "Files")]
+    #[arg(long, help_heading = "Files")]
+    #[arg(value_parser = ["parquet", "csv", "tsv", "libfm", "libsvm", "json", "avro", "tfrecord"])]
     format: Option<String>,
     /// Comma-separated names or ranges, such as C1..C26, for text files without a header line
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = "Files")]
@@ -94,7 +95,7 @@ struct Report {
     /// False if `rows` is extrapolated, because only a sample was read.
     rows_exact: bool,
     bytes: u64,
-    delta_tables: Vec<DeltaTable>,
+    source_tables: Vec<SourceTable>,
     partition_columns: Vec<String>,
     /// The number of rows that the statistics cover, if it is not all of them.
     sampled_rows: Option<u64>,
@@ -104,7 +105,7 @@ struct Report {
 }
 
 #[derive(Serialize)]
-struct DeltaTable {
+struct SourceTable {
     path: String,
     version: u64,
 }
@@ -249,7 +250,7 @@ impl Report {
             rows: summary.rows,
             rows_exact: summary.exact,
             bytes: summary.bytes,
-            delta_tables: tables.map(|(path, version)| DeltaTable { path, version }).collect(),
+            source_tables: tables.map(|(path, version)| SourceTable { path, version }).collect(),
             partition_columns: summary.partitions.clone(),
             sampled_rows: None,
             warnings: Vec::new(),
@@ -280,8 +281,8 @@ impl Report {
             ("Rows:", approximate(self.rows, self.rows_exact)),
             ("Size:", bytes(self.bytes)),
         ];
-        for DeltaTable { path, version } in &self.delta_tables {
-            lines.push(("Delta table:", format!("{path}, version {version}")));
+        for SourceTable { path, version } in &self.source_tables {
+            lines.push(("Source table:", format!("{path}, version {version}")));
         }
         if !self.partition_columns.is_empty() {
             lines.push(("Partitioned by:", self.partition_columns.join(", ")));

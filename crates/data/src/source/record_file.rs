@@ -1,0 +1,114 @@
+//! Streaming reader of the files that have no schema: JSON Lines and TFRecord.
+
+use std::collections::VecDeque;
+
+use crate::source::lines::Lines;
+use crate::source::record::{Decoded, Outline, Projection, Record, Value};
+use crate::source::{json, split, tfrecord};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Format, Result, Split};
+
+pub(crate) struct RecordFile {
+    pub(crate) split: Split,
+    pub(crate) format: Format,
+    pub(crate) lines: Lines,
+}
+
+impl RecordFile {
+    /// Returns the number and the fields of the records that start in the first `bytes`.
+    pub(crate) fn sample(&mut self, bytes: u64) -> Result<(u64, Outline)> {
+        let mut rows = 0;
+        let mut outline = Outline::default();
+        while self.lines.position < bytes
+            && let Some((row, stored)) = self.next()?
+        {
+            outline.add(&self.parse(row, &stored)?);
+            rows += 1;
+        }
+        Ok((rows, outline))
+    }
+
+    /// Reads the remaining records. `lists` names the columns that are known to hold lists.
+    pub(crate) fn read(mut self, projection: Projection, lists: &[String]) -> BatchReader {
+        let mut lists = lists.iter().map(|name| name.as_bytes().to_vec()).collect();
+        let mut batches = VecDeque::new();
+        split::reader(move || {
+            if batches.is_empty() {
+                batches = self.decode(&projection, &mut lists)?.batches.into();
+            }
+            let Some((batch, rows)) = batches.pop_front() else { return Ok(None) };
+            Ok(Some(Chunk { batch, rows: rows.into_iter().map(|row| row as u64).collect() }))
+        })
+    }
+
+    fn decode(
+        &mut self,
+        projection: &Projection,
+        lists: &mut foldhash::HashSet<Vec<u8>>,
+    ) -> Result<Decoded> {
+        let end = self.lines.position + CHUNK_BYTES_MAX as u64;
+        let mut stored = Vec::new();
+        while stored.len() < CHUNK_ROWS_MAX
+            && self.lines.position < end
+            && let Some(record) = self.next()?
+        {
+            stored.push(record);
+        }
+        let mut records = Vec::new();
+        for (row, bytes) in &stored {
+            let mut record = self.parse(*row, bytes)?;
+            if self.format == Format::Tfrecord {
+                restore_lists(&mut record, lists);
+            }
+            records.push((*row, record));
+        }
+        let mut decoded = Decoded::default();
+        projection.convert(&self.split.file, records, &mut decoded)?;
+        match decoded.malformed.first() {
+            Some((row, reason)) => Err(self.malformed(*row, reason.clone())),
+            None => Ok(decoded),
+        }
+    }
+
+    /// Returns the row number and the bytes of the next record.
+    fn next(&mut self) -> Result<Option<(usize, Vec<u8>)>> {
+        loop {
+            let row = self.lines.number as usize + 1;
+            let record = match self.format {
+                Format::Tfrecord => tfrecord::next(&mut self.lines)?,
+                _ => match self.lines.next()? {
+                    Some(line) if line.trim_ascii().is_empty() => continue,
+                    line => line,
+                },
+            };
+            return Ok(record.map(|bytes| (row, bytes.into())));
+        }
+    }
+
+    fn parse<'a>(&self, row: usize, bytes: &'a [u8]) -> Result<Record<'a>> {
+        let record = match self.format {
+            Format::Tfrecord => tfrecord::parse(bytes),
+            _ => json::parse(bytes).map_err(|reason| reason + "; write one object per line"),
+        };
+        record.map_err(|reason| self.malformed(row, reason))
+    }
+
+    fn malformed(&self, row: usize, reason: String) -> Error {
+        Error::Row {
+            file: self.split.file.clone(),
+            row: self.split.row_in_file(row as u64),
+            reason,
+        }
+    }
+}
+
+/// Turns the single values of `lists` into lists, which an example stores in the same way. The keys
+/// are the same either way, but each change between the two would start a new batch.
+fn restore_lists(record: &mut Record, lists: &mut foldhash::HashSet<Vec<u8>>) {
+    for (name, value) in record {
+        match (&value, lists.contains(&**name)) {
+            (Value::List(_), false) => _ = lists.insert(name.to_vec()),
+            (Value::List(_) | Value::Null, _) | (_, false) => {}
+            _ => *value = Value::List(vec![value.clone()]),
+        }
+    }
+}
