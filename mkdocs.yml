@@ -109,6 +109,7 @@ nav:
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
       - Schema and data formats: reference/schema.md
+      - Stream sources: reference/streams.md
       - Evaluation reports: reference/evaluation.md
       - Checkpoint format: reference/checkpoint-format.md
       - Export format: reference/export-format.md

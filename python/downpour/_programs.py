@@ -14,20 +14,21 @@ _START = "import sys; sys.path[0] = sys.argv.pop(1); from downpour._programs imp
 _PARENT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
-def _locate_onnx_runtime() -> None:
-    """Points the native module at the library in the `onnxruntime` package, without importing it.
+def _locate_library(variable: str, module: str, pattern: str) -> None:
+    """Points the native module at a library that comes with a package, without importing it.
 
     Child processes inherit the setting. They start without site packages and could not search.
     """
-    if os.environ.get("ORT_DYLIB_PATH"):
+    if os.environ.get(variable):
         return
-    package = importlib.util.find_spec("onnxruntime")
+    package = importlib.util.find_spec(module)
     for folder in (package and package.submodule_search_locations) or []:
-        for name in glob.glob("capi/libonnxruntime.*", root_dir=folder):
-            os.environ["ORT_DYLIB_PATH"] = os.path.join(folder, name)
+        for name in glob.glob(pattern, root_dir=folder):
+            os.environ[variable] = os.path.join(folder, name)
 
 
-_locate_onnx_runtime()
+_locate_library("ORT_DYLIB_PATH", "onnxruntime", "capi/libonnxruntime.*")
+_locate_library("DOWNPOUR_LIBRDKAFKA", "confluent_kafka", "../confluent_kafka.libs/librdkafka*")
 
 #: The command that runs the program named by its next argument.
 LAUNCHER = [sys.executable, "-S", "-c", _START, _PARENT]

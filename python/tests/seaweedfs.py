@@ -31,13 +31,17 @@ def install(program: str = "weed", package: str = PACKAGE) -> str:
     prefix = CACHE / package.split("=")[0]
     if found := shutil.which(program, path=prefix / "bin") or shutil.which(program):
         return found
+    conda_create(prefix, package)
+    return str(prefix / "bin" / program)
+
+
+def conda_create(prefix: Path, package: str, *options: str) -> None:
     conda = next(filter(None, map(shutil.which, ["micromamba", "mamba", "conda"])), None)
     if not conda:
-        raise NotInstalled(f"needs `{program}` on PATH, or micromamba or conda to install it")
+        raise NotInstalled(f"needs micromamba or conda to install {package}")
     channel = ["--override-channels", "--channel=conda-forge"]
     command = [conda, "create", "--yes", "--quiet", f"--prefix={prefix}", *channel, package]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    return str(prefix / "bin" / program)
+    subprocess.run([*command, *options], check=True, stdout=subprocess.DEVNULL)
 
 
 class SeaweedFS:

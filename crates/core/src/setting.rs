@@ -44,6 +44,14 @@ pub enum Setting<'a> {
     WarmStartOverlap,
     /// Freezing variables.
     Freeze,
+    /// Where a new job begins to read a stream.
+    StreamStart,
+    /// The properties of the Kafka client.
+    KafkaProperties,
+    /// The URL of a schema registry.
+    SchemaRegistry,
+    /// Skipping the commits that rewrite rows of a Delta table.
+    SkipRewrites,
     /// The learning rates.
     LearningRate,
     /// Restarting the learning rate schedule.
@@ -118,6 +126,10 @@ impl Setting<'_> {
             Self::WarmStartPattern(pattern) => &format!("{pattern:?} in `WarmStart::variables`"),
             Self::WarmStartOverlap => "`WarmStart::overlap`",
             Self::Freeze => "`OptimizerSpec::frozen`",
+            Self::StreamStart => "`StreamOptions::start`",
+            Self::KafkaProperties => "`StreamOptions::properties`",
+            Self::SchemaRegistry => "`StreamOptions::schema_registry`",
+            Self::SkipRewrites => "`StreamOptions::skip_rewrites`",
             Self::LearningRate => "the optimizer's `lr`",
             Self::RestartSchedule => "`TrainBuilder::restart_schedule`",
             Self::ConstantSchedule => "`LrDecay::Constant`",

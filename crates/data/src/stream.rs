@@ -4,11 +4,34 @@
 //! begins, and a task's *definition* says which records it has. Both are text that only this module
 //! interprets. The coordinators and the checkpoints store them.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::SystemTime;
+mod blocks;
+mod delta;
+mod folder;
+mod kafka;
+mod librdkafka;
+mod pieces;
 
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use downpour_core::setting::Setting;
+use downpour_store::BucketPath;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::delta::DeltaStream;
+use self::folder::FolderStream;
+use self::kafka::KafkaStream;
+use self::pieces::FileReader;
+use crate::source::selector::Selector;
+pub use crate::source::selector::is_topic;
+use crate::source::storage::{Entry, Storage, canonical, join};
 use crate::{Encoded, Error, Files, Result, Schema};
+
+/// The shortest time between two searches for new files in a bucket, whose requests cost money.
+const BUCKET_POLL: Duration = Duration::from_secs(2);
 
 /// Where a job begins to read a stream. A job that resumes continues at its own position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,23 +115,84 @@ pub trait Stream: Send + Sync {
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks>;
 
     /// Returns some recent records for checks and statistics, or `None` if there are none yet.
+    /// Malformed records are left out. A schema without columns selects all columns.
     fn sample(&self, schema: &Schema) -> Result<Option<Files>>;
 }
 
-/// Returns true if `path` names a Kafka topic, which can only be read as a stream.
-#[must_use]
-pub fn is_topic(path: &str) -> bool {
-    path.starts_with("kafka://")
-}
-
-/// Opens `kafka://BROKERS/TOPIC`, a Delta table or a folder as a stream.
+/// Opens `kafka://BROKERS/TOPIC`, a Delta table or a folder as a stream. With `TABLE@v12`, a new
+/// job begins after version 12. See `docs/reference/streams.md`.
 ///
 /// # Errors
 /// Fails if the path is none of these, or if an option does not apply to it.
 pub fn open_stream(
     path: &str,
-    _schema: &Schema,
-    _options: &StreamOptions,
+    schema: &Schema,
+    options: &StreamOptions,
 ) -> Result<Arc<dyn Stream>> {
-    Err(Error::file(path, "this path cannot be read as a stream"))
+    let refuse = |is_set: bool, setting: Setting, source: &str| match is_set {
+        true => Err(Error::file(path, format!("{setting} applies only to {source}; remove it"))),
+        false => Ok(()),
+    };
+    let refuse_rewrites = || refuse(options.skip_rewrites, Setting::SkipRewrites, "a Delta table");
+    if is_topic(path) {
+        let stream = KafkaStream::open(path, schema, options)?;
+        refuse_rewrites()?;
+        return Ok(Arc::new(stream));
+    }
+    refuse(!options.properties.is_empty(), Setting::KafkaProperties, "a Kafka topic")?;
+    refuse(options.schema_registry.is_some(), Setting::SchemaRegistry, "a Kafka topic")?;
+
+    let selector = Selector::parse(path)?;
+    let wildcard =
+        selector.path.find(['*', '?', '[']).filter(|_| !Path::new(selector.path).exists());
+    let name_start = |at| selector.path[..at].rfind('/').map_or(0, |slash| slash + 1);
+    let (folder, pattern) =
+        selector.path.split_at(wildcard.map_or(selector.path.len(), name_start));
+    let root = canonical(folder);
+    let storage = Storage::default();
+    match storage.find(&root)? {
+        Some(Entry::Folder(_)) => {}
+        // A bucket has no empty folders.
+        None if BucketPath::split(&root).is_some() => tracing::warn!("{root} has no files yet"),
+        None => return Err(selector.error("no such folder; check its name, or create it")),
+        Some(_) => return Err(selector.error("a file cannot be a stream; name its folder")),
+    }
+    let is_table = pattern.is_empty() && storage.find(&join(&root, "_delta_log/"))?.is_some();
+    let name = join(&root, pattern).trim_end_matches('/').to_owned() + selector.condition;
+    let reader = FileReader::new(storage, schema);
+    if is_table {
+        let has_two_starts = selector.version.is_some() && options.start != Start::Earliest;
+        refuse(has_two_starts, Setting::StreamStart, "a path without a version")?;
+        return Ok(Arc::new(DeltaStream::new(name, root, selector.version, options, reader)));
+    }
+    refuse_rewrites()?;
+    if selector.version.is_some() {
+        return Err(selector.error("only a Delta table has versions; remove the @v suffix"));
+    }
+    Ok(Arc::new(FolderStream::new(name, &root, options.start, reader)))
+}
+
+/// Formats a cursor or a definition.
+fn to_text(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("cursors and definitions have no maps")
+}
+
+fn from_text<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
+    serde_json::from_str(text)
+        .map_err(|_| lost(path, "the job's position belongs to another kind of stream"))
+}
+
+/// Returns the error for a job that cannot continue at its position.
+fn lost(path: &str, cause: &str) -> Error {
+    let advice = Setting::WarmStart.if_offered(|warm_start| {
+        format!(
+            ". To continue without these records, start a new job with {warm_start} and {}",
+            Setting::StreamStart
+        )
+    });
+    Error::file(path, format!("{cause}{advice}"))
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

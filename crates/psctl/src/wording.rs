@@ -13,6 +13,8 @@ pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
         Setting::ImportFeature => "--feature",
         Setting::VectorColumns | Setting::FileColumns => "--columns",
         Setting::EntityIds => "--user-id or --item-id",
+        Setting::KafkaProperties => "--kafka-property",
+        Setting::SchemaRegistry => "--schema-registry",
         // An import waits for a warm start, which only a worker can finish.
         Setting::WarmStartFrom(source) => &format!("the warm start from {source}"),
         // The other settings are those of training.

@@ -71,9 +71,15 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
 
 fn inaccessible(url: &str, error: &StoreError) -> Error {
     let problem = Problem::of(error);
+    let is_temporary =
+        problem.kind == Kind::Unreachable || error.to_string().contains("status code: 5");
+    let failed = |reason| match is_temporary {
+        true => Error::Unavailable { path: url.into(), reason },
+        false => Error::file(url, reason),
+    };
     let scheme = BucketPath::split(url).unwrap_or_default().scheme;
     if matches!(scheme, "s3" | "s3a") && problem.kind != Kind::Other {
-        return Error::file(url, problem);
+        return failed(problem.to_string());
     }
     let settings = match scheme {
         "s3" | "s3a" => {
@@ -84,7 +90,7 @@ fn inaccessible(url: &str, error: &StoreError) -> Error {
         _ => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
     };
     let cause = describe(error);
-    Error::file(url, format!("cannot access the bucket ({cause}); check its name, {settings}"))
+    failed(format!("cannot access the bucket ({cause}); check its name, {settings}"))
 }
 
 /// Returns the error's message and its root cause on one line.
@@ -206,7 +212,8 @@ impl Buckets {
 }
 
 fn file(path: String, listed: ObjectMeta) -> Entry {
-    Entry::File(Object { path, size: listed.size, e_tag: listed.e_tag, ..Object::default() })
+    let modified = Some(listed.last_modified.into());
+    Entry::File(Object { path, size: listed.size, modified, e_tag: listed.e_tag, frame: None })
 }
 
 /// An open file in a bucket.

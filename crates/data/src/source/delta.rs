@@ -30,10 +30,14 @@ pub(crate) const COLUMN_ID: &str = "delta.columnMapping.id";
 /// One version of a table, with the means to read its deletion vectors.
 pub(crate) struct Table {
     pub(crate) path: String,
+    /// Differs from that of an earlier table in the same folder.
+    pub(crate) id: String,
     pub(crate) version: u64,
     pub(crate) schema: Arc<TableSchema>,
     /// The files of this version, sorted by path.
     pub(crate) files: Vec<LiveFile>,
+    /// The name of each partition column, and its key in the log.
+    partitions: Vec<(String, String)>,
     /// `None` for an Iceberg table.
     log: Option<(Url, Box<dyn delta_kernel::Engine>)>,
 }
@@ -41,13 +45,14 @@ pub(crate) struct Table {
 pub(crate) struct LiveFile {
     pub(crate) object: Object,
     pub(crate) partitions: Partitions,
+    pub(crate) written_ms: u64,
     deleted: DvInfo,
 }
 
 impl LiveFile {
     /// Creates a file without deleted rows.
     pub(crate) fn new(object: Object, partitions: Partitions) -> Self {
-        Self { object, partitions, deleted: DvInfo::default() }
+        Self { object, partitions, written_ms: 0, deleted: DvInfo::default() }
     }
 }
 
@@ -129,7 +134,9 @@ impl Table {
         schema: TableSchema,
         files: Vec<LiveFile>,
     ) -> Self {
-        Self { path: path.into(), version, schema: schema.into(), files, log: None }.sorted()
+        let (id, partitions, log) = Default::default();
+        Self { path: path.into(), id, version, schema: schema.into(), files, partitions, log }
+            .sorted()
     }
 
     fn sorted(mut self) -> Self {
@@ -140,6 +147,11 @@ impl Table {
     /// Reads the log of the table in the folder `path`, which must be canonical, up to `version` or
     /// to its end.
     pub(crate) fn open(path: &str, version: Option<u64>) -> Result<Self> {
+        Self::load(path, version, true)
+    }
+
+    /// Like [`Table::open`], but lists the files only if `with_files` is set.
+    pub(crate) fn load(path: &str, version: Option<u64>, with_files: bool) -> Result<Self> {
         let mut store: Arc<dyn ObjectStore> = match BucketPath::split(path) {
             // The kernel has its own runtime, which cannot share connections with ours.
             Some(_) => bucket::connect(path)?,
@@ -154,7 +166,7 @@ impl Table {
             store = Arc::new(PrefixStore::new(store, folder));
             url.set_path("/");
         }
-        Self::replay(path, url, store, version).map_err(|error| {
+        Self::replay(path, url, store, version, with_files).map_err(|error| {
             let reason = match version {
                 Some(version) => format!(
                     "cannot read version {version} of the Delta table ({error}); check that this \
@@ -174,6 +186,7 @@ impl Table {
         url: Url,
         store: Arc<dyn ObjectStore>,
         version: Option<u64>,
+        with_files: bool,
     ) -> std::result::Result<Self, Box<dyn std::error::Error>> {
         let engine = Box::new(DefaultEngineBuilder::new(store).build());
         let mut builder = Snapshot::builder_for(&url);
@@ -193,32 +206,56 @@ impl Table {
         };
         let partitions = schema.columns.iter().filter(is_partition);
         let partitions =
-            Vec::from_iter(partitions.map(|column| (&column.name, schema.physical_name(column))));
+            partitions.map(|column| (column.name.clone(), schema.physical_name(column)));
+        let mut table = Self {
+            path: path.into(),
+            id: configuration.metadata().id().into(),
+            version: snapshot.version(),
+            partitions: partitions.collect(),
+            schema: Arc::new(schema),
+            files: Vec::new(),
+            log: None,
+        };
 
         let scan = snapshot.clone().scan_builder().without_row_transforms().build()?;
-        let mut files = Vec::new();
-        for batch in scan.scan_metadata(engine.as_ref())? {
+        let batches = with_files.then(|| scan.scan_metadata(engine.as_ref())).transpose()?;
+        for batch in batches.into_iter().flatten() {
             for file in batch?.visit_scan_files(Vec::<ScanFile>::new(), Vec::push)? {
-                let value = |key: &str| {
-                    let mut values = file.partition_values.iter();
-                    let found = values.find(|(name, _)| name.eq_ignore_ascii_case(key));
-                    found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty())
-                };
-                let path = file_path(path, &file.path);
-                let size = file.size.try_into()?;
-                files.push(LiveFile {
-                    object: Object { path, size, ..Object::default() },
-                    partitions: partitions
-                        .iter()
-                        .map(|partition| (partition.0.clone(), value(&partition.1)))
-                        .collect(),
-                    deleted: file.dv_info,
-                });
+                table.files.push(table.file(
+                    &file.path,
+                    file.size.try_into()?,
+                    file.modification_time,
+                    &file.partition_values,
+                    file.dv_info,
+                ));
             }
         }
-        let version = snapshot.version();
-        let schema = Arc::new(schema);
-        Ok(Self { path: path.into(), version, schema, files, log: Some((url, engine)) }.sorted())
+        table.log = Some((url, engine));
+        Ok(table.sorted())
+    }
+
+    /// Interprets the fields of an `add` action.
+    pub(crate) fn file(
+        &self,
+        uri: &str,
+        size: u64,
+        written_ms: i64,
+        partition_values: &HashMap<String, String>,
+        deleted: DvInfo,
+    ) -> LiveFile {
+        let partition = |(column, key): &(String, String)| {
+            let found = partition_values.iter().find(|(name, _)| name.eq_ignore_ascii_case(key));
+            (
+                column.clone(),
+                found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty()),
+            )
+        };
+        LiveFile {
+            object: Object { path: file_path(&self.path, uri), size, ..Object::default() },
+            partitions: self.partitions.iter().map(partition).collect(),
+            written_ms: written_ms.max(0) as u64,
+            deleted,
+        }
     }
 
     /// Returns the indices of the deleted rows of `file`, in increasing order.

@@ -24,6 +24,13 @@ pub(crate) struct Found {
     pub(crate) named: bool,
 }
 
+impl Found {
+    /// Returns a file of a folder that is not a table.
+    pub(crate) fn plain(object: Object, partitions: Partitions) -> Self {
+        Self { object, partitions, table: None, deleted: Vec::new(), named: false }
+    }
+}
+
 /// A reason to warn about a file or folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Skipped {
@@ -141,6 +148,16 @@ impl Finder {
             return Err(selector.error(self.why_empty()));
         }
         Ok(())
+    }
+
+    /// Adds the files of a folder or pattern, which may have none.
+    pub(crate) fn add_any(&mut self, selector: &Selector) -> Result<()> {
+        let path = selector.path;
+        let roots = match path.contains(['*', '?', '[']) && !std::path::Path::new(path).exists() {
+            true => self.expand(selector)?,
+            false => vec![Entry::Folder(path.into())],
+        };
+        self.visit(selector, roots)
     }
 
     /// Returns the version of each table whose path states none.

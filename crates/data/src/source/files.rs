@@ -13,7 +13,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::source::avro_file::AvroFile;
-use crate::source::discover::{Finder, Skipped};
+use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer, ReadOrder};
@@ -287,6 +287,47 @@ impl Files {
         let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
         let (structs, splits, order) = Default::default();
         Self { listing: Arc::new(listing), wanted, structs, split_max, splits, order }
+    }
+
+    /// Opens files without a listing or a log message. Returns `None` if none has a known format.
+    /// A schema without columns selects all columns.
+    pub(crate) fn of_found(
+        storage: &Storage,
+        found: &[Found],
+        schema: &Schema,
+        warning: Option<String>,
+    ) -> Result<Option<Self>> {
+        let spec = &schema.spec().file;
+        let wanted = columns_of(schema);
+        let survey = Survey { storage, spec, sample_bytes: SAMPLE_BYTES.0, expected: None };
+        let mut files: Vec<DataFile> = Vec::new();
+        for found in found {
+            let Some(mut file) = survey.examine(found)? else { continue };
+            // Writers omit null fields, so a single file does not show which columns exist.
+            if matches!(file.content, Content::Records { .. }) {
+                let present = names(&file);
+                let absent = wanted.iter().filter(|name| !present.contains(&name.as_str()));
+                file.columns = file.columns.iter().chain(absent).cloned().collect();
+            }
+            files.insert(files.partition_point(|other| other.path() < file.path()), file);
+        }
+        let mut summary = Summary::new(&files, Finder::default());
+        summary.warnings.extend(warning);
+        let listing = Listing {
+            paths: files.iter().map(|file| file.path().into()).collect(),
+            spec: spec.clone(),
+            storage: storage.clone(),
+            files,
+            positions: HashMap::new(),
+            versions: Vec::new(),
+            summary,
+            footers: LruCache::new(CACHED_FOOTERS).into(),
+        };
+        let opened = Self::new(listing, (!wanted.is_empty()).then_some(wanted));
+        for file in opened.listing.files.iter().filter(|file| file.rows > 0) {
+            opened.columns(file)?;
+        }
+        Ok((!opened.listing.files.is_empty()).then_some(opened))
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table

@@ -16,12 +16,17 @@ pub(crate) struct Selector<'a> {
     pub(crate) path: &'a str,
     pub(crate) version: Option<u64>,
     /// The end of `text`, from the keyword on. It is empty if there is no condition.
-    condition: &'a str,
+    pub(crate) condition: &'a str,
     filter: Option<Filter>,
 }
 
 impl<'a> Selector<'a> {
     pub(crate) fn parse(text: &'a str) -> Result<Self> {
+        if is_topic(text) {
+            let reason = "a Kafka topic has no end, so it can only be trained on as a stream, by \
+                          itself; use files or a table here";
+            return Err(Error::NoData { path: text.into(), reason: reason.into() });
+        }
         let whole = strip_file_scheme(text);
         let mut selector = Self { text, path: whole, version: None, condition: "", filter: None };
         let exists = |path: &str| Path::new(path).exists();
@@ -69,6 +74,12 @@ impl<'a> Selector<'a> {
              selects whole partitions, so use only those columns, or leave this file out"
         )))
     }
+}
+
+/// Returns true if `path` names a Kafka topic, which can only be read as a stream.
+#[must_use]
+pub fn is_topic(path: &str) -> bool {
+    path.starts_with("kafka://")
 }
 
 /// Returns a data path without its table version and its condition.

@@ -22,11 +22,11 @@ pub(crate) const READ_AHEAD: u64 = 8 << 20;
 const THREADS: usize = 16;
 
 /// A file as it was when it was listed.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Object {
     pub(crate) path: String,
     pub(crate) size: u64,
-    /// The modification time of a local file, to detect a change.
+    /// The modification time, which also detects a change of a local file.
     pub(crate) modified: Option<SystemTime>,
     /// The entity tag of a file in a bucket, to detect a change.
     pub(crate) e_tag: Option<String>,

@@ -12,6 +12,7 @@ mod malformed_input;
 mod parquet;
 mod profile;
 mod samples;
+mod streams;
 mod tasks;
 mod text;
 mod unlabeled;

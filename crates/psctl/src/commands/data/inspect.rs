@@ -3,9 +3,11 @@
 use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use downpour_data::profile::{Profile, Scan, Scanned, Statistics, TableKeys};
+use downpour_data::stream::{Stream, StreamOptions, is_topic, open_stream};
 use downpour_data::{Dataset as _, Files, Schema, Spec, open_all_columns};
 use serde::Serialize;
 
@@ -20,6 +22,7 @@ use crate::progress::Progress;
 Examples:
   psctl data inspect clicks/
   psctl data inspect 's3://logs/clicks where day >= 2026-12-01' --sample 1000000
+  psctl data inspect kafka://broker:9092/clicks --schema-registry http://registry:8081
   psctl data inspect train.parquet --label click --write-schema schema.toml
   psctl data inspect day_0.tsv --columns label,I1..I13,C1..C26 --write-schema schema.toml
   psctl data inspect clicks/ --schema schema.toml --model deepfm --replicas 2 --servers 4
@@ -33,7 +36,7 @@ memory of the servers.
 
 Exit status: 0 success, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
-    /// Files, directories, patterns, tables or URLs, as for training
+    /// Files, directories, patterns, tables or URLs, as for training, or one Kafka topic
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<String>,
     /// Read only about this many rows, from all over the data. Distinct counts and the memory
@@ -57,6 +60,13 @@ pub(crate) struct Args {
     /// Text between two fields [default: a comma for CSV, a tab for TSV]
     #[arg(long, value_name = "TEXT", help_heading = "Files")]
     delimiter: Option<String>,
+
+    /// Property of librdkafka, such as security.protocol=SSL; repeat the flag for several
+    #[arg(long, value_name = "KEY=VALUE", help_heading = "Kafka")]
+    kafka_property: Vec<String>,
+    /// Schema registry of a topic with Avro values
+    #[arg(long, value_name = "URL", help_heading = "Kafka")]
+    schema_registry: Option<String>,
 
     /// Write a starting schema to this file
     #[arg(long, value_name = "FILE", help_heading = "Starting schema")]
@@ -120,8 +130,16 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     if args.estimate_only && !is_estimated {
         bail!(Exit::Usage("--estimate-only needs a schema with features".into()));
     }
-    let files = open_all_columns(&args.paths, &schema.spec().file)?;
+    let topic = args.topic(&schema)?;
+    let file = schema.spec().file.clone();
+    let files = match &topic {
+        Some(topic) => args.latest(&**topic, &Schema::new(Spec { file, ..Spec::default() })?)?,
+        None => open_all_columns(&args.paths, &file)?,
+    };
     let mut report = Report::new(&files);
+    report.warn(topic.is_some().then(|| {
+        format!("all figures cover only the topic's latest {} records", count(report.rows))
+    }));
     report.warn(files.summary().warnings.iter().cloned().chain(header_warning(&files, &schema)));
     let mut profile = Profile::new(&schema.spec().missing);
     if !args.estimate_only {
@@ -134,7 +152,10 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         output::line(&format!("{}\n\n{}", report.text(), columns::text(&report.columns)))?;
     }
     if is_estimated {
-        let files = files.with_schema(&schema)?;
+        let files = match &topic {
+            Some(topic) => args.latest(&**topic, &schema)?,
+            None => files.with_schema(&schema)?,
+        };
         let schema = schema.clone().with_list_lengths(&files)?;
         let keys = report.count(args.scan(
             &files,
@@ -193,6 +214,31 @@ impl Args {
             (file.columns, file.header) = (format!("c1..c{count}").as_str().into(), None);
         }
         Ok(spec)
+    }
+
+    /// Opens the Kafka topic, if the path is one.
+    fn topic(&self, schema: &Schema) -> anyhow::Result<Option<Arc<dyn Stream>>> {
+        let schema_registry = self.schema_registry.clone();
+        let mut options = StreamOptions { schema_registry, ..StreamOptions::default() };
+        for property in &self.kafka_property {
+            // clap's own error would print the argument, which may be a secret.
+            let Some((key, value)) = property.split_once('=') else {
+                bail!(Exit::Usage("write --kafka-property as KEY=VALUE".into()));
+            };
+            options.properties.insert(key.into(), value.into());
+        }
+        match &self.paths[..] {
+            [path] if is_topic(path) => Ok(Some(open_stream(path, schema, &options)?)),
+            _ if options == StreamOptions::default() => Ok(None),
+            _ => {
+                bail!(Exit::Usage("the Kafka flags need one path that starts with kafka://".into()))
+            }
+        }
+    }
+
+    fn latest(&self, topic: &dyn Stream, schema: &Schema) -> anyhow::Result<Files> {
+        let sample = topic.sample(schema)?;
+        sample.with_context(|| format!("{}: the topic has no recent valid records", self.paths[0]))
     }
 
     fn scan<S: Statistics>(

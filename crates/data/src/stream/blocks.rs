@@ -1,0 +1,159 @@
+//! Turns decoded records into blocks and samples, without those that the encoder rejects.
+
+use std::sync::Arc;
+
+use arrow_array::RecordBatch;
+use arrow_schema::DataType;
+use parquet::arrow::ArrowWriter;
+
+use super::{Block, Blocks};
+use crate::source::discover::Found;
+use crate::source::nested;
+use crate::source::storage::{Object, Storage};
+use crate::{Chunk, Encoded, Encoder, Error, Files, Result, Schema, Split};
+
+/// The number of records that a sample should have.
+pub(super) const SAMPLE_RECORDS: usize = 16 << 10;
+
+/// Decoded records of one file or partition.
+#[derive(Default)]
+pub(super) struct Records {
+    /// The name of the file or partition.
+    pub(super) source: String,
+    /// True if the numbers of the rows are offsets in a partition.
+    pub(super) are_messages: bool,
+    pub(super) chunks: Vec<Chunk>,
+    pub(super) malformed: Vec<String>,
+    pub(super) written_ms: u64,
+}
+
+/// Returns the next records of a task, or `None` after the last.
+pub(super) type RecordReader = Box<dyn FnMut() -> Result<Option<Records>> + Send>;
+
+impl Records {
+    pub(super) fn reject(&mut self, row: u64, reason: &str) {
+        let unit = if self.are_messages { "offset" } else { "row" };
+        self.malformed.push(format!("{}, {unit} {row}: {reason}", self.source));
+    }
+
+    /// Passes each run of valid rows to `accept`, and rejects the other rows.
+    fn encode(&mut self, encoder: &Encoder, accept: &mut dyn FnMut(Chunk, Encoded)) -> Result<()> {
+        let split = Arc::new(Split::whole(&self.source));
+        self.chunks.reverse();
+        while let Some(chunk) = self.chunks.pop() {
+            let count = chunk.rows.len();
+            let reason = match encoder.encode(&split, &chunk) {
+                Ok(encoded) => {
+                    accept(chunk, encoded);
+                    continue;
+                }
+                // The encoder reports only one value, so bisection finds many of them faster.
+                Err(Error::Value { .. }) if count > 1 => {
+                    self.chunks.push(chunk.slice(count / 2, count - count / 2));
+                    self.chunks.push(chunk.slice(0, count / 2));
+                    continue;
+                }
+                Err(Error::Value { column, reason, .. }) => format!("column {column:?}: {reason}"),
+                // Any producer can write a message with other columns or types.
+                Err(error) if self.are_messages => {
+                    error.to_string().replacen(&format!("{}: ", self.source), "", 1)
+                }
+                Err(error) => return Err(error),
+            };
+            chunk.rows.iter().for_each(|&row| self.reject(row, &reason));
+        }
+        Ok(())
+    }
+}
+
+/// Encodes the records of a task into blocks of `block_rows` rows.
+pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -> Blocks {
+    let block_rows = block_rows.max(1);
+    let encoder = Encoder::new(schema.clone());
+    let mut reader = Some(reader);
+    let mut surplus = Encoded::empty(schema);
+    let mut written_ms = 0;
+    let mut next = move || {
+        let mut rows = Encoded::empty(encoder.schema());
+        let carried = std::mem::replace(&mut surplus, rows.clone());
+        let mut append = |rows: &mut Encoded, more: Encoded| {
+            let count = more.rows().min(block_rows - rows.rows());
+            rows.extend(&more, 0..count);
+            surplus.extend(&more, count..more.rows());
+        };
+        append(&mut rows, carried);
+        let mut malformed = Vec::new();
+        while rows.rows() < block_rows
+            && let Some(mut read) = reader.take()
+            && let Some(mut records) = read()?
+        {
+            records.encode(&encoder, &mut |_, more| append(&mut rows, more))?;
+            malformed.append(&mut records.malformed);
+            written_ms = records.written_ms.max(written_ms);
+            reader = Some(read);
+        }
+        let is_empty = rows.rows() == 0 && malformed.is_empty();
+        Ok((!is_empty).then_some(Block { rows, malformed, written_ms }))
+    };
+    let mut failed = false;
+    Box::new(std::iter::from_fn(move || {
+        let block = if failed { Ok(None) } else { next() };
+        failed |= block.is_err();
+        block.transpose()
+    }))
+}
+
+/// Returns the valid records as Parquet files in memory, one for each set of columns and types.
+pub(super) fn sample(path: &str, records: Vec<Records>, schema: &Schema) -> Result<Option<Files>> {
+    /// So many malformed records without a valid one show that the schema does not fit the data.
+    const MALFORMED_MAX: usize = 100;
+    let encoder = Encoder::new(schema.clone());
+    let mut groups: Vec<Vec<RecordBatch>> = Vec::new();
+    let mut malformed = Vec::new();
+    for mut records in records {
+        records.encode(&encoder, &mut |Chunk { batch, .. }, _| {
+            let batch = without_unions(batch);
+            match groups.iter_mut().find(|group| group[0].schema() == batch.schema()) {
+                Some(group) => group.push(batch),
+                None if batch.num_rows() > 0 && batch.num_columns() > 0 => groups.push(vec![batch]),
+                None => {}
+            }
+        })?;
+        malformed.append(&mut records.malformed);
+    }
+    let warning = malformed.first().map(|first| {
+        format!("{} of the latest records are malformed, such as {first}", malformed.len())
+    });
+    // A schema without columns is for inspection, which cannot wait for valid records.
+    let is_hopeless = malformed.len() >= MALFORMED_MAX || schema.columns().is_empty();
+    if let Some(warning) = warning.as_ref().filter(|_| groups.is_empty() && is_hopeless) {
+        return Err(Error::file(path, format!("all {warning}")));
+    }
+    let mut found = Vec::new();
+    for group in groups {
+        let write = || {
+            let mut writer = ArrowWriter::try_new(Vec::new(), group[0].schema(), None)?;
+            group.iter().try_for_each(|batch| writer.write(batch))?;
+            writer.into_inner()
+        };
+        let bytes = write().map_err(|error| Error::file(path, error))?;
+        let name = format!("{path} (sample {})", found.len() + 1);
+        found.push(Found::plain(Object::of_frame(&name, bytes.into()), Vec::new()));
+    }
+    Files::of_found(&Storage::default(), &found, schema, warning)
+}
+
+/// Removes the columns with Avro unions of several types, which neither Parquet nor a schema takes.
+fn without_unions(mut batch: RecordBatch) -> RecordBatch {
+    for (index, field) in batch.schema().fields().iter().enumerate().rev() {
+        let mut has_union = false;
+        nested::map_leaves(field, &mut |leaf| {
+            has_union |= matches!(leaf.data_type(), DataType::Union(..));
+            leaf
+        });
+        if has_union {
+            batch.remove_column(index);
+        }
+    }
+    batch
+}

@@ -1,0 +1,364 @@
+//! A folder as a stream.
+//!
+//! Neither the name nor the modification time of a file tells whether it is new, so the cursor has
+//! a short hash of every file that has been cut.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
+use downpour_store::BucketPath;
+use parking_lot::Mutex;
+
+use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
+use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream};
+use super::{from_text, lost, to_text, unix_ms};
+use crate::source::discover::{Finder, Found, Skipped};
+use crate::source::filter;
+use crate::source::format::FileName;
+use crate::source::lines::Lines;
+use crate::source::selector::Selector;
+use crate::source::storage::{Entry, Object, canonical, file_name, join, parent};
+use crate::{Error, Files, Format, Result, Schema};
+
+/// The most files that a folder may hold.
+const FILES_MAX: usize = 18_000;
+/// A cursor with more files forgets the deleted ones, and so stays below 256 KiB.
+const REMEMBERED_MAX: usize = 19_000;
+/// A local file is taken to be complete once it has not changed for this long.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// How long a Parquet file may lack its footer after its last change.
+const FOOTER_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// A hash of a file's path in the folder.
+type FileId = [u8; 6];
+/// Two bytes each of the hashes of a file's size and of its modification time or entity tag.
+type Stamp = [u8; 4];
+
+#[derive(Default)]
+struct Cursor {
+    done: BTreeMap<FileId, Stamp>,
+    /// What remains of the file that was begun.
+    rest: Option<Piece>,
+}
+
+impl Cursor {
+    fn parse(path: &str, text: &str) -> Result<Self> {
+        let (done, rest): (String, _) = from_text(path, text)?;
+        let bytes = BASE64_STANDARD.decode(done).map_err(|error| Error::file(path, error))?;
+        let mut done = BTreeMap::new();
+        for entry in bytes.chunks(size_of::<(FileId, Stamp)>()) {
+            done.extend(entry.first_chunk().zip(entry.last_chunk()));
+        }
+        Ok(Self { done, rest })
+    }
+
+    fn text(&self) -> String {
+        let bytes = self.done.iter().flat_map(|(id, stamp)| id.iter().chain(stamp)).copied();
+        to_text(&(BASE64_STANDARD.encode(Vec::from_iter(bytes)), &self.rest))
+    }
+}
+
+struct File {
+    found: Found,
+    id: FileId,
+    stamp: Stamp,
+    /// False while its writer may still be at work.
+    is_complete: bool,
+}
+
+/// The files of the folder, by modification time and path.
+type Listing = Arc<BTreeMap<(u64, String), File>>;
+
+pub(super) struct FolderStream {
+    /// The canonical folder, followed by any pattern and condition.
+    path: String,
+    /// The canonical folder, with a slash at its end.
+    root: String,
+    start: Start,
+    reader: FileReader,
+    /// The last listing, and when it expires.
+    listing: Mutex<Option<(Listing, Instant)>>,
+    /// The names of the data files in each of the current files of Spark's log.
+    spark_log: Mutex<HashMap<String, Vec<String>>>,
+    warned: Mutex<HashSet<String>>,
+}
+
+impl FolderStream {
+    pub(super) fn new(path: String, root: &str, start: Start, reader: FileReader) -> Self {
+        let (listing, spark_log, warned) = Default::default();
+        Self { path, root: join(root, ""), start, reader, listing, spark_log, warned }
+    }
+
+    fn warn_once(&self, warning: String) {
+        if self.warned.lock().insert(warning.clone()) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    fn name_of<'a>(&self, found: &'a Found) -> &'a str {
+        found.object.path.strip_prefix(&self.root).unwrap_or(&found.object.path)
+    }
+
+    fn find(&self, name: &str) -> Result<Found> {
+        let path = join(&self.root, name);
+        let Some(Entry::File(object)) = self.reader.storage.find(&path)? else {
+            return Err(lost(&path, "the file was deleted before it was trained; put it back"));
+        };
+        Ok(Found::plain(object, filter::partitions(parent(&path).unwrap_or_default())))
+    }
+
+    /// Returns the names of the files that Spark's streaming sink has committed, if it writes here.
+    fn committed(&self) -> Result<Option<HashSet<String>>> {
+        let storage = &self.reader.storage;
+        let mut folder = self.root.as_str();
+        let log = loop {
+            if let Some(Entry::Folder(log)) = storage.find(&join(folder, "_spark_metadata/"))? {
+                break log;
+            }
+            match filter::partition(file_name(folder)).and_then(|_| parent(folder)) {
+                Some(above) => folder = above,
+                None => return Ok(None),
+            }
+        };
+        let entries = storage.list(&log)?;
+        let batch = |path: &str| file_name(path).trim_end_matches(".compact").parse::<u64>().ok();
+        // A compact file includes all earlier batches.
+        let compact = entries.iter().map(Entry::path).filter(|path| path.ends_with(".compact"));
+        let first = compact.filter_map(batch).max().unwrap_or(0);
+        let mut known = self.spark_log.lock();
+        let mut current = HashMap::new();
+        for entry in entries.iter().filter(|entry| batch(entry.path()) >= Some(first)) {
+            let Entry::File(object) = entry else { continue };
+            let key = format!("{object:?}");
+            let names = known.remove(&key).map_or_else(|| self.read_spark_batch(object), Ok)?;
+            current.insert(key, names);
+        }
+        *known = current;
+        Ok(Some(known.values().flatten().cloned().collect()))
+    }
+
+    /// Returns only names, which contain a UUID, because the paths are those of Spark's machines.
+    fn read_spark_batch(&self, object: &Object) -> Result<Vec<String>> {
+        let handle = self.reader.storage.open(object)?;
+        let mut lines = Lines::open(&object.path, &handle, None, 0..u64::MAX)?;
+        let invalid = || {
+            let reason = "this is not version 1 of Spark's log; write a Delta table instead";
+            Error::file(&object.path, reason)
+        };
+        lines.next()?.filter(|version| version == b"v1").ok_or_else(invalid)?;
+        let mut names = Vec::new();
+        while let Some(line) = lines.next()? {
+            let entry: serde_json::Value = serde_json::from_slice(line).map_err(|_| invalid())?;
+            names.push(file_name(entry["path"].as_str().ok_or_else(invalid)?).into());
+        }
+        Ok(names)
+    }
+
+    fn is_complete(&self, object: &Object) -> bool {
+        // An object appears in a bucket all at once.
+        let is_local = BucketPath::split(&object.path).is_none();
+        let Some(modified) = object.modified.filter(|_| is_local) else { return true };
+        let age = modified.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        let is_parquet = FileName::new(file_name(&object.path)).format == Some(Format::Parquet);
+        if !is_parquet || !(SETTLE_TIME..FOOTER_TIMEOUT).contains(&age) {
+            return age >= SETTLE_TIME;
+        }
+        // The same four bytes also start the file.
+        let tail = object.size.saturating_sub(4).max(4)..object.size;
+        let Ok(handle) = self.reader.storage.open(object) else { return true };
+        let has_footer = handle.read(tail).is_ok_and(|magic| magic == b"PAR1"[..]);
+        if !has_footer {
+            self.warn_once(format!("not reading {} until it is completely written", object.path));
+        }
+        has_footer
+    }
+
+    fn list(&self) -> Result<Listing> {
+        // A file may be renamed or deleted while the folder is listed.
+        match self.list_once() {
+            Err(Error::File { .. }) => self.list_once(),
+            listing => listing,
+        }
+    }
+
+    fn list_once(&self) -> Result<Listing> {
+        let started = Instant::now();
+        // The log comes first, so that the listing has the final size of each committed file.
+        let committed = self.committed()?;
+        let mut finder = Finder::new(self.reader.storage.clone(), Vec::new());
+        finder.add_any(&Selector::parse(&self.path)?)?;
+        let has_other_log =
+            finder.skipped.remove(&Skipped::StreamingLog).is_some() && committed.is_none();
+        if has_other_log || finder.found.iter().any(|found| found.table.is_some()) {
+            let reason = "these files belong to a table or to the output of a Spark stream; to \
+                 follow a Delta table or such an output, create it first and name its own folder";
+            return Err(Error::file(&self.path, reason));
+        }
+        finder.skipped.remove(&Skipped::Temporary);
+        for (why, paths) in finder.skipped {
+            // Writers give their unfinished files ever new names, which are not worth a line each.
+            if self.warned.lock().insert(format!("{why:?}")) {
+                tracing::warn!("{}", why.warning(&paths));
+            }
+        }
+        let paths: HashSet<_> =
+            finder.found.iter().map(|found| found.object.path.clone()).collect();
+        let mut files = BTreeMap::new();
+        for found in finder.found {
+            let Object { path, size, modified, e_tag, .. } = &found.object;
+            // A link or a compressed copy next to its original has no new rows.
+            let originals = [&canonical(path), FileName::new(path).plain];
+            let is_copy = originals.iter().any(|&other| other != path && paths.contains(other));
+            let is_uncommitted =
+                committed.as_ref().is_some_and(|names| !names.contains(file_name(path)));
+            if *size == 0 || is_copy || is_uncommitted {
+                continue;
+            }
+            let hash = |text: &str| mix64(fnv1a(FNV_OFFSET, text.as_bytes())).to_le_bytes();
+            let modified_ms = modified.map_or(0, unix_ms);
+            let [id @ .., _, _] = hash(FileName::new(self.name_of(&found)).plain);
+            let size = mix64(*size).to_le_bytes();
+            let version = hash(&e_tag.clone().unwrap_or_else(|| modified_ms.to_string()));
+            let stamp = [size[0], size[1], version[0], version[1]];
+            let is_complete = committed.is_some() || self.is_complete(&found.object);
+            files.insert((modified_ms, path.clone()), File { found, id, stamp, is_complete });
+        }
+        if files.len() > FILES_MAX {
+            let reason = format!(
+                "the folder has {} files, but a stream can keep track of only {FILES_MAX}; move \
+                 trained files out of it, or write a Delta table",
+                files.len()
+            );
+            return Err(Error::file(&self.path, reason));
+        }
+        let files = Arc::new(files);
+        let shortest = BucketPath::split(&self.root).map_or(Duration::ZERO, |_| BUCKET_POLL);
+        let lifetime = (started.elapsed() * 10).clamp(shortest, Duration::from_secs(30));
+        *self.listing.lock() = Some((files.clone(), Instant::now() + lifetime));
+        Ok(files)
+    }
+
+    /// Lists the folder, and gives the files that were just written the time to count as complete.
+    fn list_settled(&self) -> Result<Listing> {
+        let files = self.list()?;
+        if files.values().all(|file| file.is_complete) {
+            return Ok(files);
+        }
+        std::thread::sleep(SETTLE_TIME);
+        self.list()
+    }
+
+    /// Returns the cursor after all complete files, or after those that are older than `time`.
+    fn cursor_before(&self, time: Option<SystemTime>) -> Result<String> {
+        let mut cursor = Cursor::default();
+        for file in self.list_settled()?.values() {
+            if file.is_complete && (time.is_none() || file.found.object.modified < time) {
+                cursor.done.insert(file.id, file.stamp);
+            }
+        }
+        Ok(cursor.text())
+    }
+
+    fn cut_from(
+        &self,
+        files: &Listing,
+        cursor: &str,
+        end: Option<&Cursor>,
+        limits: CutLimits,
+    ) -> Result<Cut> {
+        let mut cursor = Cursor::parse(&self.path, cursor)?;
+        let mut begun = cursor.rest.as_ref().map(|rest| rest.file.as_str());
+        let mut waiting = Vec::new();
+        for file in files.values() {
+            let path = &file.found.object.path;
+            match cursor.done.get(&file.id) {
+                Some(stamp) if stamp[..2] != file.stamp[..2] => {
+                    let reason = "the file changed after the stream had passed it; move it out of \
+                         the folder, and add its new rows as a new file. A slow writer must use a \
+                         name that starts with a dot, and rename the file when it is complete";
+                    return Err(Error::file(path, reason));
+                }
+                Some(stamp) if *stamp != file.stamp => self.warn_once(format!(
+                    "{path} was written again with the same size, and is not trained again; if it \
+                     has new rows, rename it"
+                )),
+                Some(_) => {}
+                None if begun.take_if(|name| *name == self.name_of(&file.found)).is_some() => {
+                    waiting.insert(0, file);
+                }
+                None if end.map_or(file.is_complete, |end| end.done.contains_key(&file.id)) => {
+                    waiting.push(file);
+                }
+                None => {}
+            }
+        }
+        if let Some(name) = begun {
+            let cause = "the file was deleted while it was being trained; put it back";
+            return Err(lost(&join(&self.root, name), cause));
+        }
+        let mut packer = Packer::new(&self.reader, limits);
+        let mut waiting = waiting.into_iter();
+        while let Some(file) = waiting.next()
+            && packer.add(self.name_of(&file.found), &file.found, &mut cursor.rest)?
+        {
+            cursor.done.insert(file.id, file.stamp);
+        }
+        if cursor.done.len() > REMEMBERED_MAX {
+            // Only a listing that is newer than the cursor shows that a file is gone.
+            let present: HashSet<_> = self.list()?.values().map(|file| file.id).collect();
+            cursor.done.retain(|id, _| present.contains(id));
+        }
+        Ok(packer.finish(cursor.text(), waiting.map(|file| file.found.object.size).sum()))
+    }
+}
+
+impl Stream for FolderStream {
+    fn name(&self) -> String {
+        self.path.clone()
+    }
+
+    fn first_cursor(&self) -> Result<String> {
+        match self.start {
+            Start::Earliest => Ok(Cursor::default().text()),
+            Start::Latest => self.cursor_before(None),
+            Start::Time(time) => self.cursor_before(Some(time)),
+        }
+    }
+
+    fn end_cursor(&self) -> Result<String> {
+        self.cursor_before(None)
+    }
+
+    fn cut(&self, cursor: &str, end: Option<&str>, limits: CutLimits) -> Result<Cut> {
+        let end = end.map(|end| Cursor::parse(&self.path, end)).transpose()?;
+        let cached = self.listing.lock().clone().filter(|(_, expiry)| Instant::now() < *expiry);
+        // An old listing may delay a file, but it must neither fail nor end a run.
+        if let Some((files, _)) = cached
+            && let Ok(cut) = self.cut_from(&files, cursor, end.as_ref(), limits)
+            && (end.is_none() || cut.backlog > 0)
+        {
+            return Ok(cut);
+        }
+        self.cut_from(&self.list()?, cursor, end.as_ref(), limits)
+    }
+
+    fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
+        let mut pieces = Vec::new();
+        for piece in from_text::<Vec<Piece>>(&self.path, task)? {
+            let found = self.find(&piece.file)?;
+            let written_ms = found.object.modified.map_or(0, unix_ms);
+            pieces.push((piece, found, written_ms));
+        }
+        self.reader.read(pieces, schema, block_rows)
+    }
+
+    fn sample(&self, schema: &Schema) -> Result<Option<Files>> {
+        let files = self.list_settled()?;
+        let newest = files.values().rev().filter(|file| file.is_complete).take(SAMPLE_FILES);
+        let newest = Vec::from_iter(newest.map(|file| file.found.clone()));
+        self.reader.sample(&self.path, &newest, schema)
+    }
+}
