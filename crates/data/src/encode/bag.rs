@@ -70,7 +70,7 @@ impl Bag<'_> {
                     self.weighted(key, |_| weights.number(first_weight + at))
                 })
             })
-        } else if let Some((range, [keys, values])) = self.values.map() {
+        } else if let (Some((range, [keys, values])), None) = (self.values.map(), &self.weights) {
             each_row(rows, out, |i, out| {
                 self.push(range(i), out, |at| {
                     let Some(key) = keys.key(at, salt, scratch)? else { return Ok(None) };
@@ -81,7 +81,7 @@ impl Bag<'_> {
                     Ok(weight.map(|weight| (key, Some(weight))))
                 })
             })
-        } else if self.values.is_vector() {
+        } else if self.values.is_vector() && self.weights.is_none() {
             let mut entries = Vec::new();
             each_row(rows, out, |i, out| {
                 self.values.nonzero(i, &mut entries)?;
