@@ -115,7 +115,7 @@ pub enum Part {
         start: u64,
         end: u64,
     },
-    /// The lines of a text file, or the blocks of an Avro file, that start in the bytes `start..end`.
+    /// The lines of a text file, or the blocks of an Avro file, that start in bytes `start..end`.
     Bytes {
         start: u64,
         end: u64,
