@@ -161,8 +161,6 @@ pub fn open_stream(
     let name = join(&root, pattern).trim_end_matches('/').to_owned() + selector.condition;
     let reader = FileReader::new(storage, schema);
     if is_table {
-        let has_two_starts = selector.version.is_some() && options.start != Start::Earliest;
-        refuse(has_two_starts, Setting::StreamStart, "a path without a version")?;
         return Ok(Arc::new(DeltaStream::new(name, root, selector.version, options, reader)));
     }
     refuse_rewrites()?;

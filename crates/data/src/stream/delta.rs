@@ -248,7 +248,7 @@ impl DeltaStream {
                     format!("the Delta table has no version {after}; its latest is {latest}");
                 return Err(Error::file(&self.root, reason));
             }
-            (Some(after), _) => after + 1,
+            (Some(after), Start::Earliest) => after + 1,
             (_, Start::Earliest) => *latest,
             (_, Start::Latest) => latest + 1,
             (_, Start::Time(time)) => {
@@ -265,7 +265,7 @@ impl DeltaStream {
                     );
                     return Err(Error::file(&self.root, reason));
                 }
-                last.map_or(0, |last| last + 1)
+                last.max(after).map_or(0, |last| last + 1)
             }
         };
         let snapshot = after.is_none() && start == Start::Earliest;

@@ -298,15 +298,26 @@ impl Stream for KafkaStream {
         let firsts = self.0.client.offsets(ends.len(), EARLIEST)?;
         let filled = (0..ends.len()).filter(|&partition| firsts[partition] < ends[partition]);
         let filled = Vec::from_iter(filled.take(RANGES_MAX));
-        let tail = |&partition: &usize| {
-            let start = ends[partition] - (SAMPLE_RECORDS / filled.len()) as i64;
-            (partition, start.max(firsts[partition]), ends[partition])
-        };
-        let task = (topic_id, filled.iter().map(tail).collect());
-        let mut reader = TaskReader::new(&self.0, task, schema)?;
+        let count = (SAMPLE_RECORDS / filled.len().max(1)) as i64;
         let mut sample = Vec::new();
-        while let Some(records) = reader.next()? {
-            sample.push(records);
+        // The end of the topic may have only aborted or malformed records.
+        for is_tail in [true, false] {
+            let range = |&partition: &usize| {
+                let middle = firsts[partition].max(ends[partition] - count);
+                match is_tail {
+                    true => (partition, middle, ends[partition]),
+                    false => (partition, firsts[partition], middle.min(firsts[partition] + count)),
+                }
+            };
+            let task = (topic_id.clone(), filled.iter().map(range).collect());
+            let mut reader = TaskReader::new(&self.0, task, schema)?;
+            while let Some(records) = reader.next()? {
+                sample.push(records);
+            }
+            if sample.iter().flat_map(|records| &records.chunks).any(|chunk| !chunk.rows.is_empty())
+            {
+                break;
+            }
         }
         blocks::sample(&self.0.path, sample, schema)
     }
