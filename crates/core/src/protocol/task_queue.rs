@@ -487,6 +487,7 @@ impl TaskQueue {
         }
         if !completed.is_empty() {
             self.raise_floor();
+            self.forget_done_tasks();
         }
         if !self.is_exhausted() && self.is_epoch_done() {
             self.epoch += 1;
@@ -641,7 +642,7 @@ impl TaskQueue {
             // These change in an idle job, whose checkpoints should be equal.
             stream.caught_up_ms = 0;
             stream.quality.candidates.clear();
-            stream.mark_replays(self.floor as u32..stream.tasks);
+            stream.definitions.values_mut().for_each(|task| task.is_replay = true);
         }
         TaskQueue { generation, finished_by: None, ..queue }
     }
@@ -726,7 +727,7 @@ impl TaskQueue {
             return Err(InvalidSpec::new("offsets", "a task is neither leased nor returned"));
         }
         let is_complete = |stream: &StreamState| {
-            let mut unfinished = seen.iter().copied().chain(floor as u32..stream.tasks);
+            let mut unfinished = seen.iter().copied().chain(next..stream.tasks);
             floor <= next.into()
                 && (next..STREAM_TASKS).contains(&stream.tasks)
                 && unfinished.all(|position| stream.definitions.contains_key(&position))

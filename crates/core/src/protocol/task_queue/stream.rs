@@ -4,7 +4,7 @@
 //! starts at the queue's cursor, so the tasks cover the stream without gaps or overlaps. It never
 //! interprets a cursor or a definition.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Plan, TaskQueue};
@@ -251,12 +251,24 @@ impl TaskQueue {
         }
     }
 
-    /// Forgets the tasks below the floor, and closes the quality window if it is due.
+    /// Forgets the tasks that cannot become pending again, even above the floor. An unpushed task
+    /// holds the floor until its worker gets another task, for which there must be room.
+    pub(super) fn forget_done_tasks(&mut self) {
+        let Some(stream) = &mut self.stream else { return };
+        let held = BTreeSet::from_iter(self.workers.values().flat_map(|leases| {
+            let unpushed = leases.unpushed.iter().map(|task| &task.position);
+            unpushed.chain(&leases.started).chain(&leases.ahead)
+        }));
+        stream.definitions.retain(|position, _| {
+            *position >= self.next || self.returned.contains(position) || held.contains(position)
+        });
+    }
+
+    /// Closes the quality window if it is due.
     pub(super) fn settle_stream(&mut self, clock_ms: u64) {
         let is_last = self.is_exhausted();
         let Some(stream) = &mut self.stream else { return };
         let floor = self.floor as u32;
-        stream.definitions = stream.definitions.split_off(&floor);
         let now = Times { clock_ms, written_ms: stream.written_ms };
         stream.quality.close_if_due(now, if is_last { stream.tasks } else { floor }, is_last);
     }

@@ -585,3 +585,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_unpushed_task_does_not_stop_a_stream() {
+    let mut queue = TaskQueue::new(Plan::stream("s".into(), 1), 1);
+    let cut = |queue: &TaskQueue| {
+        let tasks = vec!["t".repeat(4096)];
+        let proposal = Some(Proposal { tasks, cursor: Some("c".into()), ..Proposal::default() });
+        let revision = queue.stream().map(|stream| stream.revision);
+        let stream = StreamRequest { revision, proposal, ..StreamRequest::default() };
+        Advance { stream, ..wants(1, 0) }
+    };
+    let request = cut(&queue);
+    advance(&mut queue, 1, request);
+    let unpushed = vec![UnpushedTask { epoch: 0, position: 0, offset: 9, rows: 10 }];
+    advance(&mut queue, 1, Advance { done: done([0]), unpushed, ..wants(1, 0) });
+    for position in 1..200 {
+        let request = cut(&queue);
+        assert_eq!(advance(&mut queue, 2, request).started, [position].into());
+        advance(&mut queue, 2, Advance { done: done([position]), ..wants(1, 0) });
+    }
+    let saved = TaskQueue::from_parts(queue.without_leases(0).to_parts()).unwrap();
+    assert_eq!((saved.floor(), saved.offset(0), saved.leased_and_pending()), (0, 9, (0, 1)));
+}
