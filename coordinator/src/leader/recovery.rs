@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use crate::leader::checkpointer::{Failure, open};
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
-use crate::leader::restore;
+use crate::leader::{ownership, restore};
 use crate::raft::Handle;
 use crate::state::checkpoints::epoch_after;
 use crate::state::command::deleting::CheckpointList;
@@ -202,7 +202,10 @@ async fn roll_back(
     }
     let intact = Vec::from_iter(job.checkpoints.unchanged_shards(name.as_str()));
     if recoveries.iter().any(|recovery| intact.binary_search(&recovery.shard.0).is_err()) {
-        if matches!(shards, Shards::Lost(_)) && can_replay(&cluster, job, &manifest) {
+        if matches!(shards, Shards::Lost(_))
+            && can_replay(&cluster, job, &manifest)
+            && is_writer(&cluster, job).await?
+        {
             warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
                 "shards lost all replicas; restoring the job, whose workers must be restarted");
             let request = v1::RestoreJobRequest {
@@ -213,6 +216,7 @@ async fn roll_back(
                 replace: true,
                 replicas: spec.replicas,
                 if_version: job.view.version,
+                temporary: job.view.requests.temporary,
                 ..v1::RestoreJobRequest::default()
             };
             let (command, _) = Box::pin(restore::command(handle, liveness, request)).await?;
@@ -243,11 +247,20 @@ async fn roll_back(
 /// queue can replay the training since.
 fn can_replay(cluster: &Cluster, job: &Job, manifest: &Manifest) -> bool {
     let queues = cluster.task_queues.get(&job.view.job).zip(manifest.task_queue.as_ref());
-    // A new job would take the location back from its successor.
-    let is_writer = job.checkpoints.locations.iter().all(|location| !location.taken_over);
     let is_same_run =
         queues.is_some_and(|(now, saved)| now.run() == saved.run() && !now.is_finished());
-    is_writer && is_same_run && !planted(Bug::RollBackAlone)
+    is_same_run && !planted(Bug::RollBackAlone)
+}
+
+/// Returns false if the job has a successor, from which a restored job would take a location back.
+async fn is_writer(cluster: &Cluster, job: &Job) -> Result<bool, StoreError> {
+    let was_taken_over = job.checkpoints.locations.iter().any(|location| location.taken_over);
+    let Some((uri, ..)) = job.newest_checkpoint().filter(|_| !was_taken_over) else {
+        return Ok(false);
+    };
+    // The job itself notices a takeover only when it next writes.
+    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    ownership::is_writer(&catalog, &job.view.spec.name, cluster.id).await
 }
 
 /// Returns the manifest of a checkpoint whose files all exist.
