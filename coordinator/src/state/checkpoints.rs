@@ -18,7 +18,7 @@ use prost::Message as _;
 use super::deletions::CheckpointRef;
 use super::jobs::check_version;
 use super::locations::digest;
-use super::lost::RollbackProgress;
+use super::lost::{RollbackProgress, is_lost};
 use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, task_queue_bytes};
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
 use crate::state::command::JobRestore;
@@ -211,7 +211,7 @@ impl State {
                 && job.checkpoints.current_at_restore == current_at_restore
                 && job.checkpoints.locations.iter().all(|location| !location.taken_over)
                 && view.sessions.high_water == high_water
-                && view.shards.iter().all(|route| route.primary.is_some());
+                && view.shards.iter().all(|route| !is_lost(&self.cluster, route));
             if restored_from.as_ref() == Some(&request)
                 && view.spec == spec
                 && (untouched || !replace)
@@ -225,6 +225,9 @@ impl State {
                 )));
             }
             check_version(job, if_version)?;
+        } else if if_version.is_some() {
+            let problem = format!("job {:?} was deleted before it could be replaced", spec.name);
+            return Err(Rejection::Conflict(problem));
         }
         // The restored job inherits the checkpoint schedule of the job that it replaces.
         let schedule = same.and_then(|job| job.checkpoints.schedule.clone());

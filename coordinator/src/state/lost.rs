@@ -130,7 +130,7 @@ pub fn lost(cluster: &Cluster) -> Vec<LostShard> {
 
 /// Returns true if the shard has no live primary. A dead primary remains the primary only if no
 /// replica could replace it.
-fn is_lost(cluster: &Cluster, route: &ShardRoute) -> bool {
+pub(super) fn is_lost(cluster: &Cluster, route: &ShardRoute) -> bool {
     route.primary.is_none_or(|primary| cluster.server_status(primary) != ServerStatus::Alive)
 }
 

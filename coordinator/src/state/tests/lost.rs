@@ -257,12 +257,28 @@ fn stale_delete_or_replace_is_rejected_after_rollback() {
     let replaced = machine.clone().apply(restore(Some(seen)));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "{replaced:?}");
 
+    let mut deleted = machine.clone();
+    deleted.apply(delete.clone()).unwrap();
+    assert!(matches!(deleted.apply(restore(Some(seen))), Err(Rejection::Conflict(_))));
+
     machine.apply(rollback).unwrap();
     let rejected = |outcome: Outcome| matches!(outcome, Err(Rejection::Conflict(_)));
     assert!(rejected(machine.apply(delete)) && rejected(machine.apply(restore(Some(seen)))));
     assert!(machine.is_rolled_back(), "the job is unchanged");
     let replaced = machine.apply(restore(None));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "{replaced:?}");
+}
+
+#[test]
+fn unused_job_with_an_unreachable_shard_is_restored_again() {
+    let (mut machine, _) = Machine::with_job(2, 1);
+    for _ in 0..2 {
+        machine.pin("a");
+        let restored = machine.apply(super::checkpoints::restore_command("ctr", true));
+        let Ok(Reply::Created { job, created: true }) = restored else { panic!("{restored:?}") };
+        let primary = machine.state.cluster().job(job).unwrap().view.shards[0].primary.unwrap();
+        machine.mark_dead(primary);
+    }
 }
 
 #[test]
