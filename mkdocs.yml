@@ -79,6 +79,7 @@ nav:
       - Predict: guides/predict.md
       - Serve a model: guides/serving.md
       - Recommend items: guides/recommend.md
+      - Learn online: guides/online-learning.md
       - Detect drift: guides/drift.md
       - MLflow: guides/mlflow.md
       - From Spark to serving: guides/end-to-end.md

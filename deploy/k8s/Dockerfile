@@ -22,7 +22,7 @@ FROM python:3.12-slim-bookworm AS python
 ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
 RUN pip install --no-cache-dir --index-url "$TORCH_INDEX_URL" torch
 RUN --mount=type=bind,from=wheel,source=/wheels,target=/wheels \
-    pip install --no-cache-dir /wheels/*.whl
+    pip install --no-cache-dir "$(echo /wheels/*.whl)[kafka,onnx]"
 WORKDIR /app
 COPY data/datasets/ data/datasets/
 COPY python/examples/ python/examples/
@@ -49,6 +49,10 @@ RUN --mount=type=cache,target=/src/.cache \
     && cp /src/.cache/onnxruntime/LICENSE /src/.cache/onnxruntime/ThirdPartyNotices.txt /image/licenses/onnxruntime/ \
     && cp -a /src/.cache/libtorch/lib/. /image/lib/ \
     && cp -a /src/.cache/libtorch/licenses/. /src/LICENSE /image/licenses/
+# Debian's librdkafka is too old to know topic IDs.
+RUN pip install --no-deps --target /kafka confluent-kafka==2.16.2 \
+    && cp /kafka/confluent_kafka.libs/librdkafka-*.so.1 /image/lib/librdkafka.so.1 \
+    && cp -r /kafka/confluent_kafka-*.dist-info/licenses /image/licenses/librdkafka
 
 # Same Debian release as the build stage, so glibc and libstdc++ match. The preStop hook needs a
 # shell.

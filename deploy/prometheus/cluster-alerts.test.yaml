@@ -181,3 +181,28 @@ tests:
         exp_alerts:
           - exp_labels: {instance: bad, severity: warning}
             exp_annotations: {summary: A replica differed from its primary on server bad.}
+  # One stream stalls and loses quality after an hour, and the other goes on.
+  - interval: 1m
+    input_series:
+      - {series: 'downpour_coordinator_stream_trained_timestamp_seconds{job="bad"}', values: 0+60x60 3600x20}
+      - {series: 'downpour_coordinator_stream_trained_timestamp_seconds{job="good"}', values: 0+60x80}
+      - {series: 'downpour_coordinator_stream_auc{job="bad"}', values: 0.8x60 0.7x20}
+      - {series: 'downpour_coordinator_stream_auc{job="good"}', values: 0.8x60 0.79x20}
+      - {series: 'downpour_coordinator_stream_withheld{job="bad"}', values: 0x60 1x20}
+      - {series: 'downpour_coordinator_stream_withheld{job="good"}', values: 0x80}
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: DownpourStreamLagging
+        exp_alerts:
+          - exp_labels: {job: bad, severity: warning}
+            exp_annotations: {summary: A job is more than 10 minutes behind its stream.}
+      - eval_time: 80m
+        alertname: DownpourStreamQualityFalling
+        exp_alerts:
+          - exp_labels: {job: bad, severity: warning}
+            exp_annotations: {summary: A job's AUC is more than 0.03 below its median of the last day.}
+      - eval_time: 80m
+        alertname: DownpourCheckpointsWithheld
+        exp_alerts:
+          - exp_labels: {job: bad, severity: critical}
+            exp_annotations: {summary: "A job has breached its quality limit, so model servers get no new version."}

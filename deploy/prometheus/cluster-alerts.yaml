@@ -120,3 +120,28 @@ groups:
           severity: warning
         annotations:
           summary: Pushes to server {{ $labels.instance }} take more than 1 second.
+  - name: downpour-streams
+    rules:
+      - alert: DownpourStreamLagging
+        expr: >
+          time() - max by (namespace, job, exported_job) (downpour_coordinator_stream_trained_timestamp_seconds) > 600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job is more than 10 minutes behind its stream.
+      - alert: DownpourStreamQualityFalling
+        expr: >
+          min by (namespace, job, exported_job) (downpour_coordinator_stream_auc)
+          < max by (namespace, job, exported_job) (quantile_over_time(0.5, downpour_coordinator_stream_auc[1d])) - 0.03
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job's AUC is more than 0.03 below its median of the last day.
+      - alert: DownpourCheckpointsWithheld
+        expr: max by (namespace, job, exported_job) (downpour_coordinator_stream_withheld) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: A job has breached its quality limit, so model servers get no new version.

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from downpour.data._dataset import Dataset
     from downpour.data._keys import hash_ids
     from downpour.data._loader import Loader, Validation
-    from downpour.data._stream import Stream
     from downpour.data._schema import Schema
+    from downpour.data._stream import Stream
     from downpour.optim._optimizer import Optimizer
 
 __all__ = [
@@ -66,9 +66,9 @@ __all__ = [
     "RolledBackError",
     "Schema",
     "Storage",
+    "Stream",
     "Table",
     "UsageError",
-    "Stream",
     "Validation",
     "__version__",
     "connect",

@@ -19,8 +19,8 @@ from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
-from downpour.data._stream import Stream, as_stream
 from downpour.data._source import Data
+from downpour.data._stream import Stream, as_stream
 from downpour.errors import DataError, UsageError
 from downpour.optim._optimizer import Optimizer
 

@@ -21,8 +21,8 @@ from downpour.data._keys import KeyKinds
 from downpour.data._loader import Loader, Validation
 from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
 from downpour.data._schema import Schema, SchemaSource
-from downpour.data._stream import Stream, as_stream
 from downpour.data._source import Data, Source
+from downpour.data._stream import Stream, as_stream
 from downpour.errors import ClosedError, UsageError
 from downpour.optim import Adagrad, Adam
 from downpour.optim._optimizer import Optimizer, RuleSource

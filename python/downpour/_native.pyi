@@ -179,9 +179,9 @@ class Job:
     def finish(self) -> None: ...
     def abort(self, failed: bool) -> None: ...
 
-@final
 def stream_paths(job: Job, path: str, options: Mapping[str, Any]) -> Paths: ...
 
+@final
 class Loop:
     def __new__(
         cls, job: Job, paths: Paths, schema: Schema, options: Mapping[str, Any]

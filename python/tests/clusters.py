@@ -6,8 +6,8 @@ import os
 import subprocess
 import time
 import urllib.request
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +78,7 @@ class Process:
 
 
 class Cluster(ExitStack):
-    """One coordinator and some servers, which are killed when the cluster is closed."""
+    """Coordinators and servers, which are killed when the cluster is closed."""
 
     def __init__(
         self,
@@ -86,23 +86,29 @@ class Cluster(ExitStack):
         servers: int = 1,
         server_flags: Iterable[str] = (),
         coordinator_flags: Iterable[str] = (),
+        coordinators: int = 1,
     ) -> None:
         super().__init__()
-        self.address = new_address()
-        self.directory = parent / f"cluster-{self.address.split(':')[1]}"
+        members = {member: new_address() for member in range(1, coordinators + 1)}
+        self.address = ",".join(members.values())
+        self.directory = parent / f"cluster-{self.address.split(':')[-1]}"
         self.directory.mkdir()
         self._server_flags = list(server_flags)
         self._jobs: list[downpour.Job] = []
-        self.coordinator = Process(
-            self.directory / "coordinator.log",
-            "downpour-coordinator",
-            f"--listen={self.address}",
-            f"--data-dir={self.directory}/data",
-            # A shard is reloaded one lease after its server has restarted.
-            *("--raft-election-ticks=4", "--lease-ms=1200", "--failure-timeout-ms=20000"),
-            *coordinator_flags,
-        )
-        self.callback(self.coordinator.kill)
+        # A shard is reloaded one lease after its server has restarted.
+        flags = ["--raft-election-ticks=4", "--lease-ms=1200", "--failure-timeout-ms=20000"]
+        flags += coordinator_flags
+        if coordinators > 1:
+            flags += ["--peers", ",".join(f"{member}={at}" for member, at in members.items())]
+        self.coordinators: list[Process] = []
+        for member, address in members.items():
+            suffix = f"-{member}" if member > 1 else ""
+            log = self.directory / f"coordinator{suffix}.log"
+            own = [f"--id={member}", f"--listen={address}"]
+            own.append(f"--data-dir={self.directory}/data{suffix}")
+            self.coordinators.append(Process(log, "downpour-coordinator", *own, *flags))
+            self.callback(self.coordinators[-1].kill)
+        self.coordinator = self.coordinators[0]
         self.servers: list[Process] = []
         for _ in range(servers):
             self.add_server()
@@ -134,6 +140,24 @@ class Cluster(ExitStack):
     def restore(self, location: Any, name: str) -> None:
         self.leave()
         self.psctl("checkpoint", "restore", location, JOB, "--checkpoint", name, "--replace", "-y")
+
+    def describe(self) -> dict[str, Any]:
+        return json.loads(self.psctl("job", "describe", JOB, "-o", "json").stdout)
+
+    def evict_workers(self) -> None:
+        """Ends the workers' sessions without a hand-over, as a crash does."""
+        for worker in json.loads(self.psctl("worker", "list", "-o", "json").stdout):
+            if worker["job"] == JOB:
+                self.psctl("worker", "evict", worker["session"], "--yes")
+
+    def lose_shards(self, servers: list[Process]) -> None:
+        """Restarts servers in the middle of a run, and waits until the job has been restored."""
+        before = self.describe()["job"]
+        for server in servers:
+            server.kill()
+        for server in servers:
+            server.start()
+        wait_until(lambda: self.describe()["job"] != before)
 
     def stop(self, *servers: Process) -> None:
         """Stops servers at the same time, and checks that they have saved their shards."""
@@ -173,12 +197,12 @@ class Cluster(ExitStack):
 class Follower(Process):
     """A model server that follows the job in a location."""
 
-    def __init__(self, directory: Path, location: Any) -> None:
+    def __init__(self, directory: Path, location: Any, poll_ms: int = 100) -> None:
         self.address = new_address()
         self.admin = new_address()
         self.scratch = directory / "scratch"
         flags = [f"--follow={location}", f"--job={JOB}", f"--scratch-dir={self.scratch}"]
-        flags += [f"--listen={self.address}", f"--admin={self.admin}", "--poll-ms=100"]
+        flags += [f"--listen={self.address}", f"--admin={self.admin}", f"--poll-ms={poll_ms}"]
         super().__init__(directory / "follower.log", "downpour-serve", *flags)
 
     def counts(self) -> list[float] | None:
@@ -219,6 +243,15 @@ class Counter(torch.nn.Module):
             self.optimizer.zero_grad()
             (self.unused.sum() - self.table(torch.as_tensor(keys)).sum()).backward()
             self.optimizer.step()
+
+
+@contextmanager
+def doomed(loader: downpour.Loader) -> Iterator[Iterator[downpour.Batch]]:
+    """Iterates over a loader whose session the test is going to end."""
+    batches = iter(loader)
+    yield batches
+    with suppress(downpour.errors.DownpourError):
+        batches.close()
 
 
 def counts(job: downpour.Job, keys: Any = KEYS) -> list[float]:

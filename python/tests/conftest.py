@@ -72,3 +72,14 @@ def store(tmp_path_factory):
         for name, value in server.environment.items():
             patch.setenv(name, value)
         yield server
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    kafka_broker = pytest.importorskip("kafka_broker")
+    try:
+        broker = kafka_broker.Broker(tmp_path_factory.mktemp("kafka"), secure=True)
+    except kafka_broker.NotInstalled as error:
+        pytest.skip(str(error))
+    with broker:
+        yield broker

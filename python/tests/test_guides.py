@@ -16,6 +16,7 @@ CHECKED = {
     "guides/from-pytorch.md",
     "guides/from-torchrec.md",
     "guides/model-libraries.md",
+    "guides/online-learning.md",
     "guides/predict.md",
     "guides/python-sdk.md",
     "guides/recommend.md",

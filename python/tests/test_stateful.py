@@ -22,6 +22,7 @@ from clusters import (
     Follower,
     counts,
     current,
+    doomed,
     export,
     run_psctl,
     wait_until,
@@ -52,6 +53,8 @@ locations = st.sampled_from(LOCATIONS)
 class Model:
     life: int
     rows: dict[int, int]
+    #: The number of the stream's files that the job has read.
+    streamed: int = 0
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -73,6 +76,8 @@ class Lifecycle(RuleBasedStateMachine):
         self.served = None
         #: Each state dict that was taken, with its model.
         self.state_dicts = []
+        #: The keys of each file in the folder that the job reads as a stream.
+        self.arrived = []
 
     def teardown(self):
         self.stack.close()
@@ -138,6 +143,44 @@ class Lifecycle(RuleBasedStateMachine):
             self.change({key: self.live.rows.get(key, 0) + 2 for key in keys})
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
+
+    @rule(keys=some_keys, fault=st.sampled_from([None, "evict", "restore", "lose a server"]))
+    def train_what_has_arrived(self, keys, fault):
+        folder = self.root / "stream"
+        folder.mkdir(exist_ok=True)
+        pd.DataFrame({"key": keys * 3}).to_parquet(folder / f"{len(self.arrived)}.parquet")
+        self.arrived.append(keys * 3)
+        stream = downpour.Stream(folder, follow=False)
+        if fault:
+            self.join()
+            with doomed(self.job.loader(stream, SCHEMA, 2, pipeline_depth=1)) as batches:
+                self.interrupt(batches, fault)
+            self.join()
+        for batch in self.job.loader(stream, SCHEMA, 2):
+            self.counter.push(batch["key"])
+        for key in itertools.chain(*self.arrived[self.live.streamed :]):
+            self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
+        self.live = replace(self.live, streamed=len(self.arrived))
+        name = self.job.save()
+        if fault:
+            self.forget_checkpoints_of_this_life()
+        self.record("own", name)
+
+    def interrupt(self, batches, fault):
+        """Makes the job train the first step of a task again."""
+        self.counter.push(next(batches)["key"])
+        name = self.job.save()
+        if fault == "evict":
+            self.cluster.evict_workers()
+        elif fault == "restore":
+            self.cluster.restore(self.own, name)
+        else:
+            self.cluster.lose_shards(self.cluster.servers[: self.replicas])
+
+    def forget_checkpoints_of_this_life(self):
+        self.saved["own"] = {
+            name: model for name, model in self.saved["own"].items() if model.life != self.live.life
+        }
 
     @rule(keys=some_keys, value=st.integers(0, 50))
     def write_rows(self, keys, value):
@@ -224,11 +267,8 @@ class Lifecycle(RuleBasedStateMachine):
         self.cluster.restart_servers()
         self.record("own", current(self.own))
         # The servers may have taken two checkpoints, which is all that retention keeps.
-        self.saved["own"] = {
-            name: model
-            for name, model in self.saved["own"].items()
-            if model.life != self.live.life or name == self.current["own"]
-        }
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.current["own"])
 
     @rule()
     def kill_servers(self):

@@ -49,16 +49,6 @@ def servers():
     return pytest.importorskip("kafka_broker")
 
 
-@pytest.fixture(scope="module")
-def broker(servers, tmp_path_factory):
-    try:
-        broker = servers.Broker(tmp_path_factory.mktemp("kafka"), secure=True)
-    except servers.NotInstalled as error:
-        pytest.skip(str(error))
-    with broker:
-        yield broker
-
-
 class Topic:
     def __init__(self, broker, partitions=1, config=None):
         self.broker = broker

@@ -104,6 +104,9 @@ pub(crate) struct Bench {
     /// Compare the model server's top k with faiss, and measure its ranking of candidates, instead
     #[arg(long, group = "kind")]
     pub(crate) recommend: bool,
+    /// Measure training from Kafka instead: its speed, its freshness, and its updates under faults
+    #[arg(long, group = "kind")]
+    pub(crate) stream: bool,
     /// Compare the AUC of 1, 8 and 32 workers, and uneven ones with synchronous training, instead
     #[arg(long, group = "kind")]
     pub(crate) workers: bool,
@@ -215,6 +218,7 @@ mod tests {
             workers: false,
             feed: false,
             recommend: false,
+            stream: false,
             quick,
             train,
             python: false,

@@ -50,6 +50,7 @@ pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<()> {
     let mut command = match bench {
         Bench { python: true, .. } => sdk::bench(root, bench, "bench/python_sdk.py")?,
         Bench { feed: true, .. } => sdk::bench_feed(root, bench)?,
+        Bench { stream: true, .. } => sdk::bench_stream(root, bench)?,
         Bench { recommend: true, .. } => sdk::bench_recommend(root, bench)?,
         Bench { workers: true, .. } => sdk::bench(root, bench, "bench/workers.py")?,
         Bench { data: true, .. } => bench_data(root, bench)?,

@@ -52,6 +52,10 @@ print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                                 torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
 
+/// What `cargo xtask bench --stream` needs. It shares its broker and its faults with the tests.
+const STREAM_PACKAGES: &str =
+    "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas pytest";
+
 /// The peer of `cargo xtask bench --feed`. Each FBGEMM imports with only one version of PyTorch.
 const FBGEMM_PACKAGES: [&str; 4] = ["fbgemm-gpu-cpu==1.6.0", "numpy", "pyarrow", "torch==2.11.0"];
 
@@ -345,6 +349,13 @@ pub(crate) fn bench_recommend(root: &Path, options: &Bench) -> Result<Command> {
     let python = bench(root, options, "bench/recommend.py")?;
     let packages = ["pip", "install", "faiss-cpu==1.16.1", "onnx", "onnxscript"];
     Environment::create(root, "demo")?.run("uv", &packages)?;
+    Ok(python)
+}
+
+pub(crate) fn bench_stream(root: &Path, options: &Bench) -> Result<Command> {
+    let python = bench(root, options, "bench/stream.py")?;
+    let mut install = Environment::create(root, "demo")?.command("uv");
+    process::run_to_stderr(install.args(["pip", "install"]).args(STREAM_PACKAGES.split(' ')))?;
     Ok(python)
 }
 

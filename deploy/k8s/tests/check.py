@@ -21,7 +21,12 @@ EVICTED = 76
 # Exit status of a Python worker after SIGTERM.
 TERMINATED = 143
 # Each cluster, and the kustomizations that can run on it.
-COMBINATIONS = (("dev", "dev/training", "serving"), ("dev", "python"), ("prod", "prod/training"))
+COMBINATIONS = (
+    ("dev", "dev/training", "serving"),
+    ("dev", "online/training", "online/serving"),
+    ("dev", "python"),
+    ("prod", "prod/training"),
+)
 # The certificate of each component. Model servers do not connect to the cluster.
 ROLES = {"coordinator": "coordinator", "parameter-server": "server", "worker": "worker", "psctl": "operator"}
 
@@ -227,7 +232,7 @@ def check_tls(pod, objects):
 
 def settings_of(pod, objects):
     (config,) = [volume["configMap"]["name"] for volume in pod.spec["volumes"] if "configMap" in volume]
-    ((_, text),) = objects.get("ConfigMap", config)["data"].items()
+    (text,) = [text for name, text in objects.get("ConfigMap", config)["data"].items() if name.endswith(".toml")]
     return tomllib.loads(text)
 
 

@@ -65,7 +65,9 @@ class ProgressiveValidation:
         is_binary = _outputs.is_binary(self._schema, 0, self._model.is_binary)
         if is_binary and result.shape in (shape, batch.labels.shape):
             values = result.detach().reshape(shape)[:, 0].to("cpu", torch.float32)
-            self.score(batch, values.logit(1e-7) if self._is_probability(result, values) else values)
+            self.score(
+                batch, values.logit(1e-7) if self._is_probability(result, values) else values
+            )
 
     def _is_probability(self, result: Tensor, values: Tensor) -> bool:
         if kind := self._model.declared_kind(self._schema.labels[0], None, True):

@@ -49,7 +49,12 @@ fn check(
         LabelUse::SchemaLoss if !is_stream => Targets::new(schema, batch).map(drop),
         _ => Ok(()),
     };
-    DataCheck::run(schema, options, |schema| source.open(schema), check_labels).map(Arc::new)
+    let check = DataCheck::run(schema, options, |schema| source.open(schema), check_labels)?;
+    if is_stream {
+        // No later read decides whether a column is always empty, as a misspelled one is.
+        check.read_rest(|_| Result::Ok(()))?;
+    }
+    Ok(Arc::new(check))
 }
 
 /// A list of files, folders, Delta tables and glob patterns, local or in buckets. A path may select

@@ -269,7 +269,79 @@ impl TaskQueue {
         let is_last = self.is_exhausted();
         let Some(stream) = &mut self.stream else { return };
         let floor = self.floor as u32;
+        // The last task of a run may be too short for a window of its own.
+        if stream.is_ending && stream.definitions.len() == 1 && !is_last {
+            return;
+        }
         let now = Times { clock_ms, written_ms: stream.written_ms };
         stream.quality.close_if_due(now, if is_last { stream.tasks } else { floor }, is_last);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::SessionId;
+    use crate::protocol::task_queue::{Advance, TaskProgress, UnpushedTask};
+
+    const WORKER: SessionId = SessionId(1);
+
+    fn propose(turn: u64, revision: u64, cursor: &str, is_last: bool) -> Advance {
+        let tasks = vec![format!("a{cursor}"), format!("b{cursor}")];
+        let proposal =
+            Proposal { tasks, cursor: Some(cursor.into()), is_last, ..Proposal::default() };
+        let stream = StreamRequest {
+            revision: Some(revision),
+            proposal: Some(proposal),
+            ..StreamRequest::default()
+        };
+        Advance { turn, started: 8, stream, ..Advance::default() }
+    }
+
+    fn report(turn: u64, positions: &[u32]) -> Advance {
+        let done = positions.iter().map(|&position| TaskProgress { position, clock: 0, rows: 4 });
+        Advance { turn, done: done.collect(), ..Advance::default() }
+    }
+
+    fn queue() -> TaskQueue {
+        TaskQueue::new(Plan::stream("clicks".into(), 4), 1)
+    }
+
+    #[test]
+    fn only_a_proposal_at_the_cursor_becomes_tasks() {
+        let mut queue = queue();
+        queue.advance(WORKER, &propose(1, 0, "10", false));
+        assert!(!queue.would_change(SessionId(2), &propose(1, 0, "12", false)));
+        queue.advance(SessionId(2), &propose(1, 0, "12", false));
+        queue.advance(WORKER, &report(2, &[0, 1]));
+        assert_eq!((&*queue.stream().unwrap().cursor, queue.done()), ("10", 2));
+        assert!(!queue.is_finished());
+    }
+
+    #[test]
+    fn stream_goes_on_at_its_cursor_after_other_data() {
+        let mut queue = queue();
+        queue.advance(WORKER, &propose(1, 0, "10", true));
+        queue.advance(WORKER, &report(2, &[0, 1]));
+        assert!(queue.is_finished());
+        let other = queue.followed_by(Plan::stream("views".into(), 4));
+        let again =
+            TaskQueue::from_parts(other.to_parts()).unwrap().followed_by(queue.plan.clone());
+        assert_eq!(&*again.stream().unwrap().cursor, "10");
+        assert_ne!(again.run(), queue.run());
+    }
+
+    #[test]
+    fn floor_stays_below_unfinished_and_unpushed_tasks() {
+        let mut queue = queue();
+        queue.advance(WORKER, &propose(1, 0, "10", false));
+        queue.advance(WORKER, &propose(2, 1, "20", false));
+        queue.advance(WORKER, &report(3, &[0, 2]));
+        assert_eq!(queue.floor(), 1);
+        let unpushed = vec![UnpushedTask { epoch: 0, position: 3, offset: 2, rows: 4 }];
+        queue.advance(WORKER, &Advance { unpushed, ..report(4, &[1, 3]) });
+        assert_eq!(queue.floor(), 3);
+        let saved = TaskQueue::from_parts(queue.without_leases(0).to_parts()).unwrap();
+        assert_eq!((saved.leased_and_pending(), saved.offset(3)), ((0, 1), 2));
     }
 }

@@ -1,0 +1,372 @@
+"""Training on data that grows. A folder stands for any source; see test_stream_sources.py."""
+
+import itertools
+import json
+import os
+import subprocess
+import time
+import urllib.request
+from contextlib import ExitStack, closing
+
+import exactly_once
+import numpy as np
+import pages
+import pandas as pd
+import pytest
+import torch
+import torch.nn.functional as F
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    Follower,
+    counts,
+    doomed,
+    new_address,
+    wait_until,
+)
+from exactly_once import SCHEMA
+from sklearn.metrics import log_loss, roc_auc_score
+from support import PROGRAMS, in_two_workers, psctl
+
+import downpour
+from downpour.errors import DataError, UsageError
+
+CLICKS = SCHEMA | {"label": [{"column": "click", "objective": "binary"}]}
+
+
+class Folder:
+    """A folder in which whole files appear."""
+
+    def __init__(self, path):
+        self.path = path
+        self._numbers = itertools.count()
+        path.mkdir()
+
+    def add(self, **columns):
+        pd.DataFrame(columns).to_parquet(self.path / "_new")
+        (self.path / "_new").rename(self.path / f"{next(self._numbers)}.parquet")
+
+    def add_clicks(self, inverted=False, rows=1024):
+        """Adds records of which the odd keys are mostly clicked."""
+        keys = np.resize(KEYS, rows)
+        is_noise = np.random.default_rng(0).random(rows) < 0.1
+        self.add(key=keys, click=keys % 2 ^ is_noise ^ inverted)
+
+    def new(self, **options):
+        return downpour.Stream(self.path, follow=False, **options)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path / "events")
+
+
+class Clicks(torch.nn.Module):
+    """Has one logit for each key."""
+
+    def __init__(self, job, finish=torch.clone, undo=torch.clone):
+        super().__init__()
+        self.table = downpour.nn.Embedding("t", 2, init=downpour.init.Constant(0.0))
+        self.finish = finish
+        self.undo = undo
+        self.optimizer = job.optimizer(self, sparse=downpour.optim.SGD(lr=8.0))
+
+    def forward(self, batch):
+        return self.finish(self.table(batch["key"]).mean(1))
+
+    def step(self, batch, before_step=lambda logits: None):
+        logits = self.undo(self(batch))
+        before_step(logits)
+        self.optimizer.zero_grad()
+        F.binary_cross_entropy_with_logits(logits, batch.labels).backward()
+        self.optimizer.step()
+        return logits.detach()
+
+
+def count(job, counter, data, steps=None):
+    with closing(iter(job.loader(data, SCHEMA, 4))) as batches:
+        for batch in itertools.islice(batches, steps):
+            counter.push(batch["key"])
+
+
+def status(cluster, job):
+    return json.loads(psctl(cluster, "job", "describe", job.name, "-o", "json"))["stream"]
+
+
+def test_daily_runs_train_only_what_is_new(job, folder):
+    counter = Counter(job)
+    folder.add(key=KEYS[:10])
+    count(job, counter, folder.new(), steps=1)
+    count(job, counter, folder.new())
+    count(job, counter, folder.new())
+    # Other data in between must not make the job forget its position.
+    count(job, counter, {"key": [99]})
+    folder.add(key=KEYS[10:])
+    count(job, counter, folder.new())
+    assert counts(job) == [1] * 16
+
+
+def test_restarted_program_skips_history_and_follows_on(cluster, job, folder):
+    def run(job, arriving):
+        counter = Counter(job)
+        count(job, counter, {"key": list(KEYS[:4])})
+        folder.add(key=arriving[:3])
+        stream = downpour.Stream(folder.path, max_delay="20ms")
+        with closing(iter(job.loader(stream, SCHEMA))) as batches:
+            counter.push(next(batches)["key"])
+            folder.add(key=arriving[3:])
+            counter.push(next(batches)["key"])
+        return counts(job)
+
+    run(job, KEYS[4:10])
+    with cluster.job(job.name, worker=1) as restarted:
+        assert run(restarted, KEYS[10:]) == [1] * 16
+        with pytest.raises(UsageError, match="follows a stream"):
+            list(restarted.loader({"key": [99]}, SCHEMA))
+
+
+def test_two_workers_share_a_stream(cluster, job, folder):
+    folder.add(key=np.resize(KEYS, 48_000))
+
+    def work(job, barrier):
+        counter = Counter(job)
+        barrier.wait()
+        for batch in job.loader(folder.new(), SCHEMA, 256):
+            counter.push(batch["key"])
+
+    in_two_workers(cluster, job, work)
+    assert counts(job) == [3000] * 16
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_replayed_steps_are_applied_once(tmp_path, folder, is_stream):
+    folder.add(key=np.resize(KEYS, 48))
+    data = folder.new() if is_stream else folder.path
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path, servers=2) as cluster:
+        faults = [
+            lambda _: cluster.evict_workers(),
+            lambda name: cluster.restore(location, name),
+            lambda _: cluster.lose_shards(cluster.servers[:1]),
+        ]
+        for index, fault in enumerate(faults):
+            job = cluster.job(location)
+            counter = Counter(job)
+            with doomed(job.loader(data, SCHEMA, 4, pipeline_depth=1)) as batches:
+                for batch in itertools.islice(batches, 1 + 3 * index):
+                    counter.push(batch["key"])
+                name = job.save()
+                counter.push(next(batches)["key"])
+                assert sum(counts(job)) == 4 * (2 + 3 * index)
+                fault(name)
+            cluster.leave()
+        job = cluster.job(location)
+        count(job, Counter(job), data)
+        assert counts(job) == [3] * 16
+
+
+def test_accumulated_steps_are_repeated_but_never_lost(tmp_path, folder):
+    folder.add(key=KEYS)
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job()
+        counter = Counter(job)
+        with doomed(job.loader(folder.new(), SCHEMA, 4)) as batches:
+            counter.push(next(batches)["key"])
+            counts(job)
+            cluster.evict_workers()
+        cluster.leave()
+        job = cluster.job()
+        counter = Counter(job)
+        for index, batch in enumerate(job.loader(folder.new(), SCHEMA, 4)):
+            (-counter.table(batch["key"]).sum()).backward()
+            if index % 2:
+                counter.optimizer.step()
+                counter.optimizer.zero_grad()
+        assert sorted(counts(job)) == [1] * 12 + [2] * 4
+
+
+@pytest.mark.parametrize("result", ["logits", "probabilities", "other"])
+def test_windows_have_the_scores_from_before_training(cluster, job, folder, result):
+    endings = {"probabilities": (torch.sigmoid, torch.logit), "other": (torch.unbind, torch.stack)}
+    model = Clicks(job, *endings.get(result, ()))
+    folder.add_clicks(rows=2048)
+    loader = job.loader(folder.new(), CLICKS, 64)
+    seen = []
+    for batch in loader:
+
+        def score(logits, batch=batch):
+            if result == "other":
+                loader.score(batch, logits)
+
+        seen.append((batch.labels, model.step(batch, score).sigmoid()))
+    labels, predictions = map(np.concatenate, zip(*seen, strict=True))
+    [window] = status(cluster, job)["windows"]
+    assert window["samples"] == 2048
+    assert window["log_loss"] == pytest.approx(log_loss(labels, predictions), abs=1e-5)
+    assert window["auc"] == pytest.approx(roc_auc_score(labels, predictions), abs=0.003)
+    assert window["calibration"] == pytest.approx(predictions.mean() / labels.mean(), abs=1e-5)
+
+
+def test_malformed_records_are_skipped_up_to_a_share(cluster, job, folder, caplog):
+    model = Clicks(job)
+
+    def train(**options):
+        return sum(len(model.step(batch)) for batch in job.loader(folder.new(**options), CLICKS))
+
+    folder.add(key=KEYS, click=[7] + [0, 1, 0] * 5)
+    assert train() == 15
+    assert "skipped a malformed record" in caplog.text
+    folder.add(key=KEYS, click=[7] * 14 + [0, 1])
+    for _ in range(2):
+        with pytest.raises(DataError, match=r"14 of the last 16 .* `max_malformed`"):
+            train()
+    assert train(max_malformed=1) == 2
+    assert status(cluster, job)["malformed"] == 15
+
+
+def test_misspelled_column_of_json_is_reported(job, folder, caplog):
+    Clicks(job)
+    records = pd.DataFrame({"Key": np.resize(KEYS, 20_000), "click": [0, 1] * 10_000})
+    records.to_json(folder.path / "0.jsonl", orient="records", lines=True)
+    list(job.loader(folder.new(), CLICKS))
+    assert 'feature "key" is empty' in caplog.text
+
+
+def test_options_that_need_an_end_are_refused(job, folder):
+    Clicks(job)
+    folder.add_clicks()
+    with pytest.raises(UsageError, match="trained once"):
+        list(job.loader(folder.new(), CLICKS, epochs=2))
+    with pytest.raises(UsageError, match="quality limit instead"):
+        list(job.loader(folder.new(), CLICKS, validation=downpour.Validation(dict, patience=1)))
+    with pytest.raises(ValueError, match="only be trained"):
+        job.evaluate(folder.new(), CLICKS)
+    with pytest.raises(ValueError, match="window must be a time"):
+        list(job.loader(folder.new(window="soon"), CLICKS))
+    with pytest.raises(UsageError, match="get no scores"):
+        list(job.loader(folder.new(min_auc=0.6), CLICKS, 3))
+
+
+def get(address, path):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    return opener.open(f"http://{address}/{path}").read().decode()
+
+
+@pytest.mark.parametrize("remedy", ["accept", "skip"])
+def test_bad_window_is_not_served(tmp_path, folder, remedy):
+    location = tmp_path / "checkpoints"
+    metrics, dashboard = new_address(), new_address()
+    flags = [f"--http={metrics}", f"--dashboard={dashboard}"]
+    with Cluster(tmp_path, coordinator_flags=flags) as cluster, ExitStack() as stack:
+        job = cluster.job(location, keep_checkpoints=1)
+        model = Clicks(job)
+        folder.add_clicks()
+        for batch in job.loader(folder.new(), CLICKS, 128):
+            model.step(batch)
+        job.export(tmp_path / "model", outputs="values")
+        follower = Follower(tmp_path, location)
+        stack.callback(follower.kill)
+        stream = downpour.Stream(folder.path, min_auc=0.7, window="1ms", max_delay="20ms")
+
+        def train_a_window(**options):
+            for _ in range(2):
+                folder.add_clicks(rows=512, **options)
+                model.step(next(batches))
+                wait_until(lambda: cluster.describe()["stream"]["lag_records"] == 0)
+            job.save()
+            return pytest.approx(counts(job))
+
+        def served():
+            wait_until(follower.counts)
+            follower.order("unpin")
+            return follower.counts()
+
+        batches = iter(job.loader(stream, CLICKS))
+        good = train_a_window()
+        train_a_window()
+        assert served() == good
+        train_a_window(inverted=True)
+        latest = train_a_window()
+        assert served() == good
+        follower.kill()
+        follower.start()
+        assert served() == good
+        assert "withheld" in cluster.psctl("job", "describe", JOB).stdout
+        wait_until(lambda: 'stream_withheld{job="ctr"} 1' in get(metrics, "metrics"))
+        wait_until(lambda: "Calibration" in get(dashboard, "job?name=ctr"))
+
+        if remedy == "accept":
+            cluster.psctl("checkpoint", "accept", JOB)
+            wait_until(lambda: served() == latest)
+        else:
+            batches.close()
+            cluster.leave()
+            restore = ["checkpoint", "restore", location, JOB, "--replace", "-y", "--skip-until"]
+            assert "twice" in cluster.psctl(*restore, "2020-01-01T00:00:00Z", check=False).stderr
+            cluster.psctl(*restore, "now")
+            job = cluster.job(location, keep_checkpoints=1)
+            model = Clicks(job)
+            assert counts(job) == good == served()
+            # A file's time has the resolution of the kernel's tick.
+            time.sleep(0.05)
+            batches = iter(job.loader(stream, CLICKS))
+        recovered = train_a_window()
+        train_a_window()
+        assert served() == recovered
+        batches.close()
+
+
+def test_rust_worker_catches_up_and_scores(cluster, tmp_path, folder):
+    schema = tmp_path / "schema.toml"
+    schema.write_text('dim = 2\n[[key]]\ncolumn = "key"\n[[label]]\ncolumn = "click"\n')
+    command = [PROGRAMS / "downpour-worker", "train", "--job=rust-stream", "--model=lr"]
+    command += [f"--coordinators={cluster.address}", f"--schema={schema}", "--shards=2"]
+    command += [f"--train={folder.path}", "--stream=catch-up", "--batch-size=128"]
+    for _ in range(2):
+        folder.add_clicks()
+        subprocess.run(command, check=True)
+    with cluster.open("rust-stream") as job:
+        windows = status(cluster, job)["windows"]
+    assert [window["samples"] for window in windows] == [1024, 1024]
+    assert windows[1]["auc"] > 0.8
+
+
+@pytest.mark.full
+def test_windows_reach_mlflow(cluster, folder, experiment):
+    import mlflow
+
+    folder.add_clicks()
+    with cluster.job("tracked-stream", shards=2) as job:
+        model = Clicks(job)
+        for batch in job.loader(folder.new(), CLICKS, 128):
+            model.step(batch)
+        [window] = status(cluster, job)["windows"]
+    runs = mlflow.search_runs(experiment_names=[os.environ["MLFLOW_EXPERIMENT_NAME"]])
+    assert runs["metrics.stream/auc"].dropna().tolist() == [pytest.approx(window["auc"])]
+    assert runs["metrics.stream/lag_records"].dropna().tolist() == [0]
+
+
+@pytest.mark.full
+def test_guide_changes_the_recommendation(tmp_path, broker, monkeypatch):
+    broker.create_topic("clicks")
+    monkeypatch.setenv("BROKER", broker.address)
+    assert pages.run(pages.blocks("guides/online-learning.md"), tmp_path)["before"] == "tea"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("source", ["parquet", "kafka"])
+def test_two_million_records_survive_every_fault(tmp_path, folder, source, request):
+    records = 2_000_000
+    broker = None
+    if source == "kafka":
+        broker = request.getfixturevalue("broker")
+        data = exactly_once.produce(broker, records)
+    else:
+        for keys in np.array_split(np.arange(1, records + 1), 20):
+            folder.add(key=keys)
+        data = str(folder.path)
+    faults = exactly_once.count_faults(tmp_path, data, records, broker)
+    assert faults == {"lost": 0, "repeated": 0}
