@@ -42,6 +42,11 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("accept-other-cluster", 1),
     ("keep-writing-after-takeover", 1),
     ("newest-name-wins", 1),
+    ("ignore-marks", 2),
+    ("forget-marks", 2),
+    ("accept-stale-cut", 2),
+    ("forget-late-tasks", 2),
+    ("roll-back-alone", 10),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

@@ -18,7 +18,9 @@ pub(crate) const COORDINATORS: [&str; 3] = ["c1", "c2", "c3"];
 pub(crate) const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 /// Host names of the probe clients. The monitor and [`OTHERS`] are the remaining clients.
 pub(crate) const PROBES: [&str; 2] = ["p0", "p1"];
-pub(crate) const OTHERS: [&str; 4] = ["trainer", "tuner", "reader", "zombie"];
+pub(crate) const OTHERS: [&str; 5] = ["trainer", "tuner", "reader", "records", "zombie"];
+/// The job that the faults aim at.
+pub(crate) const JOB: &str = "probe";
 pub(crate) const SHARDS: u32 = 4;
 pub(crate) const CHECKPOINTS: &str = "s3://simulated/checkpoints";
 
@@ -38,7 +40,7 @@ const DRIFT_MAX: u64 = 100_000;
 
 pub(crate) fn job(shared: &Shared) -> JobSpec {
     let min_in_sync = shared.settings.min_in_sync;
-    JobSpec { min_in_sync, ..downpour_probe::job("probe", SHARDS, shared.replicas) }
+    JobSpec { min_in_sync, ..downpour_probe::job(JOB, SHARDS, shared.replicas) }
 }
 
 pub(crate) fn coordinators() -> Coordinators {

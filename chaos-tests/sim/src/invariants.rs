@@ -10,5 +10,6 @@ pub(crate) mod min_in_sync;
 pub(crate) mod moves;
 pub(crate) mod ramp;
 pub(crate) mod reads;
+pub(crate) mod records;
 pub(crate) mod replicas;
 pub(crate) mod tasks;

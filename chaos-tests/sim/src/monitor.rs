@@ -105,6 +105,10 @@ impl Observations {
             }
         }
         for status in cluster.jobs {
+            let spec = status.view.as_ref().and_then(|view| view.spec.as_ref());
+            if spec.is_some_and(|spec| spec.name != cluster::JOB) {
+                continue;
+            }
             if let Some(complete) = status.checkpoints.and_then(|checkpoints| checkpoints.complete)
                 && self.last_complete_checkpoint.replace(complete.checkpoint.clone())
                     != Some(complete.checkpoint)

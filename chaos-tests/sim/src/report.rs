@@ -25,6 +25,7 @@ pub(crate) struct Events {
     pub(crate) moves: u64,
     #[serde(rename = "set_backs")]
     pub(crate) rollbacks: u64,
+    pub(crate) records: u64,
     pub(crate) pushes_acked: u64,
 }
 
@@ -36,6 +37,7 @@ impl fmt::Display for Events {
         writeln!(f, "snapshots: {}", self.snapshots)?;
         writeln!(f, "moves: {}", self.moves)?;
         writeln!(f, "rollbacks: {}", self.rollbacks)?;
+        writeln!(f, "records: {}", self.records)?;
         writeln!(f, "acknowledged pushes: {}", self.pushes_acked)
     }
 }
@@ -150,6 +152,7 @@ impl Report {
         self.events.snapshots += outcome.events.snapshots;
         self.events.moves += outcome.events.moves;
         self.events.rollbacks += outcome.events.rollbacks;
+        self.events.records += outcome.events.records;
         self.events.pushes_acked += outcome.events.pushes_acked;
         let faults = outcome.faults.len() as u64;
         self.faults += faults;

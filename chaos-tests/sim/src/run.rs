@@ -16,8 +16,8 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, ramp, replicas,
-    tasks,
+    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, ramp, records,
+    replicas, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -100,6 +100,7 @@ fn simulate(run: Run) -> Outcome {
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
     sim.client("reader", tasks::run(Rc::clone(&shared)));
+    sim.client("records", records::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     for index in 0..ramp::WORKERS {
         sim.client(format!("ramp-{index}"), ramp::worker(Rc::clone(&shared), index));
@@ -128,6 +129,7 @@ fn simulate(run: Run) -> Outcome {
             snapshots: observed.snapshots,
             moves: observed.moves,
             rollbacks: observed.rollbacks(),
+            records: shared.records.get(),
             pushes_acked: shared.acknowledged.get(),
         },
         simulated_ms: sim.elapsed().as_millis() as u64,
@@ -178,7 +180,8 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
         // The probes, the trainer and the tuner.
         let clients = PROBES.len() as u32 + 2;
         let next = match phase {
-            Phase::Start if full && shared.joined.get() == clients => {
+            // The job of `records` joins too, but need not become quiet.
+            Phase::Start if full && shared.joined.get() == clients + 1 => {
                 injector.start(now);
                 Some(Phase::Faults)
             }

@@ -75,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) joined: Cell<u32>,
     pub(crate) quiet: Cell<u32>,
     pub(crate) acknowledged: Cell<u64>,
+    /// Number of records whose updates were counted at the end.
+    pub(crate) records: Cell<u64>,
     /// Number of checkpoints that the monitor has yet to start.
     pub(crate) pending_checkpoints: Cell<u32>,
     /// Number of moves that the monitor has yet to start.
@@ -106,6 +108,7 @@ impl Shared {
             joined: Cell::new(0),
             quiet: Cell::new(0),
             acknowledged: Cell::new(0),
+            records: Cell::new(0),
             pending_checkpoints: Cell::new(0),
             pending_moves: Cell::new(0),
             planned: RefCell::default(),

@@ -55,7 +55,7 @@ async fn push_close_and_replay(
     rng: &mut Rng,
     newest: &mut SessionId,
 ) -> Result<()> {
-    let job = coordinators.job("probe").await?.job;
+    let job = coordinators.job(cluster::JOB).await?.job;
     let shard = ShardId(rng.below(SHARDS.into()) as u32);
     let mut sessions = Vec::new();
     for _ in 0..SESSIONS {
@@ -107,8 +107,8 @@ async fn push_until_final(
 
 async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -> Result<Outcome> {
     let state = coordinators.cluster().await?;
-    let view = state.jobs.into_iter().find_map(|job| JobView::try_from(job.view?).ok());
-    let view = view.context("no job")?;
+    let mut views = state.jobs.into_iter().filter_map(|job| JobView::try_from(job.view?).ok());
+    let view = views.find(|view| view.spec.name == cluster::JOB).context("no job")?;
     let route = view.route(shard).context("no shard")?;
     let primary = route.primary.context("no primary")?;
     let mut nodes = state.nodes.into_iter().filter_map(|node| NodeView::try_from(node).ok());

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
@@ -14,6 +15,7 @@ use crate::shard::{CommitStatus, Role};
 
 static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
     Mutex::new(BTreeMap::new());
+static SAVE_DELAY: Mutex<Option<(&str, ShardId, Duration)>> = Mutex::new(None);
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +34,18 @@ pub struct Replica {
     pub last: Lsn,
     /// Digest of the full state in its canonical encoding.
     pub digest: u64,
+}
+
+/// Makes one shard start each of its saves late, as it would behind large shards.
+pub fn delay_saves(job: &'static str, shard: ShardId, delay: Duration) {
+    *SAVE_DELAY.lock() = Some((job, shard, delay));
+}
+
+pub(crate) async fn before_save(job: &str, shard: ShardId) {
+    let delayed = SAVE_DELAY.lock().filter(|&(name, id, _)| (name, id) == (job, shard));
+    if let Some((.., delay)) = delayed {
+        tokio::time::sleep(delay).await;
+    }
 }
 
 pub(crate) fn register(name: &str, current: &Current) {

@@ -11,7 +11,7 @@ use downpour_ps::shard::snapshot_loader::Loader;
 use downpour_ps::shard::state::ShardIdentity;
 
 use crate::clients::{ADAGRAD, TRAINED};
-use crate::cluster::CHECKPOINTS;
+use crate::cluster::{CHECKPOINTS, JOB};
 use crate::shared::Shared;
 
 const INVARIANT: &str = "listed checkpoints are complete and consistent";
@@ -24,7 +24,7 @@ pub(crate) async fn check(shared: &Shared) {
 
 async fn check_all() -> Result<()> {
     let catalog = Catalog::new(Store::open(CHECKPOINTS, Access::Read)?);
-    for (name, manifest) in catalog.list("probe").await? {
+    for (name, manifest) in catalog.list(JOB).await? {
         let manifest = manifest.with_context(|| name.to_string())?;
         let verified = catalog.verify(manifest.clone(), |_, _| ()).await;
         verified.with_context(|| name.to_string())?;

@@ -5,8 +5,9 @@
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, ensure};
-use downpour_client::{Coordinators, SessionKind};
+use downpour_client::{Coordinators, Error, SessionKind};
 use downpour_core::id::{JobId, SessionId};
+use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan};
 use downpour_proto::v1;
 use tokio::time::sleep;
@@ -35,10 +36,15 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
     let mut rng = Rng::new(shared.seed, 800);
     let mut reported = Reported::default();
     let mut previous = None;
+    let mut spec = cluster::job(&shared);
+    // With an unfinished queue, the probe's job would be restored instead of rolled back.
+    if shared.settings.rolls_back {
+        spec = downpour_probe::job("reader", 1, shared.replicas);
+    }
     shared.wait_for(Phase::Faults).await;
     while shared.phase.get() == Phase::Faults {
         let worked = async {
-            let worker = replace_session(&coordinators, &mut previous).await?;
+            let worker = replace_session(&coordinators, &spec, &mut previous).await?;
             work(&shared, &coordinators, worker, &mut rng, &mut reported).await
         };
         if let Err(error) = worked.await {
@@ -57,13 +63,17 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
 /// Closes the previous worker's session, so that its delayed requests fail, and opens another.
 async fn replace_session(
     coordinators: &Coordinators,
+    spec: &JobSpec,
     previous: &mut Option<(JobId, SessionId)>,
 ) -> Result<(JobId, SessionId)> {
     if let Some((job, session)) = *previous {
         coordinators.close_session(job, session).await?;
         *previous = None;
     }
-    let job = coordinators.job("probe").await?.job;
+    let job = match coordinators.job(&spec.name).await {
+        Err(Error::NotFound { .. }) => coordinators.create_job(spec).await?.0.job,
+        view => view?.job,
+    };
     let opened = coordinators.open_session(job, "reader", SessionKind::Worker).await?;
     Ok(*previous.insert((job, SessionId(opened.session))))
 }
@@ -103,8 +113,7 @@ async fn work(
     let is_expected = if generation == reported.generation {
         resumed == reported.confirmed || resumed == reported.sent
     } else {
-        // A rollback returns to the queue of a checkpoint.
-        reported.generation == 0 || shared.settings.rolls_back
+        reported.generation == 0
     };
     if !is_expected || view.samples != resumed {
         let Reported { confirmed, sent, .. } = reported;

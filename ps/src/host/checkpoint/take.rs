@@ -250,6 +250,8 @@ async fn store(
     let name = CheckpointName::new(spec.checkpoint.as_str())?;
     let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
     let owner = ShardIdentity { job: job.name.clone(), shard, shards: job.shards, seed: job.seed };
+    #[cfg(downpour_sim)]
+    crate::host::inspect::before_save(&job.name, shard).await;
     crate::host::eviction::finish(server, hosted).await;
     let read_span = span.child("read snapshot");
     let guard = SnapshotGuard::new(hosted, epoch, newer_than)?;
