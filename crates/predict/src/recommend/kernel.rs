@@ -1,75 +1,105 @@
-//! The inner loop of a search: products of 8-bit rows with one 16-bit query.
+//! The inner loop of a search: products of 8-bit vectors with one 16-bit query.
+//!
+//! The vectors of a group of items are interleaved, so that each SIMD lane sums one item's product.
 
-/// The length of a row is a multiple of this.
-pub(super) const LANES: usize = 16;
+/// The number of items in a group. A mask has one bit for each.
+pub(super) const GROUP_ITEMS: usize = u32::BITS as usize;
 
-/// Writes the product of `query` with each of the `rows` of the matrix `codes` to `out`.
-pub(super) fn products(codes: &[i8], rows: &[u16], query: &[i16], out: &mut [i32]) {
-    let done = vectorized(codes, rows, query, out);
-    for (&row, out) in rows.iter().zip(out).skip(done) {
-        let row = &codes[usize::from(row) * query.len()..];
-        *out = row.iter().zip(query).map(|(&a, &b)| i32::from(a) * i32::from(b)).sum();
-    }
+/// Two consecutive elements of every vector of a group, which together fill a cache line.
+pub(super) type Line = [[i8; 2]; GROUP_ITEMS];
+
+/// The number of arrays that hold a group's lines in turn. A core reads four sequences from memory
+/// in two thirds of the time that it needs for one of the same total length.
+pub(super) const STRIPES: usize = 4;
+
+/// The lines of a group in each stripe.
+type Group<'a> = [&'a [Line]; STRIPES];
+
+/// Tests whether items can be among the best of a query.
+pub(super) struct Bound {
+    /// The query's elements, in pairs like the lines.
+    pub(super) codes: Vec<[[i16; 2]; STRIPES]>,
+    /// The most that rounding can have taken from a product of codes.
+    pub(super) slack: f32,
+    /// The score that an item must reach, in units of the query's scale.
+    pub(super) threshold: f32,
 }
 
-/// Computes the first products, and returns their number.
-#[cfg(not(target_arch = "x86_64"))]
-fn vectorized(_: &[i8], _: &[u16], _: &[i16], _: &mut [i32]) -> usize {
-    0
-}
-
-/// Computes the first products, and returns their number.
-#[cfg(target_arch = "x86_64")]
-fn vectorized(codes: &[i8], rows: &[u16], query: &[i16], out: &mut [i32]) -> usize {
-    if !std::arch::is_x86_feature_detected!("avx2") {
-        return 0;
-    }
-    // SAFETY: The CPU has AVX2.
-    unsafe { avx2(codes, rows, query, out) }
-}
-
-/// Takes four rows at a time, which share the loads of the query and the horizontal sums.
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
-fn avx2(codes: &[i8], rows: &[u16], query: &[i16], out: &mut [i32]) -> usize {
-    use std::arch::x86_64::{
-        __m256i, _mm_add_epi32, _mm256_add_epi32, _mm256_castsi256_si128, _mm256_cvtepi8_epi16,
-        _mm256_extracti128_si256, _mm256_hadd_epi32, _mm256_madd_epi16, _mm256_setzero_si256,
-    };
-
-    use bytemuck::cast;
-    use downpour_core::simd::prefetch::prefetch;
-
-    /// The number of groups whose rows are on their way from memory.
-    const AHEAD: usize = 8;
-
-    let query = query.as_chunks::<LANES>().0;
-    let codes = codes.as_chunks::<LANES>().0;
-    let width = query.len();
-    let groups = rows.as_chunks::<4>().0;
-    let fetch = |group: &[u16; 4]| {
-        for &row in group {
-            prefetch(codes.as_ptr().wrapping_add(usize::from(row) * width));
+impl Bound {
+    /// Returns the mask of the items whose score may reach the threshold.
+    pub(super) fn candidates(&self, group: Group, scales: &[f32; GROUP_ITEMS]) -> u32 {
+        #[cfg(target_arch = "x86_64")]
+        if std::arch::is_x86_feature_detected!("avx2") {
+            // SAFETY: The CPU has AVX2.
+            return unsafe { self.avx2(group, scales) };
         }
-    };
-    groups.iter().take(AHEAD).for_each(fetch);
-    for (index, (group, out)) in groups.iter().zip(out.as_chunks_mut::<4>().0).enumerate() {
-        if let Some(later) = groups.get(index + AHEAD) {
-            fetch(later);
-        }
-        let row = |at: usize| &codes[usize::from(group[at]) * width..][..width];
-        let rows = [row(0), row(1), row(2), row(3)];
-        let mut sums = [_mm256_setzero_si256(); 4];
-        for (column, &part) in query.iter().enumerate() {
-            let part: __m256i = cast(part);
-            for (sum, row) in sums.iter_mut().zip(&rows) {
-                let terms = _mm256_madd_epi16(_mm256_cvtepi8_epi16(cast(row[column])), part);
-                *sum = _mm256_add_epi32(*sum, terms);
+        self.portable(group, scales)
+    }
+
+    fn portable(&self, group: Group, scales: &[f32; GROUP_ITEMS]) -> u32 {
+        let mut sums = [0; GROUP_ITEMS];
+        for (index, pair) in self.codes.as_flattened().iter().enumerate() {
+            let line = &group[index % STRIPES][index / STRIPES];
+            let [first, second] = pair.map(i32::from);
+            for (sum, item) in sums.iter_mut().zip(line) {
+                *sum += first * i32::from(item[0]) + second * i32::from(item[1]);
             }
         }
-        let [a, b, c, d] = sums;
-        let all = _mm256_hadd_epi32(_mm256_hadd_epi32(a, b), _mm256_hadd_epi32(c, d));
-        *out = cast(_mm_add_epi32(_mm256_castsi256_si128(all), _mm256_extracti128_si256::<1>(all)));
+        let passes =
+            |item: usize| (sums[item] as f32 + self.slack) * scales[item] >= self.threshold;
+        (0..GROUP_ITEMS).fold(0, |mask, item| mask | u32::from(passes(item)) << item)
     }
-    groups.len() * 4
+
+    #[cfg(target_arch = "x86_64")]
+    #[target_feature(enable = "avx2")]
+    fn avx2(&self, group: Group, scales: &[f32; GROUP_ITEMS]) -> u32 {
+        use std::arch::x86_64::{
+            _CMP_GE_OQ, _mm256_add_epi32, _mm256_add_ps, _mm256_cmp_ps, _mm256_cvtepi8_epi16,
+            _mm256_cvtepi32_ps, _mm256_madd_epi16, _mm256_movemask_ps, _mm256_mul_ps,
+            _mm256_set1_epi32, _mm256_set1_ps, _mm256_setzero_si256,
+        };
+
+        use bytemuck::cast;
+
+        const LANES: usize = 8;
+
+        let mut sums = [_mm256_setzero_si256(); GROUP_ITEMS / LANES];
+        for (index, pairs) in self.codes.iter().enumerate() {
+            for (stripe, &pair) in group.iter().zip(pairs) {
+                let pair = _mm256_set1_epi32(cast(pair));
+                for (sum, &items) in sums.iter_mut().zip(stripe[index].as_chunks::<LANES>().0) {
+                    let terms = _mm256_madd_epi16(_mm256_cvtepi8_epi16(cast(items)), pair);
+                    *sum = _mm256_add_epi32(*sum, terms);
+                }
+            }
+        }
+        let mut mask = [0; GROUP_ITEMS / LANES];
+        for ((bits, sum), &scales) in mask.iter_mut().zip(sums).zip(scales.as_chunks::<LANES>().0) {
+            let products = _mm256_add_ps(_mm256_cvtepi32_ps(sum), _mm256_set1_ps(self.slack));
+            let bounds = _mm256_mul_ps(products, cast(scales));
+            let passes = _mm256_cmp_ps::<_CMP_GE_OQ>(bounds, _mm256_set1_ps(self.threshold));
+            *bits = _mm256_movemask_ps(passes) as u8;
+        }
+        u32::from_le_bytes(mask)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::array::from_fn;
+
+    use super::*;
+
+    #[test]
+    fn every_cpu_finds_the_same_candidates() {
+        let lines: [Line; 2 * STRIPES] =
+            from_fn(|line| from_fn(|item| [(37 * item + line) as i8, (91 * item * line) as i8]));
+        let group = from_fn(|stripe| &lines[2 * stripe..][..2]);
+        let scales = from_fn(|item| 1.0 + item as f32 / 8.0);
+        for threshold in (-100..100).map(|step| 2e5 * step as f32) {
+            let codes = vec![[[32_766, -32_766], [5, -9_000], [12_345, 0], [-1, 700]]; 2];
+            let bound = Bound { codes, slack: 4e4, threshold };
+            assert_eq!(bound.candidates(group, &scales), bound.portable(group, &scales));
+        }
+    }
 }

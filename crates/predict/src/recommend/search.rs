@@ -7,11 +7,16 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use super::kernel::{self, LANES};
+use downpour_core::simd::prefetch::Prefetcher;
+
+use super::kernel::{Bound, GROUP_ITEMS, Line, STRIPES};
 
 /// The number of items in every block but the last. Their codes stay in a core's cache while all
 /// queries of a batch scan them.
 pub(super) const BLOCK_ITEMS: usize = 1024;
+
+/// If a filter allows at most this many items of a block, their floats cost less than a scan.
+const SPARSE_ITEMS_MAX: u16 = 24;
 
 const CODE_MAX: f32 = i8::MAX as f32;
 
@@ -19,25 +24,34 @@ const CODE_MAX: f32 = i8::MAX as f32;
 pub(super) struct Block {
     dim: usize,
     floats: Vec<f32>,
-    /// Each vector divided by its scale and rounded, with zeros up to a multiple of [`LANES`].
-    codes: Vec<i8>,
-    scales: Vec<f32>,
+    /// Each vector divided by its scale and rounded, group after group. Zeros fill the gaps.
+    codes: [Vec<Line>; STRIPES],
+    scales: Vec<[f32; GROUP_ITEMS]>,
     /// The scales of the vectors at unit length.
-    unit_scales: Vec<f32>,
+    unit_scales: Vec<[f32; GROUP_ITEMS]>,
 }
 
 impl Block {
     /// `floats` has finite vectors of `dim` elements.
     pub(super) fn new(floats: Vec<f32>, dim: usize) -> Self {
-        let width = dim.next_multiple_of(LANES);
-        let mut codes = vec![0; floats.len() / dim * width];
-        let mut scales = Vec::new();
-        let mut unit_scales = Vec::new();
-        for (vector, codes) in floats.chunks(dim).zip(codes.chunks_mut(width)) {
+        let lines = dim.div_ceil(2 * STRIPES);
+        let groups = (floats.len() / dim).div_ceil(GROUP_ITEMS);
+        let mut codes = std::array::from_fn(|_| vec![Line::default(); groups * lines]);
+        let mut scales = vec![[0.0; GROUP_ITEMS]; groups];
+        let mut unit_scales = scales.clone();
+        let mut pairs = vec![[0; 2]; lines * STRIPES];
+        for (index, vector) in floats.chunks(dim).enumerate() {
+            let group = index / GROUP_ITEMS;
+            let lane = index % GROUP_ITEMS;
             let scale = scale(vector, CODE_MAX);
-            codes.iter_mut().zip(vector).for_each(|(code, x)| *code = round(x / scale) as i8);
-            scales.push(scale);
-            unit_scales.push(scale / norm(vector));
+            for (code, x) in pairs.as_flattened_mut().iter_mut().zip(vector) {
+                *code = round(x / scale) as i8;
+            }
+            for (line, &pair) in pairs.iter().enumerate() {
+                codes[line % STRIPES][group * lines + line / STRIPES][lane] = pair;
+            }
+            scales[group][lane] = scale;
+            unit_scales[group][lane] = scale / norm(vector);
         }
         Self { dim, floats, codes, scales, unit_scales }
     }
@@ -130,40 +144,27 @@ impl Query {
 /// Returns the best items of each query, best first.
 pub(super) fn top(blocks: &[impl Borrow<Block>], queries: &[&Query]) -> Vec<Vec<Hit>> {
     let mut scans = Vec::from_iter(queries.iter().copied().map(Scan::new));
-    let all = Vec::from_iter(0..BLOCK_ITEMS as u16);
-    let mut some = all.clone();
-    let mut products = vec![0; BLOCK_ITEMS];
+    let mut candidates = Vec::new();
     for (block, first) in blocks.iter().map(Borrow::borrow).zip((0..).step_by(BLOCK_ITEMS)) {
-        let count = block.scales.len();
         for scan in &mut scans {
-            let rows = match &scan.query.eligible.allowed {
-                None => &all[..count],
-                Some(allowed) => indices(&allowed[first..][..count], &mut some),
-            };
-            kernel::products(&block.codes, rows, &scan.codes, &mut products);
-            scan.offer(block, first, rows, &products);
+            // The floats arrive from memory while the rest of the block is scanned.
+            scan.for_each_candidate(block, first, |index| {
+                Prefetcher::best().range(block.vector(index).as_ptr(), block.dim);
+                candidates.push(index);
+            });
+            for index in candidates.drain(..) {
+                scan.add((first + index) as u32, block.vector(index));
+            }
         }
     }
     scans.into_iter().map(|scan| scan.best.into_sorted_vec()).collect()
 }
 
-/// Returns the indices of the true values. It has no branch, which the CPU would mispredict.
-fn indices<'a>(values: &[bool], out: &'a mut [u16]) -> &'a [u16] {
-    let mut count = 0;
-    for (index, &value) in values.iter().enumerate() {
-        out[count] = index as u16;
-        count += usize::from(value);
-    }
-    &out[..count]
-}
-
 /// The state of one query.
 struct Scan<'a> {
     query: &'a Query,
-    codes: Vec<i16>,
     scale: f32,
-    /// The most that rounding can have taken from a product of codes.
-    slack: f32,
+    bound: Bound,
     /// The worst hit is on top.
     best: BinaryHeap<Hit>,
 }
@@ -177,29 +178,38 @@ impl<'a> Scan<'a> {
         let mut codes = Vec::from_iter(query.vector.iter().map(|x| round(x / scale) as i16));
         // Each code is off by at most a half. The margin covers the rounding of floats.
         let sum: f32 = codes.iter().map(|code| f32::from(code.abs()) + CODE_MAX).sum();
-        codes.resize(dim.next_multiple_of(LANES), 0);
-        Self { query, codes, scale, slack: 0.51 * sum, best: BinaryHeap::new() }
+        codes.resize(dim.next_multiple_of(2 * STRIPES), 0);
+        let codes = codes.as_chunks().0.as_chunks().0.to_vec();
+        let bound = Bound { codes, slack: 0.51 * sum, threshold: f32::NEG_INFINITY };
+        Self { query, scale, bound, best: BinaryHeap::new() }
     }
 
-    /// Returns the bound below which an item cannot be among the best, in units of `scale`.
-    fn threshold(&self) -> f32 {
-        let worst = self.best.peek().filter(|_| self.best.len() == self.query.k);
-        worst.map_or(f32::NEG_INFINITY, |worst| worst.score / self.scale)
-    }
-
-    fn offer(&mut self, block: &Block, first: usize, rows: &[u16], products: &[i32]) {
+    /// Visits the indices in `block` that may be among the best. Its first item is `first`.
+    fn for_each_candidate(&self, block: &Block, first: usize, mut visit: impl FnMut(usize)) {
+        let count = block.floats.len() / block.dim;
+        let allowed = self.query.eligible.allowed.as_ref().map(|all| &all[first..][..count]);
+        if let Some(allowed) = allowed {
+            let total: u16 = allowed.iter().copied().map(u16::from).sum();
+            if total <= SPARSE_ITEMS_MAX {
+                (0..count).filter(|&index| allowed[index]).take(total.into()).for_each(visit);
+                return;
+            }
+        }
         let scales = if self.query.normalizes { &block.unit_scales } else { &block.scales };
-        let slack = self.slack;
-        let mut threshold = self.threshold();
-        for (row, &product) in rows.iter().copied().map(usize::from).zip(products) {
-            if (product as f32 + slack) * scales[row] >= threshold {
-                self.add((first + row) as u32, block.vector(row));
-                threshold = self.threshold();
+        let lines = self.bound.codes.len();
+        for (group, scales) in scales.iter().enumerate() {
+            let codes = block.codes.each_ref().map(|stripe| &stripe[group * lines..][..lines]);
+            let mut mask = self.bound.candidates(codes, scales);
+            while mask != 0 {
+                let index = group * GROUP_ITEMS + mask.trailing_zeros() as usize;
+                mask &= mask - 1;
+                if index < count && allowed.is_none_or(|allowed| allowed[index]) {
+                    visit(index);
+                }
             }
         }
     }
 
-    #[cold]
     fn add(&mut self, item: u32, vector: &[f32]) {
         if !self.query.eligible.contains(item) {
             return;
@@ -209,6 +219,9 @@ impl<'a> Scan<'a> {
             self.best.push(hit);
         } else if let Some(mut worst) = self.best.peek_mut().filter(|worst| hit < **worst) {
             *worst = hit;
+        }
+        if let Some(worst) = self.best.peek().filter(|_| self.best.len() == self.query.k) {
+            self.bound.threshold = worst.score / self.scale;
         }
     }
 }

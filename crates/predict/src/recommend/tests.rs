@@ -11,7 +11,8 @@ fn assert_matches_brute_force(users: &[f32], items: &[f32], dim: usize, k: usize
     let blocks = items.chunks(BLOCK_ITEMS * dim).map(|block| Block::new(block.into(), dim));
     let queries = Vec::from_iter(users.chunks(dim).zip(0..).map(|(vector, user)| {
         let excluded = (0..count).filter(|item| user == 1 || (user + item) % 7 == 0).collect();
-        let allowed = (user % 3 == 0).then(|| (0..count).map(|item| item % 5 < 2).collect());
+        let period = if user == 3 { 100 } else { 5 };
+        let allowed = (user % 3 == 0).then(|| (0..count).map(|item| item % period < 2).collect());
         let eligible = Eligible { allowed, excluded };
         Query { vector: vector.into(), normalizes: user % 4 == 2, eligible, k }
     }));
