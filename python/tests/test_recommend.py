@@ -245,8 +245,9 @@ def test_an_input_with_one_row_applies_to_all_rows(job, tmp_path):
         with pytest.raises(urllib.error.HTTPError, match="400"):
             scores({"user": ["a", "b"]})
         first = {name: data[:1] for name, data in rows.items()}
-        with pytest.raises(urllib.error.HTTPError, match="413"):
+        with pytest.raises(urllib.error.HTTPError, match="400") as refusal:
             scores(first | {"user": ["a" * 10_000], "item": ["x"] * 10_000})
+        assert "repeated for 10000 items" in json.load(refusal.value)["error"]
 
 
 def test_similar_items_and_unknown_users(shop):

@@ -152,15 +152,18 @@ fn score(
 
 fn predict(tally: &Mutex<Option<Tally>>, requests: &[&Inputs]) -> Result<Predictions> {
     let predictor = &requests[0].model.predictor;
-    let mut tally = tally.lock();
-    let tally = tally.get_or_insert_with(|| predictor.tally());
+    let empty = || predictor.tally();
     if requests[0].is_for_one_user() {
         let columns = arrow::columns(requests).map_err(Error::internal)?;
-        return Ok(predictor.run_for_user(&columns, Some(tally))?);
+        let mut counted = empty();
+        let predictions = predictor.run_for_user(&columns, Some(&mut counted))?;
+        tally.lock().get_or_insert_with(empty).merge(&counted);
+        return Ok(predictions);
     }
     let mut encoded = Vec::new();
     for requests in requests.chunk_by(|a, b| arrow::compatible(a, b)) {
         encoded.push(predictor.encode(&arrow::batch(requests).map_err(Error::internal)?)?);
     }
-    Ok(predictor.run_and_count(&Vec::from_iter(&encoded), tally)?)
+    Ok(predictor
+        .run_and_count(&Vec::from_iter(&encoded), tally.lock().get_or_insert_with(empty))?)
 }

@@ -17,9 +17,6 @@ use crate::error::{Error, Result, quote};
 use crate::json::{Parser, Scalar};
 use crate::model::{LENGTHS, Model, Role, WEIGHTS};
 
-/// How large the inputs with one row may become when they are repeated for all rows.
-const REPEATED_BYTES_MAX: usize = 64 << 20;
-
 /// The shape of an input: `[rows]` or `[rows, width]`, where a width of -1 is ragged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shape {
@@ -100,24 +97,12 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     pub(crate) fn bytes(&self) -> usize {
-        let own = size_of_val(&*self.elements) + size_of_val(&*self.offsets) + self.text.len();
-        own + self.repeated_bytes()
+        size_of_val(&*self.elements) + size_of_val(&*self.offsets) + self.text.len()
     }
 
     /// Returns true if an input has one row that applies to several.
     pub(crate) fn is_for_one_user(&self) -> bool {
         self.columns.iter().any(|column| column.values.rows < self.rows)
-    }
-
-    /// Returns the size of the inputs that have one row, once they are repeated for the other rows.
-    fn repeated_bytes(&self) -> usize {
-        let bytes = |element: &Element| match *element {
-            Element::Text(start, end) => size_of::<Element>() + (end - start) as usize,
-            _ => size_of::<Element>(),
-        };
-        let repeated = self.columns.iter().filter(|column| column.values.rows < self.rows);
-        let elements = repeated.flat_map(|column| &self.elements[column.values.elements.clone()]);
-        elements.map(bytes).sum::<usize>().saturating_mul(self.rows)
     }
 
     /// Returns the positions of the elements in a row of `tensor`.
@@ -415,14 +400,6 @@ impl Builder {
             inputs.columns.push(Column { values, is_list, weights });
         }
         inputs.rows = first.map_or(1, |(_, rows)| rows);
-        if inputs.repeated_bytes() > REPEATED_BYTES_MAX {
-            let message = format!(
-                "the inputs with one row exceed {} MiB when repeated {} times; split the request",
-                REPEATED_BYTES_MAX >> 20,
-                inputs.rows
-            );
-            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
-        }
         Ok(inputs)
     }
 }

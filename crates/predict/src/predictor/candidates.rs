@@ -17,6 +17,10 @@ use crate::{Error, Result, Tally};
 const SPLITS_MAX: usize = 4;
 /// The largest accepted difference from the whole network. It is relative for results above 1.
 const TOLERANCE: f32 = 1e-5;
+/// How large the user's values may become when they are repeated for all rows.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
+/// What an element of a list takes once it is encoded, whatever its type.
+const ELEMENT_BYTES: usize = 16;
 
 /// For each input of a network, whether all rows share it.
 type Sides = Vec<bool>;
@@ -77,7 +81,8 @@ impl Predictor {
     /// Scores `columns` in one run. A column with one row is the user's, and applies to all rows.
     ///
     /// # Errors
-    /// See [`Predictor::encode`] and [`Predictor::run_and_count`].
+    /// Fails if the user's values exceed 64 MiB when they are repeated for all rows. See also
+    /// [`Predictor::encode`] and [`Predictor::run_and_count`].
     pub fn run_for_user(
         &self,
         columns: &[(Field, ArrayRef)],
@@ -89,6 +94,15 @@ impl Predictor {
             return self.run(&[]);
         }
         let users = columns.iter().filter(|(_, array)| array.len() == 1);
+        let bytes: usize = users.clone().map(|(_, array)| row_bytes(array)).sum();
+        if bytes.saturating_mul(rows - 1) > REPEATED_BYTES_MAX {
+            let problem = format!(
+                "it exceeds {} MiB when its one row is repeated for {rows} items; shorten it, or \
+                 score fewer items",
+                REPEATED_BYTES_MAX >> 20
+            );
+            return Err(Error::Request { field: "user".into(), problem });
+        }
         let users = Vec::from_iter(users.map(|(field, _)| field.name().as_str()));
         let candidates = self.encode_candidates(columns, &users, rows)?;
         if rows == 1 || self.ids.is_some() {
@@ -214,6 +228,13 @@ impl Predictor {
         let inputs = part.inputs().iter().filter_map(index);
         self.shared.feed.select(inputs, shared, &self.tables, &[batch], lookups)
     }
+}
+
+/// Estimates the memory that each repetition of a column with one row needs.
+fn row_bytes(array: &ArrayRef) -> usize {
+    let data = array.to_data();
+    let encoded: usize = data.child_data().iter().map(|list| list.len() * ELEMENT_BYTES).sum();
+    encoded + data.get_slice_memory_size().unwrap_or_else(|_| data.get_buffer_memory_size())
 }
 
 fn weights_of(feature: &Feature) -> Option<&str> {

@@ -16,9 +16,6 @@ const RETRIEVED_DEFAULT: usize = 200;
 /// The number of requests that scan the vectors together.
 const BATCH_REQUESTS: usize = 64;
 
-/// How large the user's values may become in JSON when they are repeated for a block of items.
-const REPEATED_BYTES_MAX: usize = 64 << 20;
-
 /// How a request gets its items, before any ranker.
 enum Retrieval {
     Search(Query),
@@ -189,13 +186,6 @@ impl Index {
                  with this model as its ranker"
             );
             return Err(invalid("candidates", problem));
-        }
-        let values = self.model.columns().iter().filter_map(|one| request.user.get(&one.name));
-        let bytes: usize = values.map(|value| value.to_string().len()).sum();
-        let limit = REPEATED_BYTES_MAX / items.len().clamp(1, search::BLOCK_ITEMS);
-        if bytes > limit {
-            let problem = format!("it exceeds {limit} bytes; shorten it, or rank fewer items");
-            return Err(invalid("user", problem));
         }
         let scalars = self.model.outputs().iter().enumerate().filter(|(_, one)| one.width == 1);
         let chosen = scalars.clone().find(|(_, one)| output.is_none_or(|name| one.name == name));
