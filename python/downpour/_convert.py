@@ -206,7 +206,7 @@ def to_torch(model: _Model) -> _Model:
         copies[id(module)] = _plain(module, weights[job, module.name])
     copied = copy.deepcopy(model, copies)
     for module in copied.modules():
-        _model.remove_load_hooks(module)
+        _model.remove_hooks(module)
     return copied
 
 

@@ -331,6 +331,7 @@ class AttachedModel:
         self.variables = [variable for group, _ in groups.values() for variable in group]
         for module in self.embeddings:
             module._model = self
+            module._watch_parameters(False)
             module._loaded = module._copied_from = None
             for attribute, table in module._tables.items():
                 if self.shares_dense:
@@ -340,9 +341,11 @@ class AttachedModel:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
         root = getattr(self.module, "_orig_mod", self.module)
         _models[id(root)] = self
-        remove_load_hooks(root)
+        remove_hooks(root)
         root.register_load_state_dict_pre_hook(_before_load)
         root.register_load_state_dict_post_hook(_after_load)
+        if self.trains and self.buffers:
+            root.register_forward_pre_hook(_before_forward, prepend=True)
         self._frozen_by_steps.clear()
         self._overwrite(values)
         self._check_initial_rows(uploads)
@@ -371,6 +374,7 @@ class AttachedModel:
             warnings.warn(message, RuntimeWarning, stacklevel=5)
 
     def _hides_padding_row(self, module: EmbeddingModule, rows: InitialRows) -> bool:
+        """Reads the job's row, since only a state dict has a `layout` to compare with."""
         if not isinstance(module, Embedding) or module._padding is None:
             return False
         if module._padding not in rows.keys:
@@ -410,7 +414,7 @@ class AttachedModel:
         with_padding_row = {
             module.name
             for module in self.embeddings
-            if getattr(module, "padding_idx", None) is not None and module._padding is None
+            if isinstance(module, Embedding) and module._has_padding_row
         }
         layout = {}
         for name, rows in self.tables.items():
@@ -690,10 +694,26 @@ def _after_load(module: nn.Module, _: object) -> None:
         model.finish_load()
 
 
-def remove_load_hooks(module: nn.Module) -> None:
-    for hooks in (module._load_state_dict_pre_hooks, module._load_state_dict_post_hooks):
+def _before_forward(module: nn.Module, _: object) -> None:
+    if module.training:
+        _store_assigned_buffers(module)
+
+
+@torch.compiler.disable
+def _store_assigned_buffers(module: nn.Module) -> None:
+    """A step would push an assignment as a change, which the servers apply once for each worker."""
+    if (model := _models.get(id(module))) is not None and model.is_live:
+        model.store_assigned_buffers()
+
+
+def remove_hooks(module: nn.Module) -> None:
+    for hooks in (
+        module._load_state_dict_pre_hooks,
+        module._load_state_dict_post_hooks,
+        module._forward_pre_hooks,
+    ):
         for key, hook in list(hooks.items()):
-            if getattr(hook, "hook", hook) in (_before_load, _after_load):
+            if getattr(hook, "hook", hook) in (_before_load, _after_load, _before_forward):
                 del hooks[key]
 
 

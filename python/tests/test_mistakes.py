@@ -1,5 +1,6 @@
 """Habits from plain PyTorch either work, or are reported."""
 
+import copy
 from functools import partial
 
 import pytest
@@ -8,6 +9,12 @@ from support import SCHEMA, Net, batches, difference, train, twin, write_clicks
 from torch import nn
 
 import downpour
+
+
+def annealed():
+    model = Net()
+    model.register_buffer("temperature", torch.tensor(1.0))
+    return model
 
 
 def test_another_optimizer_cannot_step_the_model(job):
@@ -29,12 +36,23 @@ def test_classes_of_torch_optim_are_rules(job):
     assert job.optimizer(model, dense=torch.optim.AdamW).param_groups[1]["weight_decay"] == 0.01
 
 
-def test_initializing_a_table_through_its_parameter_warns(job):
-    model = Net()
+@pytest.mark.parametrize("prepare", [nn.Module.train, nn.Module.double, copy.deepcopy])
+@pytest.mark.parametrize("init", [nn.init.normal_, lambda parameter: parameter.data.normal_()])
+def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
+    model = prepare(Net())
     for parameter in model.parameters():
-        nn.init.normal_(parameter)
+        init(parameter)
     with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
         job.optimizer(model)
+
+
+@pytest.mark.filterwarnings("error")
+def test_reading_or_casting_a_parameter_does_not_warn(job):
+    model = Net().double()
+    for parameter in model.parameters():
+        parameter.data = parameter.data.float()
+    job.optimizer(model)
+    assert {type(parameter) for parameter in model.parameters()} == {nn.Parameter}
 
 
 def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
@@ -48,11 +66,6 @@ def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, in_place):
-    def annealed():
-        model = Net()
-        model.register_buffer("temperature", torch.tensor(1.0))
-        return model
-
     def halve():
         model.temperature = model.temperature.div_(2) if in_place else model.temperature / 2
 
@@ -68,3 +81,20 @@ def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, in_pl
     halve()
     job.attach(other := annealed())
     assert other.temperature == 0.5**7
+
+
+def test_a_buffer_that_all_workers_set_changes_once(cluster, job, tmp_path):
+    models = [annealed(), annealed()]
+    with cluster.job(job.name, worker=1) as second:
+        optimizers = [job.optimizer(models[0]), second.optimizer(models[1])]
+        for model, optimizer in zip(models, optimizers, strict=True):
+            model.temperature.fill_(0.75)
+            train(model, optimizer, batches(1))
+            assert model.temperature == 0.75
+    model = models[0]
+    clicks = write_clicks(tmp_path / "clicks.parquet", 40)
+    for step, batch in enumerate(job.loader(clicks, SCHEMA, 8, pipeline_depth=3)):
+        assert model.temperature == 0.75 + step
+        model.temperature += 1
+        train(model, optimizers[0], [batch])
+    assert model.temperature == 5.75

@@ -191,6 +191,10 @@ class Embedding(_SingleTable):
         if self._padding is not None and rows.values.numpy()[rows.keys == self._padding].any():
             self._padding = None
 
+    @property
+    def _has_padding_row(self) -> bool:
+        return self.padding_idx is not None and self._padding is None
+
     @torch.compiler.disable
     def forward(self, input: Ids) -> Tensor:
         found = self._find(input)
@@ -200,7 +204,7 @@ class Embedding(_SingleTable):
             output = F.embedding(positions, found.rows, scale_grad_by_freq=True)
         else:
             output = pool(found).view(*positions.shape, self.embedding_dim)
-        if self.padding_idx is None or self._padding is not None or not output.requires_grad:
+        if not self._has_padding_row or not output.requires_grad:
             return output
         padding = to_keys(self.padding_idx, self.name, "padding_idx")
         is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding)

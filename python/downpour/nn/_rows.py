@@ -6,7 +6,7 @@ clipping expect it. That parameter has no rows between steps.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -124,6 +124,18 @@ def _is_checkpointing() -> bool:
     return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
+class _WatchedParameter(nn.Parameter):
+    """A table's parameter until it is attached. Writes through `data` also change its version."""
+
+    @property
+    def data(self) -> Tensor:
+        return self.detach()
+
+    @data.setter
+    def data(self, values: Tensor) -> None:
+        cast(Any, Tensor.data).__set__(self, values)
+
+
 class EmbeddingModule(nn.Module):
     """The base class of the modules in `downpour.nn`."""
 
@@ -144,7 +156,19 @@ class EmbeddingModule(nn.Module):
         self._copied_from: str | None = None
         for name, table in self._tables.items():
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
-            self.register_parameter(name, nn.Parameter(empty))
+            self.register_parameter(name, _WatchedParameter(empty))
+
+    def _watch_parameters(self, watches: bool) -> None:
+        for parameter in self.parameters():
+            if type(parameter) in (nn.Parameter, _WatchedParameter):
+                parameter.__class__ = _WatchedParameter if watches else nn.Parameter
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        # Some conversions of `Module.to` reject a subclass of Parameter, and others drop it.
+        self._watch_parameters(False)
+        super()._apply(*args, **kwargs)
+        self._watch_parameters(self._model is None)
+        return self
 
     @property
     def _device(self) -> torch.device:
@@ -252,7 +276,7 @@ class EmbeddingModule(nn.Module):
         if self._model is not None:
             state["_copied_from"] = self._model.job.name
         state["_parameters"] = {
-            name: nn.Parameter(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
+            name: type(rows)(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
         }
         return state
