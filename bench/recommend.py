@@ -6,7 +6,7 @@
 Every program has one core, and each ratio is the median of five rounds. The search finds the best
 100 of 1 million items of 64 floats, which lie in clusters and differ in norm. The ranking scores
 500 items with the user sent once, and is compared with the user repeated in every row.
-Finally, the server follows a job that trains a tower over 100,000 items, and the catalog grows.
+Finally, the server follows a job that trains a tower over as many items, and the catalog grows.
 
 Requires the `downpour` package with its `onnx` extra, and faiss.
 """
@@ -160,7 +160,7 @@ def search(directory, count):
     return report
 
 
-def follow(directory, count=100_000):
+def follow(directory, count):
     """Returns the lowest recall while the job trains, and the longest wait for a new item."""
     catalog = directory / "growing.parquet"
     checkpoints = directory / "checkpoints"
@@ -276,11 +276,12 @@ def main():
     args = parser.parse_args()
     os.environ.pop("DOWNPOUR_COORDINATORS", None)
     torch.set_num_threads(1)
+    count = 100_000 if args.quick else 1_000_000
     with tempfile.TemporaryDirectory() as temporary:
-        report = search(Path(temporary), 100_000 if args.quick else 1_000_000)
+        report = search(Path(temporary), count)
         report["rank_pooled_ratio"] = rank(Path(temporary), has_attention=False)
         report["rank_attention_ratio"] = rank(Path(temporary), has_attention=True)
-        report |= follow(Path(temporary))
+        report |= follow(Path(temporary), count)
     script.print_report(report, args.output)
 
 
