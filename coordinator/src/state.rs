@@ -303,7 +303,7 @@ impl State {
             Command::EvictSession(job, session, reason) => self.evict_session(job, session, reason),
             Command::DefineTaskQueue(job, session, plan, limits) => {
                 let defined = self.define_task_queue(job, session, plan);
-                defined.inspect(|_| self.join_stream(job, limits))
+                defined.inspect(|_| self.join_stream(job, session, limits))
             }
             Command::AcceptQuality(job) => self.accept_quality(job),
             Command::AdvanceTaskQueue(job, session, generation, advance) => {

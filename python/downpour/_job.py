@@ -357,6 +357,8 @@ class Job:
         data = as_stream(data) or data
         if isinstance(data, Stream) and not train:
             raise ValueError("a stream can only be trained on; evaluate on finished data")
+        if isinstance(data, Stream) and drop_last:
+            raise ValueError("drop_last would skip every record of a quiet stream; leave it out")
         options = {
             "source": data if isinstance(data, Stream) else resolved._source(data, trains=train),
             "train": bool(train),

@@ -127,6 +127,45 @@ def test_restarted_program_skips_history_and_follows_on(cluster, job, folder):
             list(restarted.loader({"key": [99]}, SCHEMA))
 
 
+def test_each_day_returns_to_both_streams(cluster, job, folder, tmp_path):
+    folders = [folder, Folder(tmp_path / "other")]
+    for day in (1, 2):
+        with cluster.job(job.name, worker=day) as restarted:
+            counter = Counter(restarted)
+            for source, keys in zip(folders, (KEYS[:8], KEYS[8:]), strict=True):
+                source.add(key=keys)
+                count(restarted, counter, source.new())
+            assert counts(restarted) == [day] * 16
+
+
+def test_bad_data_that_is_learned_in_a_window_is_caught(tmp_path, folder):
+    location = tmp_path / "checkpoints"
+    history = Folder(tmp_path / "history")
+    history.add_clicks()
+    folder.add_clicks(inverted=True, rows=4096)
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = Clicks(job)
+        for batch in job.loader(history.path, CLICKS, 128):
+            model.step(batch)
+        good = counts(job)
+        for steps in (16, None):
+            with closing(iter(job.loader(folder.new(min_auc=0.7), CLICKS, 128))) as batches:
+                for batch in itertools.islice(batches, steps):
+                    model.step(batch)
+        job.save()
+        stream = cluster.describe()["stream"]
+        [window] = stream["windows"]
+        assert window["samples"] == 4096 and window["auc"] > 0.7
+        assert "in a row" in stream["breach"]
+        cluster.leave()
+        cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y", "--skip-until=now")
+        job = cluster.job(location)
+        Clicks(job)
+        assert not list(job.loader(folder.new(), CLICKS))
+        assert counts(job) == good
+
+
 def test_two_workers_share_a_stream(cluster, job, folder):
     folder.add(key=np.resize(KEYS, 48_000))
 
@@ -243,6 +282,8 @@ def test_options_that_need_an_end_are_refused(job, folder):
         list(job.loader(folder.new(), CLICKS, validation=downpour.Validation(dict, patience=1)))
     with pytest.raises(ValueError, match="only be trained"):
         job.evaluate(folder.new(), CLICKS)
+    with pytest.raises(ValueError, match="quiet stream"):
+        job.loader(folder.new(), CLICKS, drop_last=True)
     with pytest.raises(ValueError, match="window must be a time"):
         list(job.loader(folder.new(window="soon"), CLICKS))
     with pytest.raises(UsageError, match="get no scores"):

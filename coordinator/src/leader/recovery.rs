@@ -243,13 +243,15 @@ async fn roll_back(
     Ok(())
 }
 
-/// Returns true if the job is partway through the run that `manifest` has saved, so that its task
-/// queue can replay the training since.
+/// Returns true if the job's run has tasks that `manifest` lacks, and a restored job would come to
+/// them again: it is the run of the checkpoint, or the next one.
 fn can_replay(cluster: &Cluster, job: &Job, manifest: &Manifest) -> bool {
     let queues = cluster.task_queues.get(&job.view.job).zip(manifest.task_queue.as_ref());
-    let is_same_run =
-        queues.is_some_and(|(now, saved)| now.run() == saved.run() && !now.is_finished());
-    is_same_run && !planted(Bug::RollBackAlone)
+    let has_unsaved_tasks = queues.is_some_and(|(now, saved)| match now.run() == saved.run() {
+        true => !now.is_finished() || now.totals() != saved.totals(),
+        false => now.run() == saved.followed_by(now.plan().clone()).run(),
+    });
+    has_unsaved_tasks && !planted(Bug::RollBackAlone)
 }
 
 /// Returns false if the job has a successor, from which a restored job would take a location back.

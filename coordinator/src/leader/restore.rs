@@ -177,7 +177,7 @@ fn saved_task_queue(
     }
     // A checkpoint cannot record its own approval, and the one that it names may be deleted.
     let approved = running.and_then(|queue| queue.stream()?.quality.approved.as_ref());
-    let is_approved = approved.is_some_and(|approved| name <= approved.checkpoint.as_str());
+    let is_approved = approved.is_some_and(|approved| name == approved.checkpoint);
     if let Some(queue) = task_queue.as_mut().filter(|_| is_approved || skip_until_ms.is_some())
         && let Some(tasks) = queue.stream().map(|stream| stream.tasks)
         && let Some(quality) = queue.quality_mut().filter(|quality| quality.breach.is_none())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use downpour_core::id::JobId;
+use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::quality::{Candidate, Limits, Quality};
 use downpour_core::protocol::task_queue::{
     DEFINITIONS_BYTES_MAX, StreamState, TASK_OVERHEAD_BYTES,
@@ -62,7 +62,7 @@ impl State {
     }
 
     /// Lets a worker continue the job's stream with its `limits`.
-    pub(super) fn join_stream(&mut self, id: JobId, limits: Limits) {
+    pub(super) fn join_stream(&mut self, id: JobId, session: SessionId, mut limits: Limits) {
         let Some(Quality { limits: before, breach, .. }) =
             self.cluster.stream(id).map(|stream| &stream.quality)
         else {
@@ -71,6 +71,18 @@ impl State {
         // Model servers have been using everything so far, and need a version to start with.
         if limits.is_set() && !before.is_set() && breach.is_none() {
             self.approve_all(id);
+        } else if before.is_set() && !limits.is_set() {
+            let task_queue = &self.cluster.task_queues[&id];
+            // A notebook or an old pod must not open the gate for the workers that rely on it.
+            if task_queue.worker_count() > task_queue.leases(session).iter().len() {
+                limits = *before;
+            } else {
+                let name = &self.cluster.jobs[&id].view.spec.name;
+                self.record_event(
+                    "checkpoint",
+                    format!("job {name} has no quality limit any more"),
+                );
+            }
         }
         if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
             Arc::make_mut(task_queue).continue_stream();

@@ -173,6 +173,11 @@ impl Datasets {
         }
     }
 
+    /// Forgets a dataset, so that it can be recorded as the last one again.
+    pub fn forget(&mut self, id: &str) {
+        self.0.retain(|recorded| *recorded != salt(id));
+    }
+
     /// Returns true if this dataset was recorded last.
     #[must_use]
     pub fn is_current(&self, id: &str) -> bool {

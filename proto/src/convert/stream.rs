@@ -22,7 +22,9 @@ impl TryFrom<v1::StreamRequest> for StreamRequest {
             let scores = scores.unwrap_or_default().try_into()?;
             Ok((position, TaskReport { written_ms, malformed, scores }))
         };
+        check_range("breach", request.breach.as_ref().map_or(0, String::len) as u64, 0, 1024)?;
         Ok(Self {
+            breach: request.breach,
             revision: request.revision,
             clock_ms: request.clock_ms,
             proposal: request.proposal.map(Proposal::try_from).transpose()?,

@@ -336,7 +336,8 @@ class Loader:
         if report.get("skipped") or report["already_done"]:
             if report.get("skipped"):
                 state = "has moved on from this data"
-                fix = "pass another `seed`"
+                is_stream = isinstance(self._options["source"], Stream)
+                fix = "finish the job's current data first" if is_stream else "pass another `seed`"
             elif self.stopped_early:
                 state = "has already stopped early on this data"
                 fix = "pass another `seed`"

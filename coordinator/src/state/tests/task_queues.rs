@@ -25,7 +25,7 @@ pub(crate) fn wants(started: u32, ahead: u32) -> Advance {
 
 impl Machine {
     pub(crate) fn define_tasks(&mut self, session: SessionId, plan: Plan) -> Outcome {
-        self.apply(Command::DefineTaskQueue(JOB, session, plan))
+        self.apply(Command::DefineTaskQueue(JOB, session, plan, Default::default()))
     }
 
     fn task_queue(&self) -> &TaskQueue {

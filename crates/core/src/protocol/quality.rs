@@ -16,6 +16,12 @@ const LOGIT_MAX: f64 = 16.0;
 const RESOLUTION: f64 = 1e-7;
 /// A window stays open until it has this many samples, because fewer say too little.
 pub const WINDOW_SAMPLES_MIN: u64 = 1000;
+/// The samples of each class with which the standard error of an AUC is below 0.03.
+const CLASS_SAMPLES_MIN: u128 = 200;
+/// How far the AUC of so few samples must fall below its limit to be no accident.
+const AUC_MARGIN: f64 = 0.15;
+/// The same for the log loss: a factor, and a term for rare labels.
+const LOG_LOSS_MARGIN: (f64, f64) = (2.0, 0.1);
 /// The number of closed windows that are kept.
 pub const WINDOWS_MAX: usize = 60;
 
@@ -137,6 +143,30 @@ impl Limits {
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.log_loss_max.or(self.auc_min).is_some()
+    }
+
+    /// Says which limit a worker's `recent` scores miss by far, and clears them once they are enough
+    /// to tell. A model can learn bad data within a window, whose averages then look good.
+    pub fn sudden_breach(&self, recent: &mut Scores) -> Option<String> {
+        if recent.samples < WINDOW_SAMPLES_MIN {
+            return None;
+        }
+        let weight = |class: usize| recent.bins.iter().map(|bin| u128::from(bin[class])).sum();
+        let weights: [u128; 2] = [weight(0), weight(1)];
+        let rarer = weights[0].min(weights[1]) * u128::from(recent.samples);
+        let has_both = rarer > CLASS_SAMPLES_MIN * (weights[0] + weights[1]);
+        let window = recent.window(Times::default());
+        if has_both || self.auc_min.is_none() {
+            *recent = Scores::default();
+        }
+        let is_too_high = |(loss, limit): (Finite, Finite)| {
+            loss.get() > limit.get() * LOG_LOSS_MARGIN.0 + LOG_LOSS_MARGIN.1
+        };
+        let is_too_low = |(auc, limit): (Finite, Finite)| auc.get() < limit.get() - AUC_MARGIN;
+        let is_clear = window.log_loss.zip(self.log_loss_max).is_some_and(is_too_high)
+            || (has_both && window.auc.zip(self.auc_min).is_some_and(is_too_low));
+        let breach = self.breach(&window).filter(|_| is_clear)?;
+        Some(format!("{breach}, for {} samples in a row", window.samples))
     }
 
     /// Says which limit `window` breaches. Labels that are all equal fail a limit on the AUC,

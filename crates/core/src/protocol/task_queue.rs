@@ -52,7 +52,7 @@ pub const LEASED_MAX: u32 = 4096;
 /// An epoch is near its end once it has fewer unstarted tasks than this for each started one.
 const FINAL_ROUNDS: u32 = 2;
 /// Maximum length of a dataset's fingerprint in bytes.
-const DATA_BYTES_MAX: u64 = 64;
+const DATA_BYTES_MAX: u64 = 128;
 
 /// Describes the data to train on. Workers that share a task queue must agree on the data and the
 /// shuffle. They adopt the sizes of the tasks from the queue.
@@ -497,7 +497,7 @@ impl TaskQueue {
             self.finished_by = self.is_exhausted().then_some(session);
             self.hold_after_epoch();
         }
-        self.settle_stream(request.stream.clock_ms);
+        self.settle_stream(&request.stream);
         self.advance_validation(session, request);
         if !request.leave && !self.is_exhausted() {
             self.grant(session, started, request);
@@ -526,6 +526,7 @@ impl TaskQueue {
         request.turn > leases.turn
             && (request.leave
                 || reports
+                || request.stream.breach.is_some()
                 || self.acceptable(&request.stream).is_some()
                 || (progresses && !self.is_exhausted())
                 || request.unpushed != leases.unpushed

@@ -562,8 +562,8 @@ impl Tasks {
         let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
-        request.stream = state.stream.as_mut().map(|stream| stream.request(&request.done).into());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
+        request.stream = state.stream.as_mut().map(|stream| stream.request(&request).into());
         request.unpushed = match (leave, state.leases.is_finished()) {
             (false, _) => state.ledger.unpushed(),
             (true, false) => state.ledger.take_unpushed(),

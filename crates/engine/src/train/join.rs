@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use downpour_core::setting::Setting;
+use downpour_data::stream::Start;
+use downpour_model::labels::WARM_START;
+
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
 use crate::spec::StreamSource;
@@ -22,9 +26,35 @@ impl TrainBuilder {
         } else if self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
             "a stream cannot stop early or return to its best model; set a quality limit instead"
         } else {
-            return Ok(());
+            return self.begin_stream(&stream);
         };
         Err(Error::usage(format!("{}: {problem}", stream.path)))
+    }
+
+    /// Takes care of a model that was trained before it came to the stream or to its limit.
+    fn begin_stream(&self, stream: &StreamSource) -> Result<()> {
+        if self.job.stopping() || self.opened.is_err() {
+            return Ok(());
+        }
+        let queue = self.job.status()?.task_queue.unwrap_or_default();
+        let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
+        if stream.options.has_limit() && !is_gated && queue.clock.max(self.job.progress().clock) > 0
+        {
+            // The first window may fail, and the operator then needs this model to return to.
+            self.job.save()?;
+        }
+        if queue.clock == 0
+            && stream.options.source.start == Start::Earliest
+            && self.job.labels().get(WARM_START)?.is_some()
+        {
+            tracing::warn!(
+                "a warm start copies no position, so all of {} is trained; use {} to leave out \
+                 the records that the model has seen",
+                stream.path,
+                Setting::StreamStart
+            );
+        }
+        Ok(())
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that

@@ -53,18 +53,29 @@ impl Passes {
         let job = builder.job.clone();
         let status = job.status()?;
         let datasets = DATASETS.get(&status.labels)?.unwrap_or_default();
+        // A stream that the job has left may have grown since, as it does between daily runs.
+        let is_stream = builder.stream().is_some();
+        let may_return = is_stream
+            && status.task_queue.as_ref().is_some_and(|queue| {
+                queue.is_finished()
+                    || queue.plan.as_ref().is_some_and(|plan| plan.data == next.plan)
+            });
         if !std::mem::replace(&mut next.is_confirmed, true) {
             let queue = status.task_queue.filter(|_| datasets.is_current(&id));
             next.epochs_done = next.epochs_done.min(queue.map_or(0, |queue| queue.epoch));
         }
         next.add_epochs(epochs, keeps_best)?;
         let mut steps = None;
-        if !datasets.has_moved_past(&id) {
+        if may_return || !datasets.has_moved_past(&id) {
             // Each loop on a stream goes on where the last one ended.
-            let epochs = if builder.stream().is_some() { epochs } else { next.epochs };
+            let epochs = if is_stream { epochs } else { next.epochs };
             steps = Some(builder.epochs(epochs).start()?);
             job.labels().update(DATASETS, |datasets| {
-                datasets.get_or_insert_default().record(&id);
+                let datasets = datasets.get_or_insert_default();
+                if may_return {
+                    datasets.forget(&id);
+                }
+                datasets.record(&id);
                 Ok(())
             })?;
         }

@@ -44,6 +44,7 @@ impl TaskQueue {
         {
             self.count_progress(progress);
             self.offsets.insert(progress.position, progress.rows);
+            self.record_report(progress.position, &request.stream);
         }
         self.returned.extend(started.into_iter().chain(ahead));
         request.unpushed.iter().for_each(|task| self.reopen(task));

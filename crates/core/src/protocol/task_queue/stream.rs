@@ -68,8 +68,10 @@ pub struct StreamRequest {
     pub clock_ms: u64,
     /// The tasks after that cursor.
     pub proposal: Option<Proposal>,
-    /// What the worker has seen in each task that it reports done, by position.
+    /// What the worker has seen in each task that it completes or hands over, by position.
     pub reports: BTreeMap<u32, TaskReport>,
+    /// A [sudden breach](crate::protocol::quality::Limits::sudden_breach) of the quality limit.
+    pub breach: Option<String>,
 }
 
 /// The next tasks of a stream.
@@ -238,7 +240,7 @@ impl TaskQueue {
         }
     }
 
-    /// Records what the worker has seen in the task at `position`, which it has completed.
+    /// Records what the worker has seen in the task at `position`, which it has completed or left.
     pub(super) fn record_report(&mut self, position: u32, request: &StreamRequest) {
         let Some(stream) = &mut self.stream else { return };
         stream.definitions.entry(position).and_modify(|task| task.records = 0);
@@ -265,15 +267,16 @@ impl TaskQueue {
     }
 
     /// Closes the quality window if it is due.
-    pub(super) fn settle_stream(&mut self, clock_ms: u64) {
+    pub(super) fn settle_stream(&mut self, request: &StreamRequest) {
         let is_last = self.is_exhausted();
         let Some(stream) = &mut self.stream else { return };
         let floor = self.floor as u32;
+        stream.quality.breach = stream.quality.breach.take().or_else(|| request.breach.clone());
         // The last task of a run may be too short for a window of its own.
         if stream.is_ending && stream.definitions.len() == 1 && !is_last {
             return;
         }
-        let now = Times { clock_ms, written_ms: stream.written_ms };
+        let now = Times { clock_ms: request.clock_ms, written_ms: stream.written_ms };
         stream.quality.close_if_due(now, if is_last { stream.tasks } else { floor }, is_last);
     }
 }

@@ -528,6 +528,7 @@ mod tests {
                                 .apply_response(&v1::AdvanceTaskQueueResponse::new(
                                     &task_queue,
                                     *session,
+                                    None,
                                 ))
                                 .unwrap();
                         }

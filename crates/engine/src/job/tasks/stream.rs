@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use downpour_core::protocol::quality::Scores;
+use downpour_core::protocol::quality::{Limits, Scores};
 use downpour_data::Schema;
 use downpour_data::stream::{Cut, CutLimits};
 use downpour_proto::v1;
@@ -39,13 +39,18 @@ pub(super) struct StreamLeases {
     next_look: Instant,
     /// The proposal for `cursor`, until it is answered.
     proposal: Option<v1::Proposal>,
-    /// The time in the latest request, and whether that had the proposal.
-    sent: (u64, bool),
+    /// The time in the latest request.
+    sent_ms: u64,
+    is_proposal_sent: bool,
     definitions: Vec<v1::StreamTask>,
     /// The reports of the tasks that the reader has begun.
     reports: BTreeMap<u32, v1::TaskReport>,
     /// The scores since the last task was done.
     scores: Scores,
+    /// See [`Limits::sudden_breach`].
+    recent: Scores,
+    /// A sudden breach, until the job has recorded one.
+    breach: Option<String>,
     unscored_batches: u64,
 }
 
@@ -59,10 +64,13 @@ impl StreamLeases {
             cursor: None,
             next_look: Instant::now(),
             proposal: None,
-            sent: (0, false),
+            sent_ms: 0,
+            is_proposal_sent: false,
             definitions: Vec::new(),
             reports: BTreeMap::new(),
             scores: Scores::default(),
+            recent: Scores::default(),
+            breach: None,
             unscored_batches: 0,
         }
     }
@@ -81,12 +89,20 @@ impl StreamLeases {
         self.report(position).scores = Some(std::mem::take(&mut self.scores).into());
     }
 
-    pub(super) fn request(&mut self, done: &[v1::TaskProgress]) -> v1::StreamRequest {
-        self.sent = (unix_ms(), self.has_proposal());
-        let reports = done.iter().filter_map(|task| self.reports.get(&task.position));
+    pub(super) fn request(&mut self, request: &v1::AdvanceTaskQueueRequest) -> v1::StreamRequest {
+        self.sent_ms = unix_ms();
+        self.is_proposal_sent = self.has_proposal();
+        if let Some(task) = request.unfinished {
+            self.complete(task.position);
+            // The next worker reads the whole task again.
+            self.report(task.position).malformed = 0;
+        }
+        let tasks = request.done.iter().chain(&request.unfinished);
+        let reports = tasks.filter_map(|task| self.reports.get(&task.position));
         v1::StreamRequest {
             revision: self.cursor.as_ref().map(|(revision, _)| *revision),
-            clock_ms: self.sent.0,
+            clock_ms: self.sent_ms,
+            breach: self.breach.clone(),
             proposal: self.proposal.clone(),
             reports: reports.cloned().collect(),
         }
@@ -96,7 +112,7 @@ impl StreamLeases {
         let Some(queue) = &response.task_queue else { return };
         let Some(view) = queue.stream.as_deref() else { return };
         let has_moved = view.revision != self.view.revision;
-        if has_moved || self.sent.1 {
+        if has_moved || self.is_proposal_sent {
             self.proposal = None;
             let is_behind = has_moved && (view.backlog > 0 || !self.options.follow);
             let delay = if is_behind { Duration::ZERO } else { self.options.max_delay };
@@ -108,6 +124,7 @@ impl StreamLeases {
         self.has_pending = queue.pending > 0;
         self.definitions.clone_from(&response.definitions);
         self.reports.retain(|position, _| response.started.contains(position));
+        self.breach.take_if(|_| view.breach.is_some());
         self.log_quality(view);
         self.view.clone_from(view);
     }
@@ -121,7 +138,7 @@ impl StreamLeases {
         }
         // Each window is tracked by the worker whose request has closed it.
         let mut closed = view.windows.iter().filter(|window| !self.view.windows.contains(window));
-        if let Some(window) = closed.find(|window| window.clock_ms == self.sent.0) {
+        if let Some(window) = closed.find(|window| window.clock_ms == self.sent_ms) {
             let metrics = [
                 ("stream/log_loss", window.log_loss),
                 ("stream/auc", window.auc),
@@ -241,6 +258,10 @@ impl Tasks {
         self.with_stream(|stream| {
             stream.unscored_batches = 0;
             stream.scores.merge(scores);
+            stream.recent.merge(scores);
+            let limits = Limits::try_from(stream.options.limits()).unwrap_or_default();
+            let breach = limits.sudden_breach(&mut stream.recent);
+            stream.breach = stream.breach.take().or(breach);
         });
     }
 }
