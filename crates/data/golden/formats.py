@@ -115,6 +115,7 @@ def write_files(rows):
 
 
 def write_messages(rows):
+    # tidy: not a location: a schema registry
     client = schema_registry.SchemaRegistryClient.new_client({"url": "mock://"})
     client.register_schema("user", schema_registry.Schema(json.dumps(USER), "AVRO"))
     reference = schema_registry.SchemaReference("shop.User", "user", 1)

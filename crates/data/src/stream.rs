@@ -182,8 +182,8 @@ fn from_text<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
 
 /// Returns the error for a job that cannot continue at its position.
 fn lost(path: &str, cause: &str) -> Error {
-    let command = "psctl checkpoint restore LOCATION JOB --replace --skip-until TIME";
-    Error::file(path, format!("{cause}. To continue without these records, run `{command}`"))
+    let command = "`psctl checkpoint restore LOCATION JOB --replace --skip-until TIME`";
+    Error::file(path, format!("{cause}. To continue without these records, run {command}"))
 }
 
 fn unix_ms(time: SystemTime) -> u64 {

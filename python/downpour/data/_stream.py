@@ -98,6 +98,7 @@ def _property(value: object) -> str:
 
 def as_stream(data: object) -> Stream | None:
     """Returns the stream that `data` is or names, if any."""
+    # tidy: not a location: a topic
     if isinstance(data, str) and data.startswith("kafka://"):
         return Stream(data)
     return data if isinstance(data, Stream) else None

@@ -145,7 +145,7 @@ impl Limits {
         self.log_loss_max.or(self.auc_min).is_some()
     }
 
-    /// Says which limit a worker's `recent` scores miss by far, and clears them once they are enough
+    /// Says which limit a worker's `recent` scores miss by far, and clears them once they suffice
     /// to tell. A model can learn bad data within a window, whose averages then look good.
     pub fn sudden_breach(&self, recent: &mut Scores) -> Option<String> {
         if recent.samples < WINDOW_SAMPLES_MIN {

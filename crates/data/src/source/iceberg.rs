@@ -18,6 +18,7 @@ use crate::source::filter::Partitions;
 use crate::source::storage::{Object, Storage, in_parallel};
 use crate::{Error, Result};
 
+// tidy: not a location: a table in a catalog
 const CATALOG_SCHEME: &str = "iceberg://";
 const FORMAT_VERSION_MAX: u64 = 3;
 /// The status of a manifest entry whose file is no longer part of the table.

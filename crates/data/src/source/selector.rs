@@ -79,6 +79,7 @@ impl<'a> Selector<'a> {
 /// Returns true if `path` names a Kafka topic, which can only be read as a stream.
 #[must_use]
 pub fn is_topic(path: &str) -> bool {
+    // tidy: not a location: a topic
     path.starts_with("kafka://")
 }
 

@@ -81,6 +81,7 @@ impl KafkaStream {
         let setting = Setting::KafkaProperties;
         if path.contains(['@', '?']) {
             let reason = format!("the path cannot have credentials or options; use {setting}");
+            // tidy: not a location: a topic
             return Err(Error::file("kafka://", reason));
         }
         let (brokers, name) = path["kafka://".len()..].split_once('/').unwrap_or_default();
