@@ -235,7 +235,6 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
     let id = JobId(cluster.status().view.unwrap().job);
     let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
     assert_eq!(ended.error, "");
-    let after_snapshots = cluster.status().task_queue.unwrap();
     workers.iter_mut().for_each(Worker::wait_success);
     let manifest = manifest(&cluster.path("checkpoints"));
     let task_queue = manifest.task_queue.expect("the job has tasks");
@@ -256,17 +255,8 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
     }
     Worker::start(&cluster, "again", &dir, 1).wait_success();
     let counts = data.counts(&job, &table);
-    for position in 0..data.files {
-        let task = &counts[position as usize];
-        // Tasks that started after the queue was captured may also be in the rows, because shard
-        // snapshots are taken later.
-        let once = position < parts.next && !parts.returned.contains(&position);
-        assert!(task.iter().all(|count| *count >= 1), "{position}: {task:?}");
-        assert!(!once || task.iter().all(|count| *count == 1), "{position}: {task:?}");
-    }
-    let in_flight = after_snapshots.done + after_snapshots.leased - task_queue.done();
-    let again = counts.iter().filter(|task| task.iter().any(|&count| count > 1)).count();
-    assert!(again <= in_flight as usize, "{again} tasks, and {in_flight} were in flight");
+    // The shards' files may have later steps than the queue, which their marks then drop.
+    assert!(counts.iter().flatten().all(|count| *count == 1), "{counts:?}");
     job.finish().unwrap();
 }
 

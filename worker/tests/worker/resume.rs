@@ -81,7 +81,7 @@ impl Workspace {
     /// Returns the checkpoint that all shards were rolled back to after the job lost its servers.
     fn rollback_checkpoint(&self, cluster: &TestCluster) -> Manifest {
         let view = cluster.status().view.unwrap();
-        let [back] = view.rollbacks.as_slice() else { panic!("{:?}", view.rollbacks) };
+        let back = view.restore.expect("the whole job is restored");
         let name = CheckpointName::new(back.checkpoint.as_str()).unwrap();
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
         wait(catalog.manifest("clicks", &name)).unwrap()
@@ -303,7 +303,8 @@ fn running_worker_resumes_after_job_is_rolled_back() {
     assert!(log.contains("rolled back to a checkpoint"), "{log}");
     assert!(auc(&report) > 0.8, "{report}");
     let reports = log.lines().filter(|line| line.contains("rolled_back_pushes="));
-    assert!(reports.count() == 1 && !log.contains("rolled_back_pushes=0"), "{log}");
+    // The restored job trains every lost push again, so none is left to report.
+    assert!(reports.count() == 1 && log.contains("rolled_back_pushes=0"), "{log}");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
     assert!(workspace.pushes(&last) * BATCH >= ALL);
 }

@@ -132,19 +132,16 @@ fn rollback_retrains_what_the_checkpoint_lacks() -> TestResult {
     processes.servers.iter_mut().try_for_each(Process::start)?;
     let interrupted = train(&mut steps, usize::MAX);
     assert!(matches!(interrupted, Err(Error::JobRolledBack)), "{interrupted:?}");
-    // Only the response to a push reveals the loss, and the last push may still be in flight.
     drop(steps);
-    assert!(!counter.job.rolled_back().is_empty(), "the lost pushes are reported");
-    counter.job.finish()?;
+    assert!(counter.job.was_recreated(), "the whole job is restored");
+    drop(counter);
 
     let counter = workspace.open(&processes)?;
     let mut steps = counter.start(3)?;
     assert_eq!(steps.start_position().samples, ROWS as u64);
     train(&mut steps, usize::MAX)?;
     steps.finish()?;
-    // Pushes that were on their way during the rollback may be applied and then trained again.
-    let counts = counter.counts()?;
-    assert!(counts.len() == ROWS && counts.iter().all(|&count| count >= 3.0), "{counts:?}");
+    assert_eq!(counter.counts()?, [3.0; ROWS]);
     Ok(counter.job.finish()?)
 }
 
