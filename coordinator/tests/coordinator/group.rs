@@ -129,7 +129,8 @@ async fn oversized_request_is_rejected_before_decoding() {
         let request = v1::DefineVariablesRequest { job: 1, session: 1, variables };
         group.client(1).define_variables(request).await.unwrap_err()
     };
-    assert_eq!(define(1 << 20).await.code(), Code::OutOfRange);
+    // An empty variable takes two bytes, so this request is just above the limit of 4 MiB.
+    assert_eq!(define(2 << 20).await.code(), Code::OutOfRange);
     let rejected = define(10_000).await;
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(rejected.message().starts_with("variables"), "{rejected}");
