@@ -131,7 +131,8 @@ fn rollback_retrains_what_the_checkpoint_lacks() -> TestResult {
     processes.servers.iter_mut().try_for_each(Process::kill)?;
     processes.servers.iter_mut().try_for_each(Process::start)?;
     let interrupted = train(&mut steps, usize::MAX);
-    assert!(matches!(interrupted, Err(Error::JobRolledBack)), "{interrupted:?}");
+    // A restore replaces the job, so whichever request meets the old job first fails.
+    assert!(matches!(interrupted, Err(Error::Cluster(_))), "{interrupted:?}");
     drop(steps);
     assert!(counter.job.was_recreated(), "the whole job is restored");
     drop(counter);
