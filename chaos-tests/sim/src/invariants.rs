@@ -8,6 +8,7 @@ pub(crate) mod handover;
 pub(crate) mod isolated;
 pub(crate) mod min_in_sync;
 pub(crate) mod moves;
+mod operator;
 pub(crate) mod ramp;
 pub(crate) mod reads;
 pub(crate) mod records;

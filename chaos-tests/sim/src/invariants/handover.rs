@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use turmoil::{Builder, Sim};
 
 use crate::cluster::{self, CHECKPOINTS, COORDINATOR_PORT};
+use crate::invariants::operator::{restore_request, take_checkpoint};
 use crate::rng::Rng;
 use crate::shared::Shared;
 use crate::system;
@@ -205,21 +206,12 @@ impl Operator {
 }
 
 async fn save(cluster: &Coordinators) -> Result<String> {
-    let job = cluster.job(JOB).await?.job;
-    let ended = cluster.take_checkpoint(job, CHECKPOINTS, true, SAVE_TIMEOUT).await?;
-    ensure!(ended.error.is_empty(), "a checkpoint failed: {}", ended.error);
-    Ok(ended.checkpoint)
+    take_checkpoint(cluster, JOB, true, SAVE_TIMEOUT).await
 }
 
 /// Restores a checkpoint, or the current model if its name is empty. Returns the name.
 async fn restore(cluster: &Coordinators, checkpoint: &str) -> Result<String> {
-    let request = v1::RestoreJobRequest {
-        uri: CHECKPOINTS.into(),
-        job: JOB.into(),
-        checkpoint: checkpoint.into(),
-        replace: true,
-        ..v1::RestoreJobRequest::default()
-    };
+    let request = restore_request(JOB, checkpoint);
     loop {
         let restored = cluster.restore_job(&request).await.context("cannot restore the job")?;
         // The other cluster may complete a checkpoint while this one loads.

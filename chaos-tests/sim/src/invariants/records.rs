@@ -16,12 +16,12 @@ use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Coordinators;
 use downpour_core::id::ShardId;
 use downpour_core::model::spec::JobSpec;
-use downpour_proto::v1;
 use downpour_ps::host::inspect;
 use tokio::time::sleep;
 
 use crate::clients::RETRY_DELAY;
 use crate::cluster::{self, CHECKPOINTS};
+use crate::invariants::operator::{restore_request, take_checkpoint};
 use crate::rng::Rng;
 use crate::shared::{Phase, Shared, increment};
 use worker::{Data, JOB, SHARDS, Worker};
@@ -108,20 +108,11 @@ async fn operate(coordinators: &Coordinators, first: String, rng: &mut Rng) {
 }
 
 async fn save(coordinators: &Coordinators, incremental: bool) -> Result<String> {
-    let job = coordinators.job(JOB).await?.job;
-    let ended = coordinators.take_checkpoint(job, CHECKPOINTS, incremental, SAVE_TIMEOUT).await?;
-    ensure!(ended.error.is_empty(), "a checkpoint failed: {}", ended.error);
-    Ok(ended.checkpoint)
+    take_checkpoint(coordinators, JOB, incremental, SAVE_TIMEOUT).await
 }
 
 async fn restore(coordinators: &Coordinators, checkpoint: &str) -> Result<()> {
-    let request = v1::RestoreJobRequest {
-        uri: CHECKPOINTS.into(),
-        job: JOB.into(),
-        checkpoint: checkpoint.into(),
-        replace: true,
-        ..v1::RestoreJobRequest::default()
-    };
+    let request = restore_request(JOB, checkpoint);
     coordinators.restore_job(&request).await?;
     tracing::info!(checkpoint, "the operator has restored job {JOB}");
     Ok(())
