@@ -84,7 +84,7 @@ def test_a_topic_and_its_new_partitions_are_trained_once(broker, train):
         train(topic.path)
     topic.send(ids(70_000))
     assert train(topic.path) == ids(70_000)
-    # One task cannot hold so many partitions.
+    # 40 partitions exceed the limit of one task.
     topic.partitions = 40
     broker.grow_topic(topic.name, 40)
     topic.send(ids(70_000, 70_200))

@@ -105,7 +105,7 @@ pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -
 
 /// Returns the valid records as Parquet files in memory, one for each set of columns and types.
 pub(super) fn sample(path: &str, records: Vec<Records>, schema: &Schema) -> Result<Option<Files>> {
-    /// So many malformed records without a valid one show that the schema does not fit the data.
+    /// Limit on malformed records without a valid one, which indicate a wrong schema.
     const MALFORMED_MAX: usize = 100;
     let encoder = Encoder::new(schema.clone());
     let mut groups: Vec<Vec<RecordBatch>> = Vec::new();

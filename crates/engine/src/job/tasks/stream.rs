@@ -22,7 +22,7 @@ const CUT_TASKS: usize = 4;
 /// A task of a backlog has this many batches, within [`TASK_RECORDS`].
 const TASK_BATCHES: u64 = 32;
 const TASK_RECORDS: (u64, u64) = (1 << 13, 1 << 16);
-/// An idle job confirms this often that it is up to date, so that its lag rises if nobody looks.
+/// Interval at which a worker reports an idle stream as up to date. Without reports, the lag rises.
 const HEARTBEAT_MS: u64 = 5000;
 /// With a quality limit, the number of batches in a row that may go without scores.
 const UNSCORED_BATCHES_MAX: u64 = 256;

@@ -13,7 +13,9 @@ Examples:
   psctl checkpoint accept ctr
   psctl checkpoint accept ctr --dry-run
 
-After a job has breached the quality limit of its stream, model servers stay with the last good checkpoint. This command lets them use all training so far. The limit still applies to later windows.
+After a job has breached the quality limit of its stream, model servers stay with the last good \
+checkpoint. This command lets them use all training so far. The limit still applies to later \
+windows.
 
 If the data was bad, return to the last good checkpoint and leave that data out instead:
   psctl checkpoint restore LOCATION ctr --replace --skip-until now
