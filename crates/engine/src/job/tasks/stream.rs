@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use downpour_core::protocol::quality::{Limits, Scores};
 use downpour_data::Schema;
 use downpour_data::stream::{Cut, CutLimits};
+use downpour_mlflow::now_ms;
 use downpour_proto::v1;
 
 use super::Tasks;
@@ -90,7 +91,7 @@ impl StreamLeases {
     }
 
     pub(super) fn request(&mut self, request: &v1::AdvanceTaskQueueRequest) -> v1::StreamRequest {
-        self.sent_ms = unix_ms();
+        self.sent_ms = now_ms();
         self.is_proposal_sent = self.has_proposal();
         if let Some(task) = request.unfinished {
             self.complete(task.position);
@@ -167,16 +168,12 @@ impl StreamLeases {
         let Cut { tasks, cursor: next, records, backlog } = cut;
         let is_last = !self.options.follow && tasks.is_empty();
         let is_due = self.view.lag_records == self.view.backlog
-            && unix_ms() > self.view.trained_ms + HEARTBEAT_MS;
+            && now_ms() > self.view.trained_ms + HEARTBEAT_MS;
         let cursor = Some(next).filter(|next| next != cursor);
         if cursor.is_some() || is_last || is_due {
             self.proposal = Some(v1::Proposal { tasks, cursor, records, backlog, is_last });
         }
     }
-}
-
-fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 impl Tasks {
