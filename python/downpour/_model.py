@@ -54,6 +54,9 @@ class Variable:
         self.written: Floats | None = None
         #: For a buffer, the tensor that `version` belongs to.
         self._versioned: Tensor | None = None
+        #: A copy of that tensor, since a write through `data` leaves its version as it is.
+        self._snapshot: Tensor | None = None
+        self.is_norm_statistic = attribute in ("running_mean", "running_var")
 
     @property
     def tensor(self) -> Tensor:
@@ -92,15 +95,20 @@ class Variable:
         """Notes that the job has all changes of the tensor so far."""
         self._versioned = self.tensor
         self.version = self._versioned._version
+        if self.momentum:
+            self._snapshot = self._versioned.detach().clone()
 
-    def assigned(self) -> Floats | None:
+    def assigned(self, in_loop: bool) -> Floats | None:
         """Returns the values of a buffer that has been changed since `mark_as_shared`."""
-        old = self._versioned
-        if old is None:
+        if self._versioned is None or self._snapshot is None:
+            return None
+        if self._versioned._version != self.version:
+            return floats(self.tensor)
+        # A comparison waits for the device, which a step cannot afford for each BatchNorm.
+        if in_loop and self.is_norm_statistic and self._versioned is self.tensor:
             return None
         # `Module.to` replaces the tensor too, by one with the same values.
-        is_same = old is self.tensor or old.to(self.tensor).equal(self.tensor)
-        return None if is_same and old._version == self.version else floats(self.tensor)
+        return None if self._snapshot.to(self.tensor).equal(self.tensor) else floats(self.tensor)
 
     def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
@@ -217,6 +225,8 @@ class AttachedModel:
         #: Each module's parameters before that call, which replaces them if it has `assign=True`.
         self._before_loading: list[tuple[nn.Module, dict[str, Any]]] = []
         self._hooks: list[Any] = []
+        #: Whether changes of the buffers may come from a forward pass of the current step.
+        self._has_forward_begun = False
         #: The variables that a step has reported as frozen since the last loader started.
         self._frozen_by_steps: set[str] = set()
         self._find_tables()
@@ -294,7 +304,7 @@ class AttachedModel:
                 elif _is_exact(variable, stored):
                     self.exact_buffers.append(ExactBuffer(variable))
                 else:
-                    is_norm = variable.attribute in ("running_mean", "running_var")
+                    is_norm = variable.is_norm_statistic
                     variable.momentum = (is_norm and getattr(module, "momentum", None)) or 0.1
                     self.buffers.append(variable)
         variables = [*self.parameters, *self.buffers, *self.exact_buffers]
@@ -340,12 +350,15 @@ class AttachedModel:
             if rows.parameter.requires_grad:
                 self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
         root = getattr(self.module, "_orig_mod", self.module)
-        _models[id(root)] = self
-        remove_hooks(root)
+        # A step may call only parts of the model, as a Lightning module's often does.
+        owners = {root, *(buffer.module for buffer in self.buffers if not buffer.is_norm_statistic)}
+        for owner in owners:
+            _models[id(owner)] = self
+            remove_hooks(owner)
+            if self.trains and self.buffers:
+                owner.register_forward_pre_hook(_before_forward, prepend=True)
         root.register_load_state_dict_pre_hook(_before_load)
         root.register_load_state_dict_post_hook(_after_load)
-        if self.trains and self.buffers:
-            root.register_forward_pre_hook(_before_forward, prepend=True)
         self._frozen_by_steps.clear()
         self._overwrite(values)
         self._check_initial_rows(uploads)
@@ -476,11 +489,18 @@ class AttachedModel:
                         setattr(module, name, parameter)
             self._overwrite(self.native.read_dense([variable.name for variable in self.variables]))
 
-    def store_assigned_buffers(self) -> dict[Variable, Floats]:
+    def begin_forward(self, module: nn.Module) -> None:
+        """Stores assignments, which a step would push as a change once for each worker."""
+        is_root = module is getattr(self.module, "_orig_mod", self.module)
+        if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
+            self.store_assigned_buffers(in_loop=True)
+            self._has_forward_begun = torch.is_grad_enabled()
+
+    def store_assigned_buffers(self, in_loop: bool = False) -> dict[Variable, Floats]:
         """Stores the averaged buffers that the program has set between steps, and returns them."""
         stored = {}
         for buffer in self.buffers if self.trains and not self.in_step else ():
-            values = buffer.assigned()
+            values = buffer.assigned(in_loop)
             if values is not None and np.isfinite(values).all():
                 self.native.write_dense(buffer.name, values)
                 self.job._is_changed = True
@@ -613,7 +633,7 @@ class AttachedModel:
 
     def end_step(self) -> None:
         self.batch_rows = None
-        self.in_step = False
+        self.in_step = self._has_forward_begun = False
         self.samples.clear()
         for buffer in self.buffers:
             buffer.mark_as_shared()
@@ -636,6 +656,7 @@ class AttachedModel:
 
     def refresh(self, keep_buffers: bool = False) -> None:
         self.check_unchanged(download({variable: variable.tensor for variable in self.parameters}))
+        self.store_assigned_buffers()
         values = self.native.refresh()
         self.load(values, keep_buffers)
         self.store_exact_buffers()
@@ -665,12 +686,13 @@ class AttachedModel:
     ) -> None:
         if values is not None:
             self.check_unchanged({})
-            if assigned := self.store_assigned_buffers():
+            if assigned := self.store_assigned_buffers(in_loop=True):
                 values = list(map(assigned.get, self.variables, values))
             self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:
                 # A forward pass after the step, such as for a metric, does not begin another.
-                self.is_behind, self.in_step = False, self.has_gradients
+                self.is_behind = False
+                self.in_step = self._has_forward_begun = self.has_gradients
 
     @torch.no_grad()
     def _write(self, values: Sequence[Floats], keep_buffers: bool, upload: Upload) -> None:
@@ -696,14 +718,13 @@ def _after_load(module: nn.Module, _: object) -> None:
 
 def _before_forward(module: nn.Module, _: object) -> None:
     if module.training:
-        _store_assigned_buffers(module)
+        _begin_forward(module)
 
 
 @torch.compiler.disable
-def _store_assigned_buffers(module: nn.Module) -> None:
-    """A step would push an assignment as a change, which the servers apply once for each worker."""
+def _begin_forward(module: nn.Module) -> None:
     if (model := _models.get(id(module))) is not None and model.is_live:
-        model.store_assigned_buffers()
+        model.begin_forward(module)
 
 
 def remove_hooks(module: nn.Module) -> None:

@@ -37,7 +37,14 @@ def test_classes_of_torch_optim_are_rules(job):
 
 
 @pytest.mark.parametrize("prepare", [nn.Module.train, nn.Module.double, copy.deepcopy])
-@pytest.mark.parametrize("init", [nn.init.normal_, lambda parameter: parameter.data.normal_()])
+@pytest.mark.parametrize(
+    "init",
+    [
+        nn.init.normal_,
+        lambda parameter: parameter.data.normal_(),
+        lambda parameter: setattr(parameter, "data", torch.randn_like(parameter)),
+    ],
+)
 def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
     model = prepare(Net())
     for parameter in model.parameters():
@@ -51,6 +58,7 @@ def test_reading_or_casting_a_parameter_does_not_warn(job):
     model = Net().double()
     for parameter in model.parameters():
         parameter.data = parameter.data.float()
+        parameter.data = parameter.data.to("cpu")
     job.optimizer(model)
     assert {type(parameter) for parameter in model.parameters()} == {nn.Parameter}
 
@@ -64,32 +72,47 @@ def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
     assert "fresh=True" in caplog.text
 
 
-@pytest.mark.parametrize("in_place", [False, True])
-def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, in_place):
-    def halve():
-        model.temperature = model.temperature.div_(2) if in_place else model.temperature / 2
-
+@pytest.mark.parametrize(
+    "halve",
+    [
+        lambda model: model.temperature.div_(2),
+        lambda model: model.temperature.data.div_(2),
+        lambda model: setattr(model, "temperature", model.temperature / 2),
+        lambda model: setattr(model.temperature, "data", model.temperature / 2),
+    ],
+)
+def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, halve):
     model = annealed()
     optimizer = job.optimizer(model)
-    halve()
+    halve(model)
     assert model.eval().train().temperature == 0.5
     clicks = write_clicks(tmp_path / "clicks.parquet", 40)
     for step, batch in enumerate(job.loader(clicks, SCHEMA, 8, pipeline_depth=3), 1):
         assert model.temperature == 0.5**step
         train(model, optimizer, [batch])
-        halve()
-    halve()
+        halve(model)
+    halve(model)
     job.attach(other := annealed())
     assert other.temperature == 0.5**7
 
 
-def test_a_buffer_that_all_workers_set_changes_once(cluster, job, tmp_path):
+def test_statistics_that_are_set_through_data_are_kept(job):
+    models = [nn.ModuleList([Net(), nn.BatchNorm1d(1)]) for _ in range(2)]
+    job.optimizer(models[0])
+    models[0][1].running_mean.data.fill_(3)
+    assert models[0].eval()[1].running_mean == 3
+    job.attach(models[1])
+    assert models[1][1].running_mean == 3
+
+
+@pytest.mark.parametrize("calls_root", [True, False])
+def test_a_buffer_that_all_workers_set_changes_once(cluster, job, tmp_path, calls_root):
     models = [annealed(), annealed()]
     with cluster.job(job.name, worker=1) as second:
         optimizers = [job.optimizer(models[0]), second.optimizer(models[1])]
         for model, optimizer in zip(models, optimizers, strict=True):
             model.temperature.fill_(0.75)
-            train(model, optimizer, batches(1))
+            train(model if calls_root else model.forward, optimizer, batches(1))
             assert model.temperature == 0.75
     model = models[0]
     clicks = write_clicks(tmp_path / "clicks.parquet", 40)

@@ -133,6 +133,9 @@ class _WatchedParameter(nn.Parameter):
 
     @data.setter
     def data(self, values: Tensor) -> None:
+        is_cast = (values.dtype, values.device) != (self.dtype, self.device)
+        if values.numel() or not (is_cast or values.untyped_storage() is self.untyped_storage()):
+            torch.autograd.graph.increment_version(self)
         cast(Any, Tensor.data).__set__(self, values)
 
 
@@ -224,6 +227,8 @@ class EmbeddingModule(nn.Module):
         in_training = self.training and model.trains
         records = in_training and torch.is_grad_enabled()
         trains = records or (in_training and _is_checkpointing())
+        if trains:
+            model.begin_forward(self)
         with record_function("downpour::lookup"):
             results = self._select(model, groups, trains)
         model.in_step |= trains
