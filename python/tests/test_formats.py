@@ -229,3 +229,27 @@ def test_resumed_run_keeps_its_iceberg_snapshot(cluster, table, rest_path):
     assert run(None) == set(range(40))
     assert run(None) == set(range(60))
     cluster.delete_job("iceberg")
+
+
+@pytest.mark.parametrize("states_snapshot", [False, True])
+def test_resumed_run_keeps_its_iceberg_schema(job, table, rest_path, states_snapshot):
+    from pyiceberg.types import LongType
+
+    path = rest_path + f"@v{table.current_snapshot().snapshot_id}" * states_snapshot
+    model = Net()
+    optimizer = job.optimizer(model)
+
+    def run(steps):
+        rows = set()
+        for step, batch in enumerate(job.loader(path, SCHEMA, batch_size=4, epochs=2)):
+            train(model, optimizer, [batch])
+            rows.update(batch.numbers.flatten().tolist())
+            if step == steps:
+                break
+        return rows
+
+    run(3)
+    table.update_schema().rename_column("row", "old_row").commit()
+    table.update_schema().add_column("row", LongType()).commit()
+    assert run(None) == set(range(40))
+    assert run(None) == {0}

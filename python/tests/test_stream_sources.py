@@ -1,9 +1,13 @@
 """Streams from a real Kafka broker, from deltalake and from Spark's file sink."""
 
 import datetime
+import http.client
+import http.server
 import json
+import os
 import shutil
 import subprocess
+import threading
 import time
 import uuid
 
@@ -29,11 +33,11 @@ label = [{{column = "click"}}]
 def train(job, tmp_path_factory):
     """Trains what is new in a stream, and returns the sorted IDs of those records."""
     schema = tmp_path_factory.mktemp("schema") / "schema.toml"
-    schema.write_text(SCHEMA)
     model = support.Net()
     optimizer = job.optimizer(model)
 
-    def run(path, **options):
+    def run(path, schema_text=SCHEMA, **options):
+        schema.write_text(schema_text)
         seen = []
         for batch in job.loader(downpour.Stream(path, follow=False, **options), schema, 4096):
             support.train(model, optimizer, [batch])
@@ -126,12 +130,46 @@ def test_a_topic_starts_at_its_end_or_at_a_time(broker, train, by_time):
 
 
 def test_malformed_records_and_tombstones_are_skipped(broker, train, caplog):
-    topic = Topic(broker, config={"cleanup.policy": "compact"})
+    topic = Topic(broker)
     bad = ["{", '{"id": 1, "click": "maybe"}', None, '{"id": 2}', ""]
     topic.send([*ids(500), *bad, *ids(500, 2000)], key="key")
     assert train(topic.path, max_malformed=0.01) == ids(2000)
     assert "partition 0, offset 500" in caplog.text
-    assert "is compacted" in caplog.text
+
+
+@pytest.mark.parametrize("policy", ["compact", "compact,delete"])
+def test_a_compacted_topic_can_only_be_inspected(broker, train, policy):
+    topic = Topic(broker, config={"cleanup.policy": policy})
+    topic.send(ids(100), key="key")
+    with pytest.raises(downpour.DataError, match=r"is compacted.*cleanup.policy to delete"):
+        train(topic.path)
+    assert inspect(topic.path)["rows"] == 100
+
+
+def test_a_misspelled_column_is_an_error(broker, train):
+    topic = Topic(broker)
+    topic.send([json.dumps({"Id": 1, "click": 1})])
+    with pytest.raises(downpour.DataError, match=r'column "id".*did you mean "Id"'):
+        train(topic.path)
+
+
+def test_a_running_job_can_declare_a_column_rare(train, tmp_path):
+    (tmp_path / "a.json").write_text(json.dumps(record(1)))
+    assert train(tmp_path) == [1]
+    (tmp_path / "a.json").unlink()
+    (tmp_path / "b.json").write_text('{"click": 1, "time": 5}\n' * 1000)
+    with pytest.raises(downpour.DataError, match="list it in `columns`"):
+        train(tmp_path)
+    assert len(train(tmp_path, SCHEMA + '[file]\ncolumns = ["id"]')) == 1000
+
+
+def test_unparsable_lines_count_as_malformed(train, tmp_path, caplog):
+    lines = [json.dumps(record(key)) for key in range(900)]
+    (tmp_path / "a.json").write_text("\n".join(lines + ["{"] * 100))
+    with pytest.raises(downpour.DataError, match="100 of the last 1000 records are malformed"):
+        train(tmp_path, max_malformed=0.05)
+    assert train(tmp_path, max_malformed=0.2) == ids(900)
+    assert "a.json, row 902: not a valid JSON object" in caplog.text
 
 
 def test_avro_is_read_through_a_registry_that_fails(broker, servers, train):
@@ -277,6 +315,44 @@ def test_streams_in_a_bucket(deltalake, store, train, tmp_path, is_table):
         else:
             pq.write_table(rows(keys), tmp_path / f"{name}.parquet")
         assert train(store.upload(tmp_path)) == keys
+
+
+def test_a_bucket_that_fails_during_a_read_is_waited_for(
+    store, train, tmp_path, monkeypatch, caplog
+):
+    address = os.environ["AWS_ENDPOINT"].removeprefix("http://")
+    failures = iter(range(15))
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            if "Range" in self.headers and next(failures, None) is not None:
+                self.send_error(503)
+                return
+            connection = http.client.HTTPConnection(address)
+            connection.request(self.command, self.path, headers=dict(self.headers))
+            response = connection.getresponse()
+            self.send_response_only(response.status)
+            for name in ["Content-Length", "Content-Range", "ETag", "Last-Modified"]:
+                if name in response.headers:
+                    self.send_header(name, response.headers[name])
+            self.end_headers()
+            self.wfile.write(response.read())
+            connection.close()
+
+        def do_HEAD(self):
+            self.do_GET()
+
+    pq.write_table(rows(ids(100)), tmp_path / "a.parquet")
+    path = store.upload(tmp_path)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT", f"http://127.0.0.1:{proxy.server_port}")
+        try:
+            assert train(path) == ids(100)
+        finally:
+            proxy.shutdown()
+    # Only the wait that logs this has no time limit.
+    assert f"waiting for {path}" in caplog.text
 
 
 def test_only_the_committed_files_of_spark_are_trained(train, tmp_path, monkeypatch):

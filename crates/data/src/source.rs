@@ -5,7 +5,7 @@
 
 mod avro;
 mod avro_file;
-mod bucket;
+pub(crate) mod bucket;
 mod csv;
 pub(crate) mod delta;
 mod dialect;

@@ -9,7 +9,9 @@ mod delta;
 mod folder;
 mod kafka;
 mod librdkafka;
+mod outage;
 mod pieces;
+mod sketch;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +26,9 @@ use serde::de::DeserializeOwned;
 use self::delta::DeltaStream;
 use self::folder::FolderStream;
 use self::kafka::KafkaStream;
+use self::outage::OutageGuard;
 use self::pieces::FileReader;
+use crate::source::bucket::Buckets;
 use crate::source::selector::Selector;
 pub use crate::source::selector::is_topic;
 use crate::source::storage::{Entry, Storage, canonical, join};
@@ -53,7 +57,7 @@ pub struct StreamOptions {
     pub properties: BTreeMap<String, String>,
     /// The URL of a Confluent schema registry. It may contain a user name and a password.
     pub schema_registry: Option<String>,
-    /// Whether commits that rewrite rows of a Delta table are skipped. Otherwise they are an error.
+    /// Whether Delta commits and files that rewrite rows are skipped. Otherwise they are an error.
     pub skip_rewrites: bool,
 }
 
@@ -133,11 +137,8 @@ pub fn open_stream(
         true => Err(Error::file(path, format!("{setting} applies only to {source}; remove it"))),
         false => Ok(()),
     };
-    let refuse_rewrites = || refuse(options.skip_rewrites, Setting::SkipRewrites, "a Delta table");
     if is_topic(path) {
-        let stream = KafkaStream::open(path, schema, options)?;
-        refuse_rewrites()?;
-        return Ok(Arc::new(stream));
+        return Ok(Arc::new(KafkaStream::open(path, schema, options)?));
     }
     refuse(!options.properties.is_empty(), Setting::KafkaProperties, "a Kafka topic")?;
     refuse(options.schema_registry.is_some(), Setting::SchemaRegistry, "a Kafka topic")?;
@@ -149,7 +150,8 @@ pub fn open_stream(
     let (folder, pattern) =
         selector.path.split_at(wildcard.map_or(selector.path.len(), name_start));
     let root = canonical(folder);
-    let storage = Storage::default();
+    let buckets = Arc::new(Buckets::followed());
+    let storage = Storage { buckets: buckets.clone() };
     match storage.find(&root)? {
         Some(Entry::Folder(_)) => {}
         // A bucket has no empty folders.
@@ -161,13 +163,14 @@ pub fn open_stream(
     let name = join(&root, pattern).trim_end_matches('/').to_owned() + selector.condition;
     let reader = FileReader::new(storage, schema);
     if is_table {
-        return Ok(Arc::new(DeltaStream::new(name, root, selector.version, options, reader)));
+        let stream = DeltaStream::new(name, root, selector.version, options, reader);
+        return Ok(Arc::new(OutageGuard { stream, buckets }));
     }
-    refuse_rewrites()?;
     if selector.version.is_some() {
         return Err(selector.error("only a Delta table has versions; remove the @v suffix"));
     }
-    Ok(Arc::new(FolderStream::new(name, &root, options.start, reader)))
+    let stream = FolderStream::new(name, &root, options, reader);
+    Ok(Arc::new(OutageGuard { stream, buckets }))
 }
 
 /// Formats a cursor or a definition.

@@ -40,6 +40,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The same for "not found" and "forbidden", which some stores answer while they start.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_ANSWER: &str = "the store does not answer";
 
 /// Creates a client for the bucket of `url`. Its credentials come from the environment.
 pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
@@ -115,7 +116,12 @@ type Blocks = LruCache<(Arc<str>, u64), (Download, u64)>;
 
 /// The connections and the download cache of one dataset.
 #[derive(Default)]
-pub(crate) struct Buckets(Mutex<Option<Connected>>);
+pub(crate) struct Buckets {
+    connected: Mutex<Option<Connected>>,
+    /// True for a stream, whose reads fail early in an outage because its caller repeats them.
+    pub(crate) is_followed: bool,
+    last_outage: Arc<Mutex<Option<Instant>>>,
+}
 
 struct Connected {
     /// `None` only while dropping.
@@ -133,11 +139,37 @@ impl Drop for Connected {
 }
 
 impl Buckets {
+    pub(crate) fn followed() -> Self {
+        Self { is_followed: true, ..Self::default() }
+    }
+
+    /// Returns when a call last failed because the store did not answer.
+    pub(crate) fn last_outage(&self) -> Option<Instant> {
+        *self.last_outage.lock()
+    }
+
+    /// Returns [`Error::Unavailable`] if an outage may have affected `call`. Its result does not
+    /// tell, because a decoder takes a failed read for a damaged file or for the end of a sample.
+    pub(crate) fn detect_outage<T>(
+        &self,
+        path: &str,
+        call: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let started = Instant::now();
+        let reason = match (call(), self.last_outage()) {
+            (Err(error @ Error::Unavailable { .. }), _) => return Err(error),
+            (Err(error), Some(outage)) if started < outage + REFUSAL_TIMEOUT => error.to_string(),
+            (Ok(_), Some(outage)) if started < outage => NO_ANSWER.into(),
+            (result, _) => return result,
+        };
+        Err(Error::Unavailable { path: path.into(), reason })
+    }
+
     pub(crate) fn open(&self, object: &Object) -> Result<Remote> {
         let url = &object.path;
         let BucketPath { root, key, .. } = BucketPath::split(url).unwrap_or_default();
         let key = Path::parse(key).map_err(|error| Error::file(url, error))?;
-        let mut connected = self.0.lock();
+        let mut connected = self.connected.lock();
         let connected = connected.get_or_insert_with(|| Connected {
             runtime: None,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
@@ -163,6 +195,7 @@ impl Buckets {
             runtime: runtime.handle().clone(),
             requests: connected.requests.clone(),
             blocks: connected.blocks.clone(),
+            last_outage: self.is_followed.then(|| self.last_outage.clone()),
         })
     }
 
@@ -175,9 +208,12 @@ impl Buckets {
         let Remote { runtime, store, key, .. } =
             self.open(&Object { path: url.into(), ..Object::default() })?;
         let response = block_on(runtime.spawn(send(store, key)));
+        let response = response.map_err(|error| Error::file(url, error))?;
+        let response = response.map_err(|error| inaccessible(url, &error));
+        if matches!(response, Err(Error::Unavailable { .. })) {
+            *self.last_outage.lock() = Some(Instant::now());
+        }
         response
-            .map_err(|error| Error::file(url, error))?
-            .map_err(|error| inaccessible(url, &error))
     }
 
     pub(crate) fn find(&self, url: &str) -> Result<Option<Entry>> {
@@ -226,6 +262,8 @@ pub(crate) struct Remote {
     pub(crate) runtime: runtime::Handle,
     requests: Arc<Semaphore>,
     blocks: Arc<Mutex<Blocks>>,
+    /// Set only for a stream.
+    last_outage: Option<Arc<Mutex<Option<Instant>>>>,
 }
 
 impl Remote {
@@ -265,6 +303,11 @@ impl Remote {
             self.prefetch(position..position + 1).ok_or(io::ErrorKind::Other)?;
         // A failure must not outlive this read.
         let bytes = block_on(download).inspect_err(|_| self.blocks.lock().clear());
+        if let Some(last_outage) = &self.last_outage
+            && bytes.as_ref().is_err_and(|cause| cause.starts_with(NO_ANSWER))
+        {
+            *last_outage.lock() = Some(Instant::now());
+        }
         io::Read::read(
             &mut &bytes.map_err(io::Error::other)?[(position - start) as usize..],
             buffer,
@@ -281,13 +324,14 @@ impl Remote {
                 Ok(None) => return Err(CHANGED.into()),
                 Err(error) => error,
             };
+            let cause = describe(&error);
             let timeout = match error {
                 StoreError::NotFound { .. }
                 | StoreError::PermissionDenied { .. }
                 | StoreError::Unauthenticated { .. } => REFUSAL_TIMEOUT,
+                _ if self.last_outage.is_some() => return Err(format!("{NO_ANSWER} ({cause})")),
                 _ => OUTAGE_TIMEOUT,
             };
-            let cause = describe(&error);
             let seconds = timeout.as_secs();
             if started.elapsed() >= timeout {
                 return Err(format!(

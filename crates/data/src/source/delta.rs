@@ -59,6 +59,8 @@ impl LiveFile {
 /// The columns of a table. A data file may lack some, and may store them under other names.
 #[derive(Debug)]
 pub(crate) struct TableSchema {
+    /// The schema ID of an Iceberg table, whose schema can change without a new snapshot.
+    pub(crate) id: Option<u64>,
     pub(crate) fields: Fields,
     pub(crate) columns: Vec<Flat>,
     mapping: ColumnMappingMode,
@@ -68,9 +70,19 @@ pub(crate) struct TableSchema {
 
 impl TableSchema {
     /// Creates the schema of an Iceberg table. Each field has its ID in [`COLUMN_ID`].
-    pub(crate) fn iceberg(fields: Fields, name_mapping: HashMap<String, Vec<String>>) -> Self {
+    pub(crate) fn iceberg(
+        id: u64,
+        fields: Fields,
+        name_mapping: HashMap<String, Vec<String>>,
+    ) -> Self {
         let columns = nested::flatten(&fields);
-        Self { fields, columns, mapping: ColumnMappingMode::Id, name_mapping: Some(name_mapping) }
+        Self {
+            id: Some(id),
+            fields,
+            columns,
+            mapping: ColumnMappingMode::Id,
+            name_mapping: Some(name_mapping),
+        }
     }
 
     /// Returns false if nothing tells which of the table's columns a data file has.
@@ -198,7 +210,8 @@ impl Table {
         let fields: ArrowSchema = snapshot.schema().as_ref().try_into_arrow()?;
         let columns = nested::flatten(fields.fields());
         let mapping = configuration.column_mapping_mode();
-        let schema = TableSchema { fields: fields.fields, columns, mapping, name_mapping: None };
+        let schema =
+            TableSchema { id: None, fields: fields.fields, columns, mapping, name_mapping: None };
         // The log keys partition values by physical name.
         let is_partition = |column: &&Flat| {
             let names = configuration.metadata().partition_columns();

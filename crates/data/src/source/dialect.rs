@@ -163,8 +163,9 @@ impl Records {
     /// Passes the index and the value of each field of the next record to `take`, and returns the
     /// number of the record's first line. Errors count rows from the start of the range.
     pub(crate) fn next(&mut self, mut take: impl FnMut(usize, &[u8])) -> Result<Option<u64>> {
-        let Dialect { delimiter, trim, escapes, .. } = &self.dialect;
-        loop {
+        let (length, lines) = loop {
+            let Dialect { delimiter, trim, escapes, .. } = &self.dialect;
+            let checked_width = self.width.filter(|_| self.lines.rejects.is_some());
             let row = self.lines.number + 1;
             let Some(line) = self.lines.peek()? else { return Ok(None) };
             let length = line.len();
@@ -175,8 +176,19 @@ impl Records {
             }
             let is_quoted = !escapes.is_empty() && memchr::memchr(b'"', text).is_some();
             let (&[delimiter], false, false) = (delimiter.as_slice(), *trim, is_quoted) else {
-                break;
+                match self.parse()? {
+                    Some(record) => break record,
+                    None => continue,
+                }
             };
+            // `take` must not get the fields of a line that is then skipped.
+            if let Some(width) = checked_width {
+                let count = memchr::memchr_iter(delimiter, text).count() + 1;
+                if count != width {
+                    self.reject(&Malformed::Count(count))?;
+                    continue;
+                }
+            }
             // Most lines need no parser.
             let mut start = 0;
             let mut count = 0;
@@ -190,8 +202,8 @@ impl Records {
             }
             self.lines.consume(length, 1);
             return Ok(Some(row));
-        }
-        let (row, (length, lines)) = (self.lines.number + 1, self.parse()?);
+        };
+        let row = self.lines.number + 1;
         let mut start = 0;
         for (index, &end) in self.fields.ends.iter().enumerate() {
             take(index, &self.fields.bytes[start..end]);
@@ -202,8 +214,9 @@ impl Records {
     }
 
     /// Parses the next record into `fields` in the first way that makes it valid: on one line, on
-    /// several lines, or without quoting. Returns its numbers of bytes and of lines.
-    fn parse(&mut self) -> Result<(usize, u64)> {
+    /// several lines, or without quoting. Returns its numbers of bytes and of lines, or `None` if
+    /// it has skipped a line.
+    fn parse(&mut self) -> Result<Option<(usize, u64)>> {
         let escapes = self.dialect.escapes;
         let width = self.width;
         let line = self.lines.peek()?.unwrap_or_default();
@@ -212,7 +225,7 @@ impl Records {
             match self.dialect.parse(line, Some(escape), width, &mut self.fields) {
                 Ok(length) => {
                     self.second_escape |= attempt > 0;
-                    return Ok((length, 1));
+                    return Ok(Some((length, 1)));
                 }
                 Err(found) if attempt == 0 => fault = found,
                 Err(_) => {}
@@ -232,16 +245,27 @@ impl Records {
             };
             if let Ok(length) = parsed {
                 self.second_escape |= escape != escapes[0];
-                return self.check_multiline(length).map(|lines| (length, lines));
+                return self.check_multiline(length).map(|lines| Some((length, lines)));
             }
         }
         if escapes.is_empty() || self.dialect.lenient {
             match self.dialect.parse(self.lines.buffered(), None, width, &mut self.fields) {
-                Ok(length) => return Ok((length, 1)),
+                Ok(length) => return Ok(Some((length, 1))),
                 Err(found) => fault = found,
             }
         }
-        Err(self.malformed(&fault))
+        self.reject(&fault).map(|()| None)
+    }
+
+    /// Skips the next line if that is allowed, which it never is for the header. Otherwise fails.
+    fn reject(&mut self, fault: &Malformed) -> Result<()> {
+        match (self.malformed(fault), &self.lines.rejects) {
+            (Error::Row { row, reason, .. }, Some(rejects)) if self.width.is_some() => {
+                rejects.lock().push((row, reason));
+            }
+            (error, _) => return Err(error),
+        }
+        self.lines.next().map(drop)
     }
 
     /// Checks that the next `length` bytes can only be one record, and returns their lines.

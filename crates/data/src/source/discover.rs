@@ -83,7 +83,7 @@ impl Skipped {
 #[derive(Default)]
 pub(crate) struct Finder {
     storage: Storage,
-    /// The versions at which to open the next Delta tables whose path states none.
+    /// The [versions](Finder::versions) at which to open the next tables.
     pins: std::vec::IntoIter<u64>,
     listings: HashMap<String, Arc<[Entry]>>,
     /// For a canonical folder, the Delta table that it is or is inside of.
@@ -160,13 +160,14 @@ impl Finder {
         self.visit(selector, roots)
     }
 
-    /// Returns the version of each table whose path states none.
+    /// Returns the version of each table whose path states none, and each Iceberg schema's ID.
     pub(crate) fn versions(&self) -> Vec<u64> {
-        self.tables
-            .iter()
-            .filter(|(_, stated)| stated.is_none())
-            .map(|table| table.0.version)
-            .collect()
+        let mut versions = Vec::new();
+        for (table, stated) in &self.tables {
+            versions.extend(stated.is_none().then_some(table.version));
+            versions.extend(table.schema.id);
+        }
+        versions
     }
 
     fn is_obsolete(&self, path: &str) -> bool {
@@ -410,7 +411,7 @@ impl Finder {
             None => {
                 let version = selector.version.or_else(|| self.pins.next());
                 let table = Arc::new(match iceberg::is_table(root) {
-                    true => iceberg::open(&self.storage, root, version)?,
+                    true => iceberg::open(&self.storage, root, version, self.pins.next())?,
                     false => Table::open(root, version)?,
                 });
                 self.tables.push((table.clone(), selector.version));

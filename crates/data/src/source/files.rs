@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::source::avro_file::AvroFile;
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
-use crate::source::lines::OVERHANG;
+use crate::source::lines::{OVERHANG, Rejects};
 use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
@@ -302,13 +302,7 @@ impl Files {
         let survey = Survey { storage, spec, sample_bytes: SAMPLE_BYTES.0, expected: None };
         let mut files: Vec<DataFile> = Vec::new();
         for found in found {
-            let Some(mut file) = survey.examine(found)? else { continue };
-            // Writers omit null fields, so a single file does not show which columns exist.
-            if matches!(file.content, Content::Records { .. }) {
-                let present = names(&file);
-                let absent = wanted.iter().filter(|name| !present.contains(&name.as_str()));
-                file.columns = file.columns.iter().chain(absent).cloned().collect();
-            }
+            let Some(file) = survey.examine(found)? else { continue };
             files.insert(files.partition_point(|other| other.path() < file.path()), file);
         }
         let mut summary = Summary::new(&files, Finder::default());
@@ -401,7 +395,7 @@ impl Files {
             Content::Parquet { groups } => {
                 return Ok(parquet::splits(&file.found, groups, self.split_max.0));
             }
-            _ if file.columns.is_empty() && file.exact => return Ok(Vec::new()),
+            _ if file.is_blank() => return Ok(Vec::new()),
             _ if !file.is_splittable() => return Ok(vec![Split::whole(file.path())]),
             Content::Delimited { layout, multiline: true } if ends.len() > 1 => {
                 let handle = self.listing.storage.open(&file.found.object)?;
@@ -431,6 +425,10 @@ impl Files {
                     constant.push((name, value.as_deref()));
                 }
                 _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
+                // Writers omit null fields, so a single file does not show which columns exist.
+                _ if file.is_followed && matches!(file.content, Content::Records { .. }) => {
+                    stored.push(name);
+                }
                 _ if file.has_object(name) && self.structs.iter().all(|parent| parent != name) => {
                     stored.push(name);
                 }
@@ -480,6 +478,44 @@ impl Files {
         };
         footers.lock().put(index, footer.clone());
         parquet::Scan::new(split, &files[index].found, footer, stored)
+    }
+
+    /// Opens a split. With `rejects`, the reader skips the rows that it cannot parse.
+    pub(crate) fn read(&self, split: &Split, rejects: Option<Rejects>) -> Result<BatchReader> {
+        let index = self.listing.index(&split.file)?;
+        let file = &self.listing.files[index];
+        if file.is_blank() {
+            return Ok(Box::new(std::iter::empty()));
+        }
+        let (stored, constant) = self.columns(file)?;
+        let handle = self.listing.storage.open(&file.found.object)?;
+        let names = || stored.iter().map(|&name| name.into()).collect();
+        let reader = match &file.content {
+            Content::Avro => {
+                AvroFile::open(file.path(), &handle, byte_range(split, file)?)?.read(names())?
+            }
+            Content::Records { format, lists } => {
+                let range = byte_range(split, file)?;
+                let mut records = file.records(&handle, split.clone(), *format, range)?;
+                records.lines.rejects = rejects;
+                records.read(Projection::new(names(), self.wanted.is_some()), lists)
+            }
+            Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
+                &file.found,
+                handle,
+                self.order.clone(),
+            )?,
+            Content::Delimited { layout, .. } => {
+                let range = byte_range(split, file)?;
+                let lines = file.lines(&handle, range.clone())?.with_rejects(rejects);
+                csv::open(split, layout.records(lines, &range)?, &file.columns, &stored)?
+            }
+            Content::Libfm => {
+                let lines = file.lines(&handle, byte_range(split, file)?)?.with_rejects(rejects);
+                libfm::open(split, lines, &stored)?
+            }
+        };
+        Ok(with_constants(reader, split, &constant))
     }
 
     fn start_prefetch(&self, split: &Split) -> Result<()> {
@@ -535,36 +571,7 @@ impl Dataset for Files {
     }
 
     fn open(&self, split: &Split) -> Result<BatchReader> {
-        let index = self.listing.index(&split.file)?;
-        let file = &self.listing.files[index];
-        if file.columns.is_empty() && file.exact {
-            return Ok(Box::new(std::iter::empty()));
-        }
-        let (stored, constant) = self.columns(file)?;
-        let handle = self.listing.storage.open(&file.found.object)?;
-        let names = || stored.iter().map(|&name| name.into()).collect();
-        let reader = match &file.content {
-            Content::Avro => {
-                AvroFile::open(file.path(), &handle, byte_range(split, file)?)?.read(names())?
-            }
-            Content::Records { format, lists } => file
-                .records(&handle, split.clone(), *format, byte_range(split, file)?)?
-                .read(Projection::new(names(), self.wanted.is_some()), lists),
-            Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
-                &file.found,
-                handle,
-                self.order.clone(),
-            )?,
-            Content::Delimited { layout, .. } => {
-                let range = byte_range(split, file)?;
-                let records = layout.records(file.lines(&handle, range.clone())?, &range)?;
-                csv::open(split, records, &file.columns, &stored)?
-            }
-            Content::Libfm => {
-                libfm::open(split, file.lines(&handle, byte_range(split, file)?)?, &stored)?
-            }
-        };
-        Ok(with_constants(reader, split, &constant))
+        self.read(split, None)
     }
 
     fn fingerprint(&self) -> Result<u64> {

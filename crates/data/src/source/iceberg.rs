@@ -30,13 +30,18 @@ pub(crate) fn is_table(path: &str) -> bool {
 }
 
 /// Lists the files of the snapshot with the ID `version`, or of the current one. The columns are
-/// always those of the current schema.
-pub(crate) fn open(storage: &Storage, path: &str, version: Option<u64>) -> Result<Table> {
+/// those of the schema with the ID `schema_id`, or of the current one.
+pub(crate) fn open(
+    storage: &Storage,
+    path: &str,
+    version: Option<u64>,
+    schema_id: Option<u64>,
+) -> Result<Table> {
     let metadata = match path.strip_prefix(CATALOG_SCHEME) {
         Some(name) => catalog::load_table(path, name)?,
         None => read_metadata(storage, path)?,
     };
-    let schema = schema(&metadata).map_err(|reason| Error::file(path, reason))?;
+    let schema = schema(&metadata, schema_id).map_err(|reason| Error::file(path, reason))?;
     let Some(version) = version.or_else(|| metadata["current-snapshot-id"].as_u64()) else {
         let reason = "the Iceberg table has no rows".into();
         return Err(Error::NoData { path: path.into(), reason });
@@ -80,19 +85,26 @@ fn read_metadata(storage: &Storage, path: &str) -> Result<Value> {
         .map_err(|error| Error::file(path, format!("not a valid Iceberg metadata file ({error})")))
 }
 
-fn schema(metadata: &Value) -> std::result::Result<TableSchema, String> {
+fn schema(metadata: &Value, id: Option<u64>) -> std::result::Result<TableSchema, String> {
     if metadata["format-version"].as_u64().is_none_or(|version| version > FORMAT_VERSION_MAX) {
         let formats = format!("format version 1 to {FORMAT_VERSION_MAX}");
         return Err(format!("this is not the metadata of an Iceberg table of {formats}"));
     }
-    let current = find(&metadata["schemas"], "schema-id", &metadata["current-schema-id"]);
-    let current = if current.is_null() { &metadata["schema"] } else { current };
+    let current_id = metadata["current-schema-id"].as_u64().unwrap_or(0);
+    let id = id.unwrap_or(current_id);
+    let stated = match find(&metadata["schemas"], "schema-id", &id.into()) {
+        Value::Null if id == current_id => &metadata["schema"],
+        Value::Null => {
+            return Err(format!("the Iceberg table no longer has schema {id}; start a new run"));
+        }
+        stated => stated,
+    };
     let mapping = metadata["properties"]["schema.name-mapping.default"].as_str().unwrap_or("[]");
     let mapping = serde_json::from_str(mapping)
         .map_err(|error| format!("the table's name mapping is invalid ({error})"))?;
     let mut names = HashMap::new();
     add_names(&mapping, &mut names);
-    Ok(TableSchema::iceberg(fields(current)?, names))
+    Ok(TableSchema::iceberg(id, fields(stated)?, names))
 }
 
 fn add_names(mapping: &Value, names: &mut HashMap<String, Vec<String>>) {

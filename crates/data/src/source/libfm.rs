@@ -24,18 +24,24 @@ pub(crate) fn open(split: &Split, mut lines: Lines, wanted: &[&str]) -> Result<B
         let present = present.map(String::from).to_vec();
         return Err(Error::MissingColumn { file, column: name.into(), present, hint: None });
     }
-    let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
-    let needs_label = wanted.contains(&"label");
-    let mut columns = Columns { lists: lists.collect(), needs_label, ..Columns::default() };
     let split = split.clone();
     let wanted = Vec::from_iter(wanted.iter().map(|&name| name.to_owned()));
+    let mut columns = Columns::new(&wanted);
     Ok(split::reader(move || {
+        // A builder cannot take back half of a line, so a line that may be skipped is tried first.
+        let mut trial = lines.rejects.clone().map(|rejects| (Columns::new(&wanted), rejects));
         let mut rows = Vec::new();
         let end = lines.position + CHUNK_BYTES_MAX as u64;
-        while rows.len() < CHUNK_ROWS_MAX && lines.position < end {
+        while rows.is_empty() || (rows.len() < CHUNK_ROWS_MAX && lines.position < end) {
             let row = lines.number + 1;
             let Some(line) = lines.next()?.map(without_comment) else { break };
             if line.is_empty() {
+                continue;
+            }
+            if let Some((columns, rejects)) = &mut trial
+                && let Err((_, reason)) = columns.append(line)
+            {
+                rejects.lock().push((row, reason));
                 continue;
             }
             columns.append(line).map_err(|(column, reason)| Error::Value {
@@ -114,6 +120,12 @@ struct List {
 type Fault = (&'static str, String);
 
 impl Columns {
+    fn new(wanted: &[String]) -> Self {
+        let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
+        let needs_label = wanted.iter().any(|name| name == "label");
+        Self { lists: lists.collect(), needs_label, ..Self::default() }
+    }
+
     fn append(&mut self, line: &[u8]) -> std::result::Result<(), Fault> {
         let mut tokens =
             line.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty()).peekable();

@@ -5,6 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
 use crate::source::avro_file::{self, AvroFile};
 use crate::source::format::Compression;
 use crate::source::storage::{Handle, Storage};
@@ -16,6 +18,9 @@ const ROW_BYTES_MAX: usize = 16 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// How far beyond its range a reader prefetches, for the end of the last line.
 pub(crate) const OVERHANG: u64 = 32 << 10;
+
+/// The number of each row that a reader could not parse and has skipped, and the reason.
+pub(crate) type Rejects = Arc<Mutex<Vec<(u64, String)>>>;
 
 /// A reader for the lines that start in a byte range of a file.
 pub(crate) struct Lines {
@@ -32,6 +37,8 @@ pub(crate) struct Lines {
     pub(crate) end: u64,
     /// Number of lines that have been consumed since the start of the range.
     pub(crate) number: u64,
+    /// `None` if a row that cannot be parsed is an error.
+    pub(crate) rejects: Option<Rejects>,
 }
 
 impl Lines {
@@ -84,7 +91,12 @@ impl Lines {
             position,
             end: u64::MAX,
             number: 0,
+            rejects: None,
         })
+    }
+
+    pub(crate) fn with_rejects(self, rejects: Option<Rejects>) -> Self {
+        Self { rejects, ..self }
     }
 
     /// Opens all lines of an uncompressed file.

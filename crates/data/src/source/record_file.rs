@@ -21,8 +21,10 @@ impl RecordFile {
         while self.lines.position < bytes
             && let Some((row, stored)) = self.next()?
         {
-            outline.add(&self.parse(row, &stored)?);
-            rows += 1;
+            if let Some(record) = self.parse(row, &stored)? {
+                outline.add(&record);
+                rows += 1;
+            }
         }
         Ok((rows, outline))
     }
@@ -32,8 +34,10 @@ impl RecordFile {
         let mut lists = lists.iter().map(|name| name.as_bytes().to_vec()).collect();
         let mut batches = VecDeque::new();
         split::reader(move || {
-            if batches.is_empty() {
-                batches = self.decode(&projection, &mut lists)?.batches.into();
+            while batches.is_empty()
+                && let Some(decoded) = self.decode(&projection, &mut lists)?
+            {
+                batches = decoded.batches.into();
             }
             let Some((batch, rows)) = batches.pop_front() else { return Ok(None) };
             Ok(Some(Chunk { batch, rows: rows.into_iter().map(|row| row as u64).collect() }))
@@ -44,7 +48,7 @@ impl RecordFile {
         &mut self,
         projection: &Projection,
         lists: &mut foldhash::HashSet<Vec<u8>>,
-    ) -> Result<Decoded> {
+    ) -> Result<Option<Decoded>> {
         let end = self.lines.position + CHUNK_BYTES_MAX as u64;
         let mut stored = Vec::new();
         while stored.len() < CHUNK_ROWS_MAX
@@ -55,7 +59,7 @@ impl RecordFile {
         }
         let mut records = Vec::new();
         for (row, bytes) in &stored {
-            let mut record = self.parse(*row, bytes)?;
+            let Some(mut record) = self.parse(*row, bytes)? else { continue };
             if self.format == Format::Tfrecord {
                 restore_lists(&mut record, lists);
             }
@@ -63,10 +67,10 @@ impl RecordFile {
         }
         let mut decoded = Decoded::default();
         projection.convert(&self.split.file, records, &mut decoded)?;
-        match decoded.malformed.first() {
-            Some((row, reason)) => Err(self.malformed(*row, reason.clone())),
-            None => Ok(decoded),
+        for (row, reason) in decoded.malformed.drain(..) {
+            self.reject(row, reason)?;
         }
+        Ok((!stored.is_empty()).then_some(decoded))
     }
 
     /// Returns the row number and the bytes of the next record.
@@ -84,20 +88,22 @@ impl RecordFile {
         }
     }
 
-    fn parse<'a>(&self, row: usize, bytes: &'a [u8]) -> Result<Record<'a>> {
+    fn parse<'a>(&self, row: usize, bytes: &'a [u8]) -> Result<Option<Record<'a>>> {
         let record = match self.format {
             Format::Tfrecord => tfrecord::parse(bytes),
             _ => json::parse(bytes).map_err(|reason| reason + "; write one object per line"),
         };
-        record.map_err(|reason| self.malformed(row, reason))
+        record.map(Some).or_else(|reason| self.reject(row, reason).map(|()| None))
     }
 
-    fn malformed(&self, row: usize, reason: String) -> Error {
-        Error::Row {
-            file: self.split.file.clone(),
-            row: self.split.row_in_file(row as u64),
-            reason,
-        }
+    /// Records a malformed row if it may be skipped. Otherwise fails.
+    fn reject(&self, row: usize, reason: String) -> Result<()> {
+        let Some(rejects) = &self.lines.rejects else {
+            let row = self.split.row_in_file(row as u64);
+            return Err(Error::Row { file: self.split.file.clone(), row, reason });
+        };
+        rejects.lock().push((row as u64, reason));
+        Ok(())
     }
 }
 

@@ -51,7 +51,8 @@ pub trait Dataset: Send + Sync {
     }
 
     /// Returns the version of each table that was opened at its latest version, and that another
-    /// worker might therefore open at a later one. Default: none.
+    /// worker might therefore open at a later one. An Iceberg table adds the ID of its schema.
+    /// Default: none.
     fn versions(&self) -> &[u64] {
         &[]
     }

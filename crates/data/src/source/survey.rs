@@ -10,7 +10,7 @@ use crate::source::avro_file::AvroFile;
 use crate::source::dialect::{Dialect, Records};
 use crate::source::discover::Found;
 use crate::source::format::{Compression, FileName};
-use crate::source::lines::{Lines, OVERHANG};
+use crate::source::lines::{Lines, OVERHANG, Rejects};
 use crate::source::record_file::RecordFile;
 use crate::source::storage::{Handle, Storage, file_name};
 use crate::source::{csv, libfm, parquet};
@@ -32,6 +32,8 @@ pub(crate) struct DataFile {
     /// A hash of the file's length, its first and last bytes, and its deleted rows. It detects
     /// changed Parquet data, because the footer holds the sizes and value ranges of the columns.
     pub(crate) hash: u64,
+    /// True for a file of a stream, whose malformed rows are skipped.
+    pub(crate) is_followed: bool,
 }
 
 pub(crate) enum Content {
@@ -118,6 +120,7 @@ impl Survey<'_> {
             columns: Arc::default(),
             rows: 0,
             exact: true,
+            is_followed: self.storage.buckets.is_followed,
             hash: found.deleted.iter().fold(mix64(hash), |hash, row| mix64(hash ^ row)),
         };
         match (format, self.with_header(&file, &handle, [Some(format), name.format])) {
@@ -179,6 +182,14 @@ impl Survey<'_> {
         }
         let columns = file.found.table.as_ref().map_or(&footer.columns, |table| &table.columns);
         file.columns = columns.iter().map(|column| column.name.clone()).collect();
+        if let Some(table) = file.found.table.as_ref().filter(|table| table.id.is_some()) {
+            // A renamed or replaced Iceberg column changes the data without changing a file.
+            for name in file.columns.iter() {
+                if let Some(stored) = table.find(name, &footer.columns) {
+                    file.hash = fnv1a(fnv1a(file.hash, name.as_bytes()), stored.name.as_bytes());
+                }
+            }
+        }
         let rows = footer.groups.iter().fold(0, |sum: u64, rows| sum.saturating_add(*rows));
         file.rows = rows.saturating_sub(file.found.deleted.len() as u64);
         file.content = Content::Parquet { groups: footer.groups };
@@ -254,7 +265,7 @@ impl Survey<'_> {
         let (rows, outline) = records.sample(self.sample_bytes)?;
         file.count(rows, &mut records.lines);
         let columns = outline.columns();
-        if rows > 0 && columns.is_empty() {
+        if rows > 0 && columns.is_empty() && !file.is_followed {
             return Err(Error::file(file.path(), "the records have no fields; check their writer"));
         }
         let lists = columns.iter().filter(|(_, is_list)| *is_list).map(|(name, _)| name.clone());
@@ -311,7 +322,8 @@ impl DataFile {
     }
 
     pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {
-        Lines::open(self.path(), handle, self.compression, range)
+        let lines = Lines::open(self.path(), handle, self.compression, range)?;
+        Ok(lines.with_rejects(self.is_followed.then(Rejects::default)))
     }
 
     pub(crate) fn records(
@@ -322,7 +334,14 @@ impl DataFile {
         range: Range<u64>,
     ) -> Result<RecordFile> {
         let open = if format == Format::Tfrecord { Lines::open_binary } else { Lines::open };
-        Ok(RecordFile { split, format, lines: open(self.path(), handle, self.compression, range)? })
+        let lines = open(self.path(), handle, self.compression, range)?;
+        let lines = lines.with_rejects(self.is_followed.then(Rejects::default));
+        Ok(RecordFile { split, format, lines })
+    }
+
+    /// Returns true if the file has neither a header nor a row.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.columns.is_empty() && self.exact && self.rows == 0
     }
 
     /// Returns true if a reader can start at any byte. TFRecord has no markers between records.
@@ -340,6 +359,7 @@ impl DataFile {
 
     /// Extrapolates the number of rows from the `rows` that have been read from `lines`.
     fn count(&mut self, rows: u64, lines: &mut Lines) {
+        let rows = rows + lines.rejects.as_ref().map_or(0, |rejects| rejects.lock().len() as u64);
         self.exact = matches!(lines.peek(), Ok(None));
         let scale = if self.exact {
             1.0

@@ -1,5 +1,6 @@
 //! Turns decoded records into blocks and samples, without those that the encoder rejects.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
@@ -7,6 +8,7 @@ use arrow_schema::DataType;
 use parquet::arrow::ArrowWriter;
 
 use super::{Block, Blocks};
+use crate::error::did_you_mean;
 use crate::source::discover::Found;
 use crate::source::nested;
 use crate::source::storage::{Object, Storage};
@@ -101,6 +103,50 @@ pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -
         failed |= block.is_err();
         block.transpose()
     }))
+}
+
+/// Fails if no record of `sample` has one of the schema's columns, and the schema may mean another
+/// field. `fields` returns the names of all fields of those records.
+pub(super) fn check_columns(
+    path: &str,
+    sample: &[Records],
+    schema: &Schema,
+    fields: impl FnOnce() -> Result<BTreeSet<String>>,
+) -> Result<()> {
+    /// Fewer records may well lack an optional field, so only a similar name shows a mistake.
+    const RECORDS_MIN: usize = 1000;
+    let chunks = sample.iter().flat_map(|records| &records.chunks);
+    let used = schema.columns();
+    let mut absent = used.clone();
+    absent.retain(|&name| {
+        let mut columns = chunks.clone().filter_map(|chunk| chunk.batch.column_by_name(name));
+        columns.all(|column| column.data_type().is_null())
+            && schema.text_columns().iter().all(|listed| listed != name)
+    });
+    let records: usize = chunks.map(|chunk| chunk.rows.len()).sum();
+    if absent.is_empty() || records == 0 {
+        return Ok(());
+    }
+    let is_within = |inner: &str, outer: &str| {
+        inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    let mut unused = Vec::from_iter(fields()?);
+    absent.retain(|name| !unused.iter().any(|field| is_within(name, field)));
+    unused
+        .retain(|field| !used.iter().any(|name| is_within(field, name) || is_within(name, field)));
+    for name in absent {
+        let fix = match did_you_mean(name, &unused) {
+            Some(similar) => format!("did you mean {similar:?}?"),
+            None if records < RECORDS_MIN || unused.is_empty() => continue,
+            None => format!("did you mean one of {:?}?", &unused[..unused.len().min(20)]),
+        };
+        let reason = format!(
+            "none of {records} recent records has this field; {fix} If the field is only rare, \
+             list it in `columns` under [file] in the schema"
+        );
+        return Err(Error::Column { file: path.into(), column: name.into(), reason });
+    }
+    Ok(())
 }
 
 /// Returns the valid records as Parquet files in memory, one for each set of columns and types.

@@ -232,9 +232,14 @@ impl DeltaStream {
                          VACUUM keep files for longer";
             return Err(lost(&file.object.path, cause));
         }
+        let deleted = table.deleted_rows(file).or_else(|_| {
+            // The kernel's error does not tell whether the store was unreachable.
+            self.find_commit(0)?;
+            table.deleted_rows(file)
+        })?;
         Ok(Found {
             table: Some(table.schema.clone()),
-            deleted: table.deleted_rows(file)?,
+            deleted,
             ..Found::plain(file.object.clone(), file.partitions.clone())
         })
     }

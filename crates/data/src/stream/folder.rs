@@ -9,11 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
+use downpour_core::setting::Setting;
 use downpour_store::BucketPath;
 use parking_lot::Mutex;
 
 use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
-use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream};
+use super::sketch::{self, FileId, Origin, Sketch};
+use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
 use super::{from_text, lost, to_text, unix_ms};
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::filter;
@@ -25,15 +27,13 @@ use crate::{Error, Files, Format, Result, Schema};
 
 /// The most files that a folder may hold.
 const FILES_MAX: usize = 18_000;
-/// A cursor with more files forgets the deleted ones, and so stays below 256 KiB.
-const REMEMBERED_MAX: usize = 19_000;
+/// The room for files and sketches that keeps the text of a cursor below 256 KiB.
+const CURSOR_BYTES_MAX: usize = 194_000;
 /// A local file is taken to be complete once it has not changed for this long.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// How long a Parquet file may lack its footer after its last change.
 const FOOTER_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A hash of a file's path in the folder.
-type FileId = [u8; 6];
 /// Two bytes each of the hashes of a file's size and of its modification time or entity tag.
 type Stamp = [u8; 4];
 
@@ -42,22 +42,35 @@ struct Cursor {
     done: BTreeMap<FileId, Stamp>,
     /// What remains of the file that was begun.
     rest: Option<Piece>,
+    /// The files that were begun or passed most recently, oldest first.
+    sketches: Vec<Sketch>,
 }
 
 impl Cursor {
     fn parse(path: &str, text: &str) -> Result<Self> {
-        let (done, rest): (String, _) = from_text(path, text)?;
-        let bytes = BASE64_STANDARD.decode(done).map_err(|error| Error::file(path, error))?;
+        let (done, rest, sketches): (String, _, String) = from_text(path, text)?;
+        let decode = |text| BASE64_STANDARD.decode(text).map_err(|error| Error::file(path, error));
+        let sketches = decode(sketches)?.chunks(Sketch::BYTES).filter_map(Sketch::parse).collect();
+        let bytes = decode(done)?;
         let mut done = BTreeMap::new();
         for entry in bytes.chunks(size_of::<(FileId, Stamp)>()) {
             done.extend(entry.first_chunk().zip(entry.last_chunk()));
         }
-        Ok(Self { done, rest })
+        Ok(Self { done, rest, sketches })
     }
 
     fn text(&self) -> String {
         let bytes = self.done.iter().flat_map(|(id, stamp)| id.iter().chain(stamp)).copied();
-        to_text(&(BASE64_STANDARD.encode(Vec::from_iter(bytes)), &self.rest))
+        let sketches = self.sketches.iter().skip(self.excess_sketches()).flat_map(Sketch::bytes);
+        let sketches = BASE64_STANDARD.encode(Vec::from_iter(sketches));
+        to_text(&(BASE64_STANDARD.encode(Vec::from_iter(bytes)), &self.rest, sketches))
+    }
+
+    /// Returns the number of sketches by which the cursor exceeds its room.
+    fn excess_sketches(&self) -> usize {
+        let files = self.done.len() * size_of::<(FileId, Stamp)>();
+        let bytes = files + self.sketches.len() * Sketch::BYTES;
+        bytes.saturating_sub(CURSOR_BYTES_MAX).div_ceil(Sketch::BYTES)
     }
 }
 
@@ -77,7 +90,7 @@ pub(super) struct FolderStream {
     path: String,
     /// The canonical folder, with a slash at its end.
     root: String,
-    start: Start,
+    options: StreamOptions,
     reader: FileReader,
     /// The last listing, and when it expires.
     listing: Mutex<Option<(Listing, Instant)>>,
@@ -87,9 +100,15 @@ pub(super) struct FolderStream {
 }
 
 impl FolderStream {
-    pub(super) fn new(path: String, root: &str, start: Start, reader: FileReader) -> Self {
+    pub(super) fn new(
+        path: String,
+        root: &str,
+        options: &StreamOptions,
+        reader: FileReader,
+    ) -> Self {
         let (listing, spark_log, warned) = Default::default();
-        Self { path, root: join(root, ""), start, reader, listing, spark_log, warned }
+        let options = options.clone();
+        Self { path, root: join(root, ""), options, reader, listing, spark_log, warned }
     }
 
     fn warn_once(&self, warning: String) {
@@ -262,6 +281,82 @@ impl FolderStream {
         Ok(cursor.text())
     }
 
+    /// Adds a file to the cut unless its rows have been trained. Returns false if the cut is full
+    /// before the file's end.
+    fn add(
+        &self,
+        file: &File,
+        present: &HashSet<FileId>,
+        cursor: &mut Cursor,
+        packer: &mut Packer,
+    ) -> Result<bool> {
+        let File { found, id, stamp, .. } = file;
+        let path = &found.object.path;
+        let examined = match cursor.rest {
+            Some(_) => None,
+            None => sketch::examine(
+                &self.reader,
+                (*id, found),
+                packer.limits,
+                &cursor.sketches,
+                present,
+            )?,
+        };
+        let (sketch, origin) = examined.unzip();
+        let mut is_done = true;
+        match origin {
+            None | Some(Origin::New) => {
+                is_done = packer.add(self.name_of(found), found, &mut cursor.rest)?;
+            }
+            Some(Origin::Replaces(old)) if cursor.done.get(&old) == Some(stamp) => {
+                tracing::info!("{path} was trained under another name, and is not trained again");
+                cursor.sketches.retain(|sketch| sketch.id != old);
+            }
+            Some(_) if self.options.skip_rewrites => {
+                self.warn_once(format!("{path} repeats rows of earlier files, and is skipped"));
+            }
+            // In a bucket, a copy is also the first half of a rename.
+            Some(Origin::Copy) if BucketPath::split(path).is_none() => {
+                let setting = Setting::SkipRewrites;
+                self.warn_once(format!(
+                    "{path} looks like a copy of a trained file, and is trained too; use {setting} \
+                     to skip such files"
+                ));
+                is_done = packer.add(self.name_of(found), found, &mut cursor.rest)?;
+            }
+            Some(_) => {
+                let reason = format!(
+                    "the file repeats rows of earlier files, as a copy or a compaction does, so \
+                     new rows cannot be told from trained ones; move it out of the folder, or use \
+                     {} to skip such files, including any new rows in them",
+                    Setting::SkipRewrites
+                );
+                return Err(Error::file(path, reason));
+            }
+        }
+        cursor.sketches.extend(sketch.filter(|_| is_done || cursor.rest.is_some()));
+        Ok(is_done)
+    }
+
+    /// Forgets deleted files if the cursor is full. Until then, they can safely be put back.
+    fn make_room(&self, cursor: &mut Cursor, present: &HashSet<FileId>) -> Result<()> {
+        /// Fewer files are not worth a listing. A cursor has room for them beyond [`FILES_MAX`].
+        const FORGOTTEN_MIN: usize = 500;
+        let excess = cursor.excess_sketches();
+        if excess == 0 {
+            return Ok(());
+        }
+        // A file that still has a sketch may turn out to be renamed.
+        let mut kept = present.clone();
+        kept.extend(cursor.sketches.iter().skip(excess).map(|sketch| sketch.id));
+        if cursor.done.keys().filter(|&id| !kept.contains(id)).count() >= FORGOTTEN_MIN {
+            // Only a listing that is newer than the cursor shows that a file is gone.
+            kept.extend(self.list()?.values().map(|file| file.id));
+            cursor.done.retain(|id, _| kept.contains(id));
+        }
+        Ok(())
+    }
+
     fn cut_from(
         &self,
         files: &Listing,
@@ -301,16 +396,13 @@ impl FolderStream {
         }
         let mut packer = Packer::new(&self.reader, limits);
         let mut waiting = waiting.into_iter();
+        let present: HashSet<_> = files.values().map(|file| file.id).collect();
         while let Some(file) = waiting.next()
-            && packer.add(self.name_of(&file.found), &file.found, &mut cursor.rest)?
+            && self.add(file, &present, &mut cursor, &mut packer)?
         {
             cursor.done.insert(file.id, file.stamp);
         }
-        if cursor.done.len() > REMEMBERED_MAX {
-            // Only a listing that is newer than the cursor shows that a file is gone.
-            let present: HashSet<_> = self.list()?.values().map(|file| file.id).collect();
-            cursor.done.retain(|id, _| present.contains(id));
-        }
+        self.make_room(&mut cursor, &present)?;
         Ok(packer.finish(cursor.text(), waiting.map(|file| file.found.object.size).sum()))
     }
 }
@@ -321,7 +413,7 @@ impl Stream for FolderStream {
     }
 
     fn first_cursor(&self) -> Result<String> {
-        match self.start {
+        match self.options.start {
             Start::Earliest => Ok(Cursor::default().text()),
             Start::Latest => self.cursor_before(None),
             Start::Time(time) => self.cursor_before(Some(time)),

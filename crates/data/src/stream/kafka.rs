@@ -1,8 +1,8 @@
 //! A Kafka topic as a stream. A task is a few ranges of offsets, which are read one after another.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Once};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use downpour_core::setting::Setting;
 use parking_lot::Mutex;
@@ -64,7 +64,9 @@ struct Topic {
     /// Asks for metadata and offsets, which would otherwise queue behind fetches.
     client: Client,
     idle: Mutex<Option<Consumer>>,
-    compaction_check: Once,
+    /// When the cleanup policy was last accepted.
+    policy_checked: Mutex<Option<Instant>>,
+    policy_warning: Once,
 }
 
 /// What one task passes on to the next.
@@ -88,6 +90,11 @@ impl KafkaStream {
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if brokers.is_empty() || name.is_empty() || !name.bytes().all(is_legal) {
             return Err(Error::file(path, "write a topic as kafka://HOST:PORT[,HOST:PORT]/TOPIC"));
+        }
+        if options.skip_rewrites {
+            let setting = Setting::SkipRewrites;
+            let reason = format!("{setting} applies only to a Delta table or a folder; remove it");
+            return Err(Error::file(path, reason));
         }
         for (key, value) in &options.properties {
             let key = key.trim_start_matches("topic.");
@@ -113,7 +120,8 @@ impl KafkaStream {
             client: Client::new(path, name, &options.properties)?,
             options,
             idle: Mutex::default(),
-            compaction_check: Once::new(),
+            policy_checked: Mutex::default(),
+            policy_warning: Once::new(),
         };
         *topic.idle.lock() = Some(topic.consumer(&schema.spec().file)?);
         Ok(Self(Arc::new(topic)))
@@ -145,17 +153,38 @@ impl Topic {
             let reason = format!("use a topic with at most {PARTITIONS_MAX} partitions");
             return Err(Error::file(&self.path, reason));
         }
-        self.compaction_check.call_once(|| {
-            let policy = self.client.topic_setting("cleanup.policy");
-            if policy.is_some_and(|policy| policy.contains("compact")) {
+        Ok((id, partitions))
+    }
+
+    /// Fails for a compacted topic. A task that is read again skips its trained records by their
+    /// count, so it would skip untrained ones if some had disappeared.
+    fn check_policy(&self) -> Result<()> {
+        const INTERVAL: Duration = Duration::from_secs(60);
+        if self.policy_checked.lock().is_some_and(|checked| checked.elapsed() < INTERVAL) {
+            return Ok(());
+        }
+        let mut policy = self.client.topic_setting("cleanup.policy");
+        if policy.is_none() {
+            // An outage must not pass for a missing permission.
+            self.describe()?;
+            policy = self.client.topic_setting("cleanup.policy");
+        }
+        match policy {
+            Some(policy) if policy.contains("compact") => {
+                let reason = "the topic is compacted, so its records cannot be trained exactly \
+                     once; set its cleanup.policy to delete, or copy the records to such a topic";
+                return Err(Error::file(&self.path, reason));
+            }
+            Some(_) => {}
+            None => self.policy_warning.call_once(|| {
                 tracing::warn!(
-                    "{} is compacted, so records can disappear before or while they are trained; \
-                     use cleanup.policy=delete to train each record exactly once",
+                    "cannot check that {} is not compacted; allow DescribeConfigs on the topic",
                     self.path
                 );
-            }
-        });
-        Ok((id, partitions))
+            }),
+        }
+        *self.policy_checked.lock() = Some(Instant::now());
+        Ok(())
     }
 
     fn cursor_at(&self, start: Start) -> Result<Cursor> {
@@ -270,6 +299,7 @@ impl Stream for KafkaStream {
 
     fn cut(&self, cursor: &str, end: Option<&str>, limits: CutLimits) -> Result<Cut> {
         let topic = &self.0;
+        topic.check_policy()?;
         let mut cursor: Cursor = from_text(&topic.path, cursor)?;
         let positions = cursor.offsets.iter().enumerate();
         let positions = Vec::from_iter(positions.map(|(partition, &next)| (partition, next, next)));
@@ -290,6 +320,7 @@ impl Stream for KafkaStream {
     }
 
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
+        self.0.check_policy()?;
         let mut reader = TaskReader::new(&self.0, from_text(&self.0.path, task)?, schema)?;
         Ok(blocks::blocks(Box::new(move || reader.next()), schema, block_rows))
     }
@@ -310,13 +341,15 @@ impl Stream for KafkaStream {
                     false => (partition, firsts[partition], middle.min(firsts[partition] + count)),
                 }
             };
-            let task = (topic_id.clone(), filled.iter().map(range).collect());
-            let mut reader = TaskReader::new(&self.0, task, schema)?;
+            let task: Task = (topic_id.clone(), filled.iter().map(range).collect());
+            let mut reader = TaskReader::new(&self.0, task.clone(), schema)?;
             while let Some(records) = reader.next()? {
                 sample.push(records);
             }
             if sample.iter().flat_map(|records| &records.chunks).any(|chunk| !chunk.rows.is_empty())
             {
+                let fields = || TaskReader::new(&self.0, task, schema)?.fields();
+                blocks::check_columns(&self.0.path, &sample, schema, fields)?;
                 break;
             }
         }
@@ -356,6 +389,17 @@ impl TaskReader {
             schema: (!schema.columns().is_empty()).then(|| schema.clone()),
             consumer: Some(consumer),
         })
+    }
+
+    /// Returns the names of all fields of the task's records.
+    fn fields(mut self) -> Result<BTreeSet<String>> {
+        self.schema = None;
+        let mut names = BTreeSet::new();
+        while let Some(records) = self.next()? {
+            let fields = records.chunks.iter().flat_map(|chunk| chunk.batch.schema_ref().fields());
+            names.extend(fields.map(|field| field.name().clone()));
+        }
+        Ok(names)
     }
 
     /// Decodes the next messages. Which ones they are does not depend on how they were fetched.

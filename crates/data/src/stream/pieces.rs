@@ -1,16 +1,18 @@
 //! The tasks of folders and tables: a large file becomes several, and small files share one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::blocks::{self, Records, SAMPLE_RECORDS};
+use super::blocks::{self, RecordReader, Records, SAMPLE_RECORDS};
 use super::{Blocks, Cut, CutLimits, lost, to_text};
 use crate::source::discover::Found;
+use crate::source::lines::Rejects;
 use crate::source::storage::Storage;
-use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset as _};
+use crate::{CHUNK_ROWS_MAX, Dataset as _};
 use crate::{Error, Files, Part, Result, Schema, Split};
 
 const DEFINITION_BYTES_MAX: usize = 2048;
@@ -54,7 +56,9 @@ impl FileReader {
     }
 
     fn divide(&self, found: &Found, schema: &Schema, split_rows: u64) -> Result<Arc<Divided>> {
-        let options = (split_rows, schema.columns(), &schema.spec().file);
+        // An outage may have cut the examination short.
+        let outage = self.storage.buckets.last_outage();
+        let options = (split_rows, schema.columns(), &schema.spec().file, outage);
         let key = format!("{:?} {} {options:?}", found.object, found.deleted.len());
         if let Some((_, divided)) = self.last.lock().as_ref().filter(|last| last.0 == key) {
             return Ok(divided.clone());
@@ -99,20 +103,19 @@ impl FileReader {
             let divided = self.divide_again(&found, schema, &piece)?;
             splits.extend((piece.start..piece.end).map(|at| (divided.clone(), at, written_ms)));
         }
-        splits.reverse();
-        let mut open = None;
-        let read = move || {
-            while let Some((divided, at, written_ms)) = splits.last() {
-                let mut chunks = open.take().map_or_else(|| divided.open(*at), Ok)?;
-                if let Some(chunk) = chunks.next().transpose()? {
-                    open = Some(chunks);
-                    return Ok(Some(divided.records(*at, chunk, *written_ms)));
-                }
-                splits.pop();
-            }
-            Ok(None)
-        };
-        Ok(blocks::blocks(Box::new(read), schema, block_rows))
+        Ok(blocks::blocks(read_splits(splits), schema, block_rows))
+    }
+
+    /// Returns the estimated number of rows of a file, and a reader of all of them.
+    pub(super) fn scan(
+        &self,
+        found: &Found,
+        limits: CutLimits,
+        block_rows: usize,
+    ) -> Result<(u64, Blocks)> {
+        let divided = self.divide(found, &self.schema, limits.task_records.max(1))?;
+        let splits = (0..divided.splits.len()).map(|at| (divided.clone(), at, 0));
+        Ok((divided.rows, blocks::blocks(read_splits(splits.collect()), &self.schema, block_rows)))
     }
 
     /// Returns valid rows from all over `files`.
@@ -123,43 +126,68 @@ impl FileReader {
         schema: &Schema,
     ) -> Result<Option<Files>> {
         let mut sample = Vec::new();
+        let mut fields = BTreeSet::new();
         for found in files {
             let divided = self.divide(found, schema, CHUNK_ROWS_MAX as u64)?;
             let chunks = (SAMPLE_RECORDS / CHUNK_ROWS_MAX).div_ceil(files.len());
             let splits = divided.splits.len();
             for at in (0..splits).step_by(splits.div_ceil(chunks).max(1)) {
-                for chunk in divided.open(at)?.take(chunks.div_ceil(splits)) {
-                    sample.push(divided.records(at, chunk?, 0));
+                let mut read = divided.open(at, 0)?;
+                for _ in 0..chunks.div_ceil(splits) {
+                    sample.extend(read()?);
                 }
             }
+            if let Some(files) = &divided.files {
+                fields.extend(files.present(&found.object.path)?);
+            }
         }
+        blocks::check_columns(path, &sample, schema, || Ok(fields))?;
         blocks::sample(path, sample, schema)
     }
 }
 
-impl Divided {
-    fn open(&self, at: usize) -> Result<BatchReader> {
-        match &self.files {
-            Some(files) => files.open(&self.splits[at]),
-            None => Ok(Box::new(std::iter::empty())),
+/// Reads splits, each of which is given by its file, its index and the time of its writing.
+fn read_splits(mut splits: Vec<(Arc<Divided>, usize, u64)>) -> RecordReader {
+    splits.reverse();
+    let mut open = None;
+    Box::new(move || {
+        while let Some((divided, at, written_ms)) = splits.last() {
+            let mut read = open.take().map_or_else(|| divided.open(*at, *written_ms), Ok)?;
+            if let Some(records) = read()? {
+                open = Some(read);
+                return Ok(Some(records));
+            }
+            splits.pop();
         }
-    }
+        Ok(None)
+    })
+}
 
-    fn records(&self, at: usize, chunk: Chunk, written_ms: u64) -> Records {
+impl Divided {
+    fn open(&self, at: usize, written_ms: u64) -> Result<RecordReader> {
+        let Some(files) = &self.files else { return Ok(Box::new(|| Ok(None))) };
         let split = &self.splits[at];
         // Counting a row from the start of a text file would take a scan for each malformed row.
         let source = match split.part {
             Part::Bytes { start: 1.., .. } => split.to_string(),
             _ => split.file.clone(),
         };
-        Records { source, chunks: vec![chunk], written_ms, ..Records::default() }
+        let rejects = Rejects::default();
+        let mut chunks = files.read(split, Some(rejects.clone()))?;
+        Ok(Box::new(move || {
+            let mut records = Records { source: source.clone(), written_ms, ..Records::default() };
+            records.chunks.extend(chunks.next().transpose()?);
+            rejects.lock().drain(..).for_each(|(row, reason)| records.reject(row, &reason));
+            let is_empty = records.chunks.is_empty() && records.malformed.is_empty();
+            Ok((!is_empty).then_some(records))
+        }))
     }
 }
 
 /// Fills the tasks of one cut with files.
 pub(super) struct Packer<'a> {
     reader: &'a FileReader,
-    limits: CutLimits,
+    pub(super) limits: CutLimits,
     started: Instant,
     tasks: Vec<Vec<Piece>>,
     /// The number of records in the last task.

@@ -188,6 +188,98 @@ fn a_json_file_may_omit_a_field_in_all_of_its_records() {
 }
 
 #[test]
+fn a_misspelled_json_column_is_an_error_and_a_rare_one_is_not() {
+    let rare = schema("dim = 2\nkey = [{column = 'id'}]\n[file]\ncolumns = ['id']");
+    for (fields, records, expected) in [
+        (r#", "ID": 7"#, 1, Some(r#"did you mean "ID"?"#)),
+        (r#", "item": 7"#, 1000, Some(r#"did you mean one of ["item"]?"#)),
+        (r#", "item": 7"#, 10, None),
+        (r#", "ID": 7, "id": null"#, 1000, None),
+        ("", 1000, None),
+    ] {
+        let dir = TestDir::new();
+        write(&dir, "a.json", format!("{{\"click\": 1{fields}}}\n").repeat(records), 1);
+        let [stream, _] = Job::new(&dir.name("")).workers;
+        match expected {
+            Some(expected) => assert_fails(stream.sample(&clicks()), expected),
+            None => assert!(stream.sample(&clicks()).unwrap().is_some()),
+        }
+        assert!(stream.sample(&rare).unwrap().is_some());
+    }
+}
+
+#[test]
+fn exactly_the_lines_that_cannot_be_parsed_are_skipped() {
+    let libsvm = schema("dim = 2\nkey = [{column = 'index', raw = true}]");
+    for (name, schema, header, good, bad) in [
+        ("a.csv", clicks(), "id,click\n", "#,1\n", "1,1,1\n\"2,1\n3\n"),
+        ("a.json", clicks(), "\n", "{\"id\":#,\"click\":1}\n", "{\n[]\n{\"id\":[[1]]}\n"),
+        ("a.libsvm", libsvm, "\n", "1 #:1\n", "1 5:1 x\n1 6:y\n1 7:1 1:2:3\n"),
+    ] {
+        let dir = TestDir::new();
+        let lines = String::from_iter((0..3000).map(|id| good.replace('#', &id.to_string())));
+        write(&dir, name, [header, bad, &lines, bad].concat(), 2);
+        write(&dir, &format!("only-bad-{name}"), header.to_owned() + &bad.repeat(2000), 1);
+        let mut job = Job::with(&dir.name(""), schema, &StreamOptions::default());
+        assert_eq!(job.run().unwrap(), ids(0..3000), "{name}");
+        assert_eq!(job.malformed.len(), 6006, "{name}");
+        assert!(job.malformed[0].contains(&format!("{name}, row 2: ")), "{}", job.malformed[0]);
+        assert_eq!(job.workers[0].sample(&job.schema).unwrap().unwrap().summary().rows, 3000);
+    }
+}
+
+#[test]
+fn a_renamed_file_is_not_read_again_but_a_copy_is() {
+    let dir = TestDir::new();
+    let mut job = Job::new(&dir.name("**"));
+    write(&dir, "a/small.csv", csv(0..1), 1);
+    write(&dir, "a/large.parquet", parquet(1..5000), 1);
+    assert_eq!(job.run().unwrap(), ids(0..5000));
+    for (from, to, id) in [("a", "b", 5000), ("b", "c", 5001)] {
+        fs::rename(dir.path(from), dir.path(to)).unwrap();
+        write(&dir, &format!("{to}/{id}.csv"), csv(id..id + 1), 1);
+        assert_eq!(job.run().unwrap(), [id]);
+    }
+    write(&dir, "c/copy.parquet", parquet(1..5000), 1);
+    assert_eq!(job.run().unwrap(), ids(1..5000));
+}
+
+#[test]
+fn a_compacted_file_is_an_error_or_is_skipped() {
+    let json = |id| format!("{{\"id\": {id}, \"click\": 1}}\n");
+    let reversed = (0..600).rev().collect();
+    for (rows, is_input_deleted) in [(ids(0..650), false), (ids(0..600), true), (reversed, true)] {
+        let dir = TestDir::new();
+        let mut job = Job::new(&dir.name("**"));
+        write(&dir, "small/a.csv", csv(0..10), 3);
+        write(&dir, "small/b.csv", csv(10..600), 3);
+        assert_eq!(job.run().unwrap(), ids(0..600));
+        if is_input_deleted {
+            fs::remove_dir_all(dir.path("small")).unwrap();
+            assert!(job.run().unwrap().is_empty());
+        }
+        write(&dir, "new.csv", csv(700..710), 2);
+        write(&dir, "all.jsonl", String::from_iter(rows.into_iter().map(json)), 1);
+        assert_fails(job.run(), "all.jsonl: the file repeats rows");
+        let options = StreamOptions { skip_rewrites: true, ..StreamOptions::default() };
+        job.workers = Job::with(&dir.name("**"), clicks(), &options).workers;
+        assert_eq!(job.run().unwrap(), ids(700..710));
+    }
+}
+
+#[test]
+fn retention_is_no_rewrite_even_if_sizes_or_single_rows_match() {
+    let dir = TestDir::new();
+    let mut job = Job::new(&dir.name(""));
+    for (age, rows) in (1..9).rev().zip([100..200, 200..300, 300..500, 7..8, 7..8]) {
+        let name = format!("{age}.csv");
+        write(&dir, &name, csv(rows.clone()), age);
+        assert_eq!(job.run().unwrap(), ids(rows));
+        fs::remove_file(dir.path(&name)).unwrap();
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_full_cursor_forgets_only_deleted_files() {
     let dir = TestDir::new();
@@ -201,7 +293,8 @@ fn a_full_cursor_forgets_only_deleted_files() {
     assert_fails(job.run(), "keep track of only 18000");
     fs::remove_dir_all(dir.path("p=0")).unwrap();
     assert_eq!(job.run().unwrap(), ids(18_000..19_100));
-    assert!(job.cursor.len() < 20_000);
+    // In Base64, 1,200 files take 10 bytes each, and the 1,100 that were read take 20 more.
+    assert_eq!(job.cursor.len() / 100, (1200 * 10 + 1100 * 20) * 4 / 3 / 100);
 }
 
 /// Commits a file with these IDs to a Delta table. It replaces the file of version `removed`.
@@ -283,7 +376,7 @@ fn wrong_paths_and_options_are_refused() {
     for (path, expected) in [
         (dir.name("absent"), "no such folder"),
         (dir.file("a.csv", csv(0..1)), "name its folder"),
-        (dir.name(""), "applies only to a Delta table"),
+        ("kafka://host/clicks".into(), "applies only to a Delta table or a folder"),
         ("kafka://clicks".into(), "kafka://HOST:PORT"),
         ("kafka://user:secret@host/clicks".into(), "kafka://: the path cannot have credentials"),
     ] {

@@ -1,0 +1,127 @@
+//! Recognizes trained rows in a new file of a folder.
+//!
+//! Sizes and row counts alone cannot tell compaction from retention, and a compactor may write its
+//! output long before it deletes its input. So the cursor has a few hashes of each file's rows.
+//! They cover the encoded values, which are the same in every format.
+
+use std::collections::HashSet;
+
+use downpour_core::hash::{FNV_OFFSET, mix64};
+
+use super::pieces::FileReader;
+use super::{CutLimits, unix_ms};
+use crate::source::discover::Found;
+use crate::{Encoded, Result};
+
+/// The number of rows at the start of a file that identify it.
+const HEAD_ROWS: usize = 256;
+/// Fewer distinct rows than this may recur by chance.
+const DISTINCT_ROWS_MIN: usize = 8;
+
+/// A hash of a file's path in the folder.
+pub(super) type FileId = [u8; 6];
+
+/// What the cursor knows about the rows of a file.
+#[derive(Clone, Copy)]
+pub(super) struct Sketch {
+    pub(super) id: FileId,
+    /// A hash of the first [`HEAD_ROWS`] rows.
+    head: [u8; 6],
+    first_row: u32,
+    rows: u32,
+}
+
+impl Sketch {
+    pub(super) const BYTES: usize = 20;
+
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let (&id, bytes) = bytes.split_first_chunk()?;
+        let (&head, bytes) = bytes.split_first_chunk()?;
+        let first_row = u32::from_le_bytes(*bytes.first_chunk()?);
+        Some(Self { id, head, first_row, rows: u32::from_le_bytes(*bytes.last_chunk()?) })
+    }
+
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        [&self.id[..], &self.head, &self.first_row.to_le_bytes(), &self.rows.to_le_bytes()].concat()
+    }
+}
+
+/// Where the rows of a file come from.
+pub(super) enum Origin {
+    New,
+    /// The file starts like one that is still in the folder, and has no more rows.
+    Copy,
+    /// The file has the first rows and the row count of this one, which has left the folder.
+    Replaces(FileId),
+    /// The file has rows of earlier files, and perhaps new ones too.
+    Rewrite,
+}
+
+/// Compares a new file with the `known` ones, oldest first, of which the folder still has those in
+/// `present`. Returns `None` if the file has no valid row.
+pub(super) fn examine(
+    reader: &FileReader,
+    (id, found): (FileId, &Found),
+    limits: CutLimits,
+    known: &[Sketch],
+    present: &HashSet<FileId>,
+) -> Result<Option<(Sketch, Origin)>> {
+    let (rows, mut blocks) = reader.scan(found, limits, HEAD_ROWS)?;
+    let hashes = row_hashes(&blocks.next().transpose()?.unwrap_or_default().rows);
+    let Some(&first_row) = hashes.first() else { return Ok(None) };
+    let mut sketch = Sketch { id, head: [0; 6], first_row, rows: rows as u32 };
+    let modified_ms = found.object.modified.map_or(0, unix_ms);
+    let mut distinct = HashSet::new();
+    let mut prefixes = foldhash::HashSet::default();
+    let mut prefix = 0;
+    for &hash in &hashes {
+        distinct.insert(hash);
+        prefix = mix64(prefix ^ u64::from(hash));
+        let is_telling = distinct.len() >= DISTINCT_ROWS_MIN;
+        // A local file keeps its time when it is renamed, which tells it from a chance match.
+        let [head @ .., _, _] = (prefix ^ if is_telling { 0 } else { modified_ms }).to_le_bytes();
+        sketch.head = head;
+        prefixes.extend(is_telling.then_some(head));
+    }
+    let gone = known.iter().rev().filter(|old| !present.contains(&old.id));
+    if let Some(old) = gone.clone().find(|old| (old.head, old.rows) == (sketch.head, sketch.rows)) {
+        return Ok(Some((sketch, Origin::Replaces(old.id))));
+    }
+    let mut similar = known.iter().filter(|old| prefixes.contains(&old.head)).peekable();
+    if similar.peek().is_some() {
+        let is_copy = similar.any(|old| old.rows >= sketch.rows && present.contains(&old.id));
+        return Ok(Some((sketch, if is_copy { Origin::Copy } else { Origin::Rewrite })));
+    }
+
+    // A compactor may also reorder rows. Only a matching row count is worth a scan of the file.
+    let mut total = 0;
+    let mut sought = HashSet::new();
+    for old in gone {
+        total += u64::from(old.rows);
+        sought.insert(old.first_row);
+        if total >= rows {
+            break;
+        }
+    }
+    if total != rows || sought.len() < 2 {
+        return Ok(Some((sketch, Origin::New)));
+    }
+    let mut all = hashes;
+    for block in blocks {
+        all.extend(row_hashes(&block?.rows).into_iter().filter(|hash| sought.contains(hash)));
+    }
+    let has_all = sought.is_subset(&all.into_iter().collect());
+    Ok(Some((sketch, if has_all { Origin::Rewrite } else { Origin::New })))
+}
+
+fn row_hashes(encoded: &Encoded) -> Vec<u32> {
+    let hash = |row: usize| {
+        let keys = encoded.features.iter().flat_map(|feature| feature.row(row)).copied();
+        let values = [&encoded.numbers, &encoded.labels].into_iter().flat_map(|values| {
+            let width = values.len() / encoded.rows();
+            values[row * width..][..width].iter().map(|value| u64::from(value.to_bits()))
+        });
+        keys.chain(values).fold(FNV_OFFSET, |hash, value| mix64(hash ^ value)) as u32
+    };
+    (0..encoded.rows()).map(hash).collect()
+}
