@@ -21,7 +21,7 @@ class Stream:
             arrived since the last one, and ends.
         properties: librdkafka's properties, such as "security.protocol".
         schema_registry: The URL of the Confluent schema registry that describes a topic's values.
-        skip_rewrites: Whether to skip the commits of a Delta table that update or delete rows.
+        skip_rewrites: Whether to skip the Delta commits and the files that rewrite earlier rows.
             Otherwise they raise a `DataError`.
         max_delay: How long new records collect before they are trained.
         max_malformed: The share of recent records that may be malformed and skipped, from 0 to 1.

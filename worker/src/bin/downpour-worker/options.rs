@@ -226,7 +226,7 @@ pub(crate) struct Options {
     /// The Confluent schema registry that describes the topic's values
     #[arg(long, value_name = "URL", help_heading = "Streams")]
     pub(crate) schema_registry: Option<String>,
-    /// Skip the commits of a Delta table that update or delete rows [default: false]
+    /// Skip the Delta commits and the files that rewrite earlier rows [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Streams")]
     pub(crate) skip_rewrites: Option<bool>,
     /// How long new records collect before they are trained [default: 500ms]
