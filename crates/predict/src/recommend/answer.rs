@@ -1,6 +1,6 @@
 //! Answers requests: finds the eligible items, retrieves the best of them, and ranks those.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use arrow_array::RecordBatch;
 use serde_json::Value;
@@ -200,6 +200,27 @@ impl Index {
         Ok(sorted(items, scores))
     }
 
+    /// Returns the best `count` of the candidates that older vectors chose, by the current model.
+    ///
+    /// If over 1% of them were among the last third of the candidates, the vectors have moved so
+    /// far that better items are likely to lie beyond, and the search is repeated more widely.
+    fn rescore(&self, mut query: Query, mut found: Vec<Hit>, count: usize) -> Result<Vec<Hit>> {
+        loop {
+            let items = items_of(&found);
+            let vectors = items.chunks(search::BLOCK_ITEMS).map(|items| self.vectors(items));
+            let vectors = vectors.collect::<Result<Vec<_>>>()?.concat();
+            let mut hits = sorted(&items, vectors.chunks(self.dim()).map(|item| query.score(item)));
+            hits.truncate(count);
+            let last_third: HashSet<_> = items[items.len() * 2 / 3..].iter().collect();
+            let risen = hits.iter().filter(|hit| last_third.contains(&hit.item)).count();
+            if 100 * risen <= count || items.len() < query.k || query.k >= ITEMS_MAX {
+                return Ok(hits);
+            }
+            query.k *= 4;
+            found = search::top(&self.parts, &[&query]).concat();
+        }
+    }
+
     /// `found` yields the result of the plan's search, if it has one.
     fn respond(
         &self,
@@ -208,15 +229,11 @@ impl Index {
         Plan { retrieval, count, unknown }: Plan,
         found: &mut impl Iterator<Item = Vec<Hit>>,
     ) -> Result<Response> {
-        let items_of = |hits: &[Hit]| Vec::from_iter(hits.iter().map(|hit| hit.item));
         let mut fallback = None;
         let mut hits = match retrieval {
             Retrieval::Search(_) if self.is_fresh() => found.next().unwrap_or_default(),
             Retrieval::Search(query) => {
-                let items = items_of(&found.next().unwrap_or_default());
-                let vectors = items.chunks(search::BLOCK_ITEMS).map(|items| self.vectors(items));
-                let vectors = vectors.collect::<Result<Vec<_>>>()?.concat();
-                sorted(&items, vectors.chunks(self.dim()).map(|vector| query.score(vector)))
+                self.rescore(query, found.next().unwrap_or_default(), count)?
             }
             Retrieval::Scored(hits) => hits,
             Retrieval::Fallback(order, items) => {
@@ -245,6 +262,10 @@ impl Index {
             fallback,
         })
     }
+}
+
+fn items_of(hits: &[Hit]) -> Vec<u32> {
+    hits.iter().map(|hit| hit.item).collect()
 }
 
 fn sorted(items: &[u32], scores: impl IntoIterator<Item = f32>) -> Vec<Hit> {
