@@ -17,7 +17,7 @@ mod tests;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::State;
@@ -37,8 +37,8 @@ use tonic::transport::Channel;
 use tracing::info;
 
 use crate::config::Config;
-use crate::raft::Handle;
 use crate::raft::peers::Group;
+use crate::raft::{Handle, unix_ms};
 use history::History;
 use html::Query;
 use snapshot::Snapshot;
@@ -167,7 +167,7 @@ impl Sampler {
                 Ok(_) => INTERVAL.max(2 * started.elapsed()),
                 Err(_) => RETRY_INTERVAL,
             };
-            model.with(move |model| model.record(now_ms(), polled)).await;
+            model.with(move |model| model.record(unix_ms(), polled)).await;
             tokio::time::sleep(pause).await;
         }
     }
@@ -205,10 +205,6 @@ impl Sampler {
         self.leader = Some((address, channel));
         Ok((cluster.into_inner(), events.into_inner().events))
     }
-}
-
-fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }
 
 async fn handle_request(
@@ -261,7 +257,7 @@ fn respond(model: &Model, uri: &Uri) -> Response {
         "api/history" => json(serde_json::to_string(&model.history)),
         path => {
             let query = Query::parse(uri.query().unwrap_or_default());
-            match pages::render(model, path, &query, now_ms()) {
+            match pages::render(model, path, &query, unix_ms()) {
                 Some(page) => reply(StatusCode::OK, "text/html; charset=utf-8", page.into()),
                 None => (StatusCode::NOT_FOUND, "There is no such page.\n").into_response(),
             }

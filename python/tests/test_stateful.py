@@ -144,27 +144,61 @@ class Lifecycle(RuleBasedStateMachine):
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
 
-    @rule(keys=some_keys, fault=st.sampled_from([None, "evict", "restore", "lose a server"]))
-    def train_what_has_arrived(self, keys, fault):
+    def arrive(self, keys, **options):
+        """Adds a file to the stream, and returns the stream."""
         folder = self.root / "stream"
         folder.mkdir(exist_ok=True)
         pd.DataFrame({"key": keys * 3}).to_parquet(folder / f"{len(self.arrived)}.parquet")
         self.arrived.append(keys * 3)
-        stream = downpour.Stream(folder, follow=False)
+        return downpour.Stream(folder, follow=False, **options)
+
+    def catch_up(self, stream, batch_size):
+        for batch in self.job.loader(stream, SCHEMA, batch_size):
+            self.counter.push(batch["key"])
+        for key in itertools.chain(*self.arrived[self.live.streamed :]):
+            self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
+        self.live = replace(self.live, streamed=len(self.arrived))
+
+    @rule(
+        keys=some_keys,
+        fault=st.sampled_from([None, "evict", "restore", "lose a server"]),
+        batch_size=st.integers(2, 5),
+    )
+    def train_what_has_arrived(self, keys, fault, batch_size):
+        stream = self.arrive(keys)
         if fault:
             self.join()
             with doomed(self.job.loader(stream, SCHEMA, 2, pipeline_depth=1)) as batches:
                 self.interrupt(batches, fault)
             self.join()
-        for batch in self.job.loader(stream, SCHEMA, 2):
-            self.counter.push(batch["key"])
-        for key in itertools.chain(*self.arrived[self.live.streamed :]):
-            self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
-        self.live = replace(self.live, streamed=len(self.arrived))
+        self.catch_up(stream, batch_size)
         name = self.job.save()
         if fault:
             self.forget_checkpoints_of_this_life()
         self.record("own", name)
+
+    @rule(keys=some_keys, remedy=st.sampled_from(["accept", "skip"]))
+    def withhold_and_decide(self, keys, remedy):
+        self.train_what_has_arrived(keys, None, 8)
+        good = self.live
+        # Too few samples for a window leave the checkpoint withheld, as a breach does.
+        self.catch_up(self.arrive(keys, min_auc=0.7), 8)
+        self.job.save()
+        self.check_follower()
+        if remedy == "accept":
+            self.cluster.psctl("checkpoint", "accept", JOB)
+        else:
+            self.cluster.leave()
+            flags = ["--replace", "--yes", "--skip-until=now"]
+            self.cluster.psctl("checkpoint", "restore", self.own, JOB, *flags)
+            self.live = replace(good, streamed=len(self.arrived))
+            self.join()
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+        self.check_follower()
+        # This removes the limit, which the other actions do not expect.
+        self.forget_checkpoints_of_this_life()
+        self.train_what_has_arrived(keys, None, 8)
 
     def interrupt(self, batches, fault):
         """Makes the job train the first step of a task again."""
@@ -235,11 +269,11 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(age=st.integers(0, 3))
     def take_and_load_a_state_dict(self, age):
-        self.state_dicts.append((self.counter.table.state_dict(), self.live))
+        self.state_dicts.append((self.counter.state_dict(), self.live))
         self.write_rows(KEYS[:1], 51)
         own = [entry for entry in self.state_dicts if entry[1].life == self.live.life]
         state, self.live = own[-1 - age % len(own)]
-        self.counter.table.load_state_dict(state)
+        self.counter.load_state_dict(state)
         # The coordinators may have saved the restored job too, which retention counts.
         self.record("own", current(self.own))
         self.record("own", self.job.save())
@@ -304,12 +338,15 @@ class Lifecycle(RuleBasedStateMachine):
             assert current(self.root / location) == name
         while self.unchecked:
             self.check_files(self.unchecked.pop())
+        self.check_follower()
+        assert all(path.read_text() == "mine" for path in self.foreign_files())
+
+    def check_follower(self):
         wait_until(self.follower.counts)
         # This returns after a poll, so the follower has seen the last action.
         self.follower.order("unpin")
         assert self.follower.counts() == self.served.counts()
         assert len(list(self.follower.scratch.iterdir())) == 1
-        assert all(path.read_text() == "mine" for path in self.foreign_files())
 
     def check_files(self, location):
         expected = self.model_in(location).counts()

@@ -6,6 +6,7 @@ import os
 import subprocess
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import exactly_once
@@ -22,6 +23,7 @@ from clusters import (
     Counter,
     Follower,
     counts,
+    current,
     doomed,
     new_address,
     wait_until,
@@ -85,8 +87,8 @@ class Clicks(torch.nn.Module):
         return logits.detach()
 
 
-def count(job, counter, data, steps=None):
-    with closing(iter(job.loader(data, SCHEMA, 4))) as batches:
+def count(job, counter, data, steps=None, batch_size=4):
+    with closing(iter(job.loader(data, SCHEMA, batch_size))) as batches:
         for batch in itertools.islice(batches, steps):
             counter.push(batch["key"])
 
@@ -206,6 +208,57 @@ def test_replayed_steps_are_applied_once(tmp_path, folder, is_stream):
         assert counts(job) == [3] * 16
 
 
+def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
+    before = pd.Timestamp.now("UTC") - pd.Timedelta("1min")
+    folder.add(key=KEYS)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        counter = Counter(job)
+        with closing(iter(job.loader(folder.new(), SCHEMA, 4))) as batches:
+            counter.push(next(batches)["key"])
+            name = job.save()
+        folder.add(key=KEYS)
+
+        def resume(batch_size, *flags):
+            cluster.leave()
+            restore = ["checkpoint", "restore", location, JOB, f"--checkpoint={name}"]
+            cluster.psctl(*restore, "--replace", "-y", *flags)
+            job = cluster.job(location, keep_checkpoints=100)
+            count(job, Counter(job), folder.new(), batch_size=batch_size)
+            return sorted(counts(job))
+
+        assert resume(3) == resume(7) == [2] * 16
+        assert resume(4, f"--skip-until={before:%FT%TZ}") == [1] * 12 + [2] * 4
+        cluster.psctl("job", "pause", JOB)
+        cluster.restore(location, name)
+        assert cluster.describe()["paused"]
+
+
+def test_start_at_the_end_survives_an_early_failure(tmp_path, folder):
+    folder.add(key=KEYS[:4])
+    stream = downpour.Stream(folder.path, start="latest", max_delay="20ms")
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster, ThreadPoolExecutor() as pool:
+
+        def arrive():
+            wait_until(lambda: cluster.describe().get("stream"))
+            folder.add(key=KEYS[4:])
+
+        job = cluster.job(location)
+        counter = Counter(job)
+        count(job, counter, {"key": [99]})
+        job.save()
+        pool.submit(arrive)
+        with doomed(job.loader(stream, SCHEMA)) as batches:
+            counter.push(next(batches)["key"])
+            cluster.restore(location, current(location))
+        cluster.leave()
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+        assert counts(job) == [0] * 4 + [1] * 12
+
+
 def test_accumulated_steps_are_repeated_but_never_lost(tmp_path, folder):
     folder.add(key=KEYS)
     with Cluster(tmp_path) as cluster:
@@ -265,12 +318,12 @@ def test_malformed_records_are_skipped_up_to_a_share(cluster, job, folder, caplo
     assert status(cluster, job)["malformed"] == 15
 
 
-def test_misspelled_column_of_json_is_reported(job, folder, caplog):
+def test_misspelled_column_of_json_is_an_error(job, folder):
     Clicks(job)
     records = pd.DataFrame({"Key": np.resize(KEYS, 20_000), "click": [0, 1] * 10_000})
     records.to_json(folder.path / "0.jsonl", orient="records", lines=True)
-    list(job.loader(folder.new(), CLICKS))
-    assert 'feature "key" is empty' in caplog.text
+    with pytest.raises(DataError, match='did you mean "Key"'):
+        list(job.loader(folder.new(), CLICKS))
 
 
 def test_options_that_need_an_end_are_refused(job, folder):

@@ -229,7 +229,8 @@ impl State {
             let problem = format!("job {:?} was deleted before it could be replaced", spec.name);
             return Err(Rejection::Conflict(problem));
         }
-        // The restored job inherits the checkpoint schedule of the job that it replaces.
+        // The restored job inherits the checkpoint schedule and pause of the job that it replaces.
+        let paused = same.is_some_and(|job| job.view.requests.paused);
         let schedule = same.and_then(|job| job.checkpoints.schedule.clone());
         let replaced = same.map(|job| job.view.job);
         self.check_pinned(&CheckpointRef::new(&request.uri, &*request.job, &*request.checkpoint))?;
@@ -269,6 +270,7 @@ impl State {
                 sessions: ClosedSessions { high_water, open: [].into() },
                 requests: JobRequests {
                     restore: Some(request),
+                    paused,
                     temporary,
                     ..JobRequests::default()
                 },

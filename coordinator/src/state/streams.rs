@@ -129,6 +129,7 @@ impl State {
         captured.tasks = stream.tasks;
         captured.cursor = stream.cursor.to_string();
         captured.revision = stream.revision;
+        captured.skip_until_ms = stream.skip_until_ms;
         captured.is_ending = false;
         record.epoch = 0;
     }

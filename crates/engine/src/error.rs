@@ -34,12 +34,12 @@ pub enum Error {
     /// The loss or a gradient is NaN or infinite.
     #[error("{0}")]
     NonFinite(Box<NonFinite>),
-    /// All shards were lost and the job was rolled back to a checkpoint, along with its training
-    /// progress. Open the job again to resume from there. See also
+    /// The job has returned to a checkpoint, along with its training progress, because it was
+    /// restored or lost a shard. Open the job again to resume from there. See also
     /// [`Job::was_recreated`](crate::Job::was_recreated).
     #[error(
-        "the job lost all shards and was rolled back to a checkpoint; later progress will be \
-         retrained"
+        "the job was rolled back to a checkpoint, by a restore or because it lost a shard; open it \
+         again to resume from there"
     )]
     JobRolledBack,
     /// The token passed to [`Cluster::connect`](crate::Cluster::connect) was canceled.

@@ -58,7 +58,8 @@ pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 use sessions::Sessions;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{
-    NextTask, ReadOptions, StepEnd, TaskRows, TaskSource, Tasks, ValidationPlan, data_id,
+    NextTask, ReadOptions, StepEnd, StreamTask, TaskRows, TaskSource, Tasks, ValidationPlan,
+    data_id,
 };
 pub use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};

@@ -34,6 +34,8 @@ pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
 /// The datasets that the job has trained on.
 pub static DATASETS: Label<Datasets> = Label::json("datasets");
+/// When the job first came to each stream that it reads from the end, in Unix milliseconds.
+pub static STREAM_STARTS: Label<BTreeMap<String, u64>> = Label::json("stream-starts");
 /// The job's warm start, and how far it has come.
 pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the

@@ -38,6 +38,7 @@ use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
 use stream::StreamLeases;
+pub(crate) use stream::StreamTask;
 
 /// Interval for reporting completed tasks when no other request is due.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -230,8 +231,8 @@ impl Tasks {
         if !leases.is_finished() && !fits {
             tracing::warn!(
                 "the tasks of job {name:?} consist of batches of {} rows, so with a batch size of \
-                 {}, each task may end with a short batch; keep the job's batch size, or use a \
-                 divisor of it, until this run is finished",
+                 {}, each task may end with a short batch, and a fault may repeat part of a batch; \
+                 keep the job's batch size, or use a divisor of it, until this run is finished",
                 layout.batch_size(),
                 plan.batch_size
             );
@@ -563,13 +564,13 @@ impl Tasks {
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
-        request.stream = state.stream.as_mut().map(|stream| stream.request(&request).into());
         request.unpushed = match (leave, state.leases.is_finished()) {
             (false, _) => state.ledger.unpushed(),
             (true, false) => state.ledger.take_unpushed(),
             // The program may still push them, or drop them on purpose.
             (true, true) => Vec::new(),
         };
+        request.stream = state.stream.as_mut().map(|stream| stream.request(&request).into());
         (request, idle)
     }
 

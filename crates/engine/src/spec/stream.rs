@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use downpour_core::hash::salt;
-use downpour_data::stream::{Start, Stream, StreamOptions, open_stream};
+use downpour_data::stream::{CutLimits, Start, Stream, StreamOptions, open_stream};
 use downpour_data::{Error as DataError, Files, Schema};
+use downpour_mlflow::now_ms;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -66,6 +67,8 @@ impl Streaming {
 pub(crate) struct StreamSource {
     pub(crate) path: String,
     pub(crate) options: Streaming,
+    /// The time of [`Start::Latest`] in Unix milliseconds, if another loop has fixed it.
+    pub(crate) earlier_start_ms: Mutex<Option<u64>>,
     stop: CancellationToken,
     opened: Mutex<Option<Opened>>,
     /// The latest sample, which has only the columns of its schema.
@@ -76,8 +79,9 @@ pub(crate) struct StreamSource {
 #[derive(Clone)]
 pub(crate) struct Opened {
     pub(crate) stream: Arc<dyn Stream>,
-    /// Set for [`Start::Latest`], which must not pass over the records that arrive during start-up.
-    first_cursor: Option<String>,
+    /// The time in Unix milliseconds and the cursor for [`Start::Latest`], which must not pass over
+    /// the records that arrive during start-up.
+    pub(crate) latest: Option<(u64, String)>,
 }
 
 impl Opened {
@@ -89,7 +93,14 @@ impl Opened {
 
 impl StreamSource {
     pub(crate) fn new(path: String, options: Streaming, stop: CancellationToken) -> Self {
-        Self { path, options, stop, opened: Mutex::default(), sample: Mutex::default() }
+        Self {
+            path,
+            options,
+            earlier_start_ms: Mutex::default(),
+            stop,
+            opened: Mutex::default(),
+            sample: Mutex::default(),
+        }
     }
 
     pub(crate) fn open(&self, schema: &Schema) -> Result<Opened> {
@@ -100,8 +111,11 @@ impl StreamSource {
         let options = &self.options.source;
         let open = || {
             let stream = open_stream(&self.path, schema, options)?;
-            let first_cursor = (options.start == Start::Latest).then(|| stream.first_cursor());
-            Ok(Opened { stream, first_cursor: first_cursor.transpose()? })
+            let latest = match options.start {
+                Start::Latest => Some((now_ms(), stream.first_cursor()?)),
+                _ => None,
+            };
+            Ok(Opened { stream, latest })
         };
         Ok(opened.insert(wait_for_source(open, || self.stop.is_cancelled())?).clone())
     }
@@ -127,19 +141,57 @@ impl StreamSource {
         Ok(files)
     }
 
-    /// Returns the cursor of a job that has none, which an operator may have sent to a later time.
-    pub(crate) fn first_cursor(
+    /// Returns where the next task begins. The job's `cursor` is empty at first, and an operator
+    /// may have sent it to a later time.
+    pub(crate) fn next_cursor(
         &self,
         opened: &Opened,
         schema: &Schema,
+        cursor: &str,
         skip_until_ms: Option<u64>,
     ) -> downpour_data::Result<String> {
-        let Some(until_ms) = skip_until_ms else {
-            return opened.first_cursor.clone().map_or_else(|| opened.stream.first_cursor(), Ok);
+        let cursor_at = |unix_ms| {
+            let start = Start::Time(UNIX_EPOCH + Duration::from_millis(unix_ms));
+            let options = StreamOptions { start, ..self.options.source.clone() };
+            open_stream(&self.path, schema, &options)?.first_cursor()
         };
-        let start = Start::Time(UNIX_EPOCH + Duration::from_millis(until_ms));
-        let options = StreamOptions { start, ..self.options.source.clone() };
-        open_stream(&self.path, schema, &options)?.first_cursor()
+        if !cursor.is_empty() {
+            let Some(until_ms) = skip_until_ms else { return Ok(cursor.into()) };
+            return self.skip(&*opened.stream, cursor.into(), cursor_at(until_ms)?);
+        }
+        let start_ms = skip_until_ms.or_else(|| *self.earlier_start_ms.lock());
+        match (start_ms, &opened.latest) {
+            (Some(start_ms), _) => cursor_at(start_ms),
+            (None, Some((_, latest))) => Ok(latest.clone()),
+            (None, None) => opened.stream.first_cursor(),
+        }
+    }
+
+    /// Moves `cursor` forward to `target`, but never back over records that may be trained.
+    fn skip(
+        &self,
+        stream: &dyn Stream,
+        mut cursor: String,
+        target: String,
+    ) -> downpour_data::Result<String> {
+        let limits = CutLimits { tasks: 64, task_records: 1 << 24 };
+        loop {
+            match stream.cut(&cursor, Some(&target), limits) {
+                Ok(cut) if cut.cursor == cursor => break,
+                Ok(cut) => cursor = cut.cursor,
+                Err(error @ DataError::Unavailable { .. }) => return Err(error),
+                // Records that are gone or unreadable are a reason to skip.
+                Err(_) => return Ok(target),
+            }
+        }
+        if stream.cut(&target, Some(&cursor), limits).is_ok_and(|cut| !cut.tasks.is_empty()) {
+            tracing::warn!(
+                "the checkpoint had already begun records of {} from after the time of \
+                 --skip-until, so training goes on behind them",
+                self.path
+            );
+        }
+        Ok(cursor)
     }
 }
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use downpour_core::setting::Setting;
+use downpour_data::Schema;
 use downpour_data::stream::Start;
-use downpour_model::labels::WARM_START;
+use downpour_model::labels::{STREAM_STARTS, WARM_START};
 
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
@@ -33,14 +34,13 @@ impl TrainBuilder {
 
     /// Takes care of a model that was trained before it came to the stream or to its limit.
     fn begin_stream(&self, stream: &StreamSource) -> Result<()> {
-        if self.job.stopping() || self.opened.is_err() {
-            return Ok(());
-        }
+        let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else { return Ok(()) };
         let queue = self.job.status()?.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
-        if stream.options.has_limit() && !is_gated && queue.clock.max(self.job.progress().clock) > 0
-        {
-            // The first window may fail, and the operator then needs this model to return to.
+        // The first window may fail, and the operator then needs this model to return to.
+        let is_new_limit = stream.options.has_limit() && !is_gated;
+        let is_new_start = self.record_start(stream, &layout.schema)?;
+        if (is_new_limit || is_new_start) && queue.clock.max(self.job.progress().clock) > 0 {
             self.job.save()?;
         }
         if queue.clock == 0
@@ -55,6 +55,20 @@ impl TrainBuilder {
             );
         }
         Ok(())
+    }
+
+    /// Stores the time that [`Start::Latest`] stands for, so that a job that fails before it has
+    /// saved a cursor passes over no records. Returns false if there was nothing new to store.
+    fn record_start(&self, stream: &StreamSource, schema: &Schema) -> Result<bool> {
+        let opened = stream.open(schema)?;
+        let Some((own_ms, _)) = opened.latest else { return Ok(false) };
+        let mut start_ms = own_ms;
+        self.job.labels().update(STREAM_STARTS, |starts| {
+            start_ms = *starts.get_or_insert_default().entry(opened.id()).or_insert(own_ms);
+            Ok(())
+        })?;
+        *stream.earlier_start_ms.lock() = (start_ms != own_ms).then_some(start_ms);
+        Ok(start_ms == own_ms)
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that

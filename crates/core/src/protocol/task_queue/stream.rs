@@ -28,7 +28,7 @@ pub struct StreamState {
     pub cursor: Arc<str>,
     /// The number of proposals that have changed the cursor.
     pub revision: u64,
-    /// If set, the start is at this time in milliseconds, whatever the worker's options say.
+    /// If set, the next task begins no earlier than at this time in milliseconds.
     pub skip_until_ms: Option<u64>,
     /// The number of tasks that have been cut.
     pub tasks: u32,
@@ -182,7 +182,7 @@ impl TaskQueue {
         }
     }
 
-    /// Returns a copy that leaves out all untrained records from before `until_ms`.
+    /// Returns a copy without its unfinished tasks, which goes on no earlier than at `until_ms`.
     ///
     /// # Errors
     /// Fails if the data is not a stream, or if a later record has been trained.
@@ -196,7 +196,6 @@ impl TaskQueue {
                            a later time or an earlier checkpoint";
             return Err(InvalidSpec::new("skip_until", problem));
         }
-        stream.cursor = Arc::default();
         stream.skip_until_ms = Some(until_ms);
         stream.definitions.clear();
         queue.next = stream.tasks;
@@ -225,6 +224,7 @@ impl TaskQueue {
         if let Some(cursor) = &proposal.cursor {
             stream.cursor = cursor.as_str().into();
             stream.revision += 1;
+            stream.skip_until_ms = None;
         }
         for definition in &proposal.tasks {
             let definition = definition.as_str().into();

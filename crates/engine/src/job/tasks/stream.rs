@@ -4,6 +4,7 @@
 //! its proposals to the coordinators.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -28,16 +29,46 @@ const HEARTBEAT_MS: u64 = 5000;
 /// With a quality limit, the number of batches in a row that may go without scores.
 const UNSCORED_BATCHES_MAX: u64 = 256;
 
+/// A task of a stream. Its definition in the queue is its batch size, a space and its records.
+pub(crate) struct StreamTask {
+    pub(crate) position: u32,
+    /// The batch size of the worker that cut the task. A worker with another one still ends a step
+    /// at each multiple, because that is where a shard's mark can be.
+    pub(crate) batch_size: NonZeroUsize,
+    /// Says which records the task has, in the words of the source.
+    pub(crate) records: String,
+    pub(crate) is_replay: bool,
+}
+
+impl StreamTask {
+    fn parse(task: &v1::StreamTask) -> Result<Self> {
+        let v1::StreamTask { position, is_replay, .. } = *task;
+        let (batch_size, records) = task.definition.split_once(' ').unwrap_or_default();
+        let batch_size = batch_size.parse().map_err(|_| {
+            Error::usage(format!(
+                "task {position} of the stream has no batch size; use the version of Downpour that \
+                 created it"
+            ))
+        })?;
+        Ok(Self { position, batch_size, records: records.into(), is_replay })
+    }
+}
+
 /// What this worker knows of the job's stream, and has to tell about it.
 pub(super) struct StreamLeases {
     options: Streaming,
+    limits: Limits,
     tracker: Tracker,
+    /// The oldest task that waits for a push of this worker, and thus for another batch.
+    unpushed: Option<u64>,
     view: v1::StreamView,
     has_pending: bool,
     /// The latest cursor that the coordinators have sent, and its revision.
     cursor: Option<(u64, String)>,
     /// When to look at the source again.
     next_look: Instant,
+    /// The time between two looks.
+    delay: Duration,
     /// The proposal for `cursor`, until it is answered.
     proposal: Option<v1::Proposal>,
     /// The time in the latest request.
@@ -58,8 +89,11 @@ pub(super) struct StreamLeases {
 impl StreamLeases {
     pub(super) fn new(options: Streaming, tracker: Tracker) -> Self {
         Self {
+            limits: Limits::try_from(options.limits()).unwrap_or_default(),
+            delay: options.max_delay,
             options,
             tracker,
+            unpushed: None,
             view: v1::StreamView::default(),
             has_pending: true,
             cursor: None,
@@ -92,6 +126,7 @@ impl StreamLeases {
 
     pub(super) fn request(&mut self, request: &v1::AdvanceTaskQueueRequest) -> v1::StreamRequest {
         self.sent_ms = now_ms();
+        self.unpushed = request.unpushed.iter().map(|task| task.position.into()).min();
         self.is_proposal_sent = self.has_proposal();
         if let Some(task) = request.unfinished {
             self.complete(task.position);
@@ -112,11 +147,15 @@ impl StreamLeases {
     pub(super) fn apply_response(&mut self, response: &v1::AdvanceTaskQueueResponse) {
         let Some(queue) = &response.task_queue else { return };
         let Some(view) = queue.stream.as_deref() else { return };
+        // The proposer gets the task. Approvals wait for the worker that holds the floor, so it
+        // looks before the others.
+        let holds_floor = self.unpushed == Some(queue.floor);
+        self.delay = self.options.max_delay / if holds_floor { 2 } else { 1 };
         let has_moved = view.revision != self.view.revision;
         if has_moved || self.is_proposal_sent {
             self.proposal = None;
             let is_behind = has_moved && (view.backlog > 0 || !self.options.follow);
-            let delay = if is_behind { Duration::ZERO } else { self.options.max_delay };
+            let delay = if is_behind { Duration::ZERO } else { self.delay };
             self.next_look = Instant::now() + delay;
         }
         if let Some(cursor) = &response.cursor {
@@ -164,7 +203,7 @@ impl StreamLeases {
         if self.wanted().is_none_or(|wanted| wanted != cursor) {
             return;
         }
-        self.next_look = Instant::now() + self.options.max_delay;
+        self.next_look = Instant::now() + self.delay;
         let Cut { tasks, cursor: next, records, backlog } = cut;
         let is_last = !self.options.follow && tasks.is_empty();
         let is_due = self.view.lag_records == self.view.backlog
@@ -187,11 +226,13 @@ impl Tasks {
         let limits = CutLimits { tasks: CUT_TASKS, task_records };
         while let Some((cursor, skip_until_ms)) = self.wait_until_wanted() {
             let cut = || {
-                let first = || source.first_cursor(&opened, schema, skip_until_ms);
-                let first = cursor.is_empty().then(first).transpose()?;
-                opened.stream.cut(first.as_ref().unwrap_or(&cursor), end.as_deref(), limits)
+                let start = source.next_cursor(&opened, schema, &cursor, skip_until_ms)?;
+                opened.stream.cut(&start, end.as_deref(), limits)
             };
-            let cut = wait_for_source(cut, || self.is_closed())?;
+            let mut cut = wait_for_source(cut, || self.is_closed())?;
+            for task in &mut cut.tasks {
+                *task = format!("{} {task}", self.plan.batch_size);
+            }
             self.with_stream(|stream| stream.offer(&cursor, cut));
             self.wake_lease_loop.notify_one();
         }
@@ -221,9 +262,10 @@ impl Tasks {
     }
 
     /// Returns a task that this worker has started.
-    pub(crate) fn definition(&self, position: u32) -> Option<v1::StreamTask> {
+    pub(crate) fn definition(&self, position: u32) -> Result<Option<StreamTask>> {
         let state = self.state();
-        state.stream.as_ref()?.definitions.iter().find(|task| task.position == position).cloned()
+        let mut tasks = state.stream.iter().flat_map(|stream| &stream.definitions);
+        tasks.find(|task| task.position == position).map(StreamTask::parse).transpose()
     }
 
     /// Records what the reader has seen in a block of a task.
@@ -256,8 +298,7 @@ impl Tasks {
             stream.unscored_batches = 0;
             stream.scores.merge(scores);
             stream.recent.merge(scores);
-            let limits = Limits::try_from(stream.options.limits()).unwrap_or_default();
-            let breach = limits.sudden_breach(&mut stream.recent);
+            let breach = stream.limits.sudden_breach(&mut stream.recent);
             stream.breach = stream.breach.take().or(breach);
         });
     }

@@ -7,11 +7,10 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use downpour_core::setting::Setting;
 use downpour_data::stream::Block;
 use downpour_data::{Encoded, LabelUse, Objective, Schema, permutation};
-use downpour_proto::v1;
 
 use super::{Reader, ReaderEvent, ReaderExit};
 use crate::batch::PreparedBatch;
-use crate::job::{NextTask, TaskRows, Tasks};
+use crate::job::{NextTask, StreamTask, TaskRows, Tasks};
 use crate::spec::{StreamSource, wait_for_source};
 use crate::{Error, Result};
 
@@ -24,7 +23,7 @@ const LOGGED_MAX: usize = 100;
 
 /// The blocks of a task, followed by `None`.
 struct Fetch {
-    task: v1::StreamTask,
+    task: StreamTask,
     blocks: Receiver<Result<Option<Block>>>,
 }
 
@@ -93,21 +92,22 @@ impl<'a> StreamReader<'a> {
             Some(fetch) => fetch,
             None => self.fetch(position)?.ok_or(ReaderExit::LoopEnded)?,
         };
-        let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
+        let is_scored = self.tasks.definition(position)?.is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let mut rows_before = 0;
         let mut next = self.next_rows(&fetch)?;
         while let Some(block) = next {
             next = self.next_rows(&fetch)?;
-            let first = offset.saturating_sub(rows_before) as usize;
-            for start in (first..block.rows()).step_by(batch_size) {
+            let mut start = offset.saturating_sub(rows_before) as usize;
+            while start < block.rows() {
                 if next.is_none()
                     && self.prefetched.is_none()
                     && let Some(upcoming) = self.tasks.upcoming(task)
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let end = block.rows().min(start + batch_size);
+                let step_end = (start + 1).next_multiple_of(fetch.task.batch_size.get());
+                let end = block.rows().min(start + batch_size).min(step_end);
                 let mut encoded = Encoded::empty(&self.reader.layout.schema);
                 encoded.extend(&block, start..end);
                 let rows = rows_before + start as u64..rows_before + end as u64;
@@ -123,6 +123,7 @@ impl<'a> StreamReader<'a> {
                     is_scored,
                     ..prepared
                 }))?;
+                start = end;
             }
             rows_before += block.rows() as u64;
         }
@@ -166,8 +167,8 @@ impl<'a> StreamReader<'a> {
 
     /// Starts to read the task at `position`, if this worker has started it.
     fn fetch(&self, position: u32) -> Result<Option<Fetch>> {
-        let Some(task) = self.tasks.definition(position) else { return Ok(None) };
-        let definition = task.definition.clone();
+        let Some(task) = self.tasks.definition(position)? else { return Ok(None) };
+        let definition = task.records.clone();
         let schema = self.reader.layout.schema.clone();
         let stream = self.source.open(&schema)?.stream;
         let tasks = self.tasks.clone();
