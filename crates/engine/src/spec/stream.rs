@@ -186,8 +186,8 @@ impl StreamSource {
         }
         if stream.cut(&target, Some(&cursor), limits).is_ok_and(|cut| !cut.tasks.is_empty()) {
             tracing::warn!(
-                "the checkpoint had already begun records of {} from after the time of \
-                 --skip-until, so training goes on behind them",
+                "the checkpoint had already begun records of {} from after the skipped time, \
+                 so training goes on behind them",
                 self.path
             );
         }
