@@ -209,18 +209,23 @@ def test_catalog_errors_name_the_setting(rest_path, monkeypatch):
         samples(rest_path, keys())
 
 
+def trained_rows(job, model, optimizer, path, last_step):
+    """Trains two epochs, or until `last_step`, and returns the numbers of the rows."""
+    rows = set()
+    for step, batch in enumerate(job.loader(path, SCHEMA, batch_size=4, epochs=2)):
+        train(model, optimizer, [batch])
+        rows.update(batch.numbers.flatten().tolist())
+        if step == last_step:
+            break
+    return rows
+
+
 def test_resumed_run_keeps_its_iceberg_snapshot(cluster, table, rest_path):
     def run(steps):
         with cluster.job("iceberg", shards=2) as job:
             model = Net()
             optimizer = job.optimizer(model)
-            rows = set()
-            for step, batch in enumerate(job.loader(rest_path, SCHEMA, batch_size=4, epochs=2)):
-                train(model, optimizer, [batch])
-                rows.update(batch.numbers.flatten().tolist())
-                if step == steps:
-                    break
-            return rows
+            return trained_rows(job, model, optimizer, rest_path, steps)
 
     dataset = downpour.Dataset(rest_path, SCHEMA)
     run(3)
@@ -240,13 +245,7 @@ def test_resumed_run_keeps_its_iceberg_schema(job, table, rest_path, states_snap
     optimizer = job.optimizer(model)
 
     def run(steps):
-        rows = set()
-        for step, batch in enumerate(job.loader(path, SCHEMA, batch_size=4, epochs=2)):
-            train(model, optimizer, [batch])
-            rows.update(batch.numbers.flatten().tolist())
-            if step == steps:
-                break
-        return rows
+        return trained_rows(job, model, optimizer, path, steps)
 
     run(3)
     table.update_schema().rename_column("row", "old_row").commit()
