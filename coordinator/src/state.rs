@@ -19,6 +19,7 @@
 //! - [`barriers`]: checkpoint barriers.
 //! - [`locations`]: a job's claims and checkpoints in each location.
 //! - [`stopping`]: the shards of stopping servers.
+//! - [`versions`]: the protocol versions of clients and servers.
 //!
 //! [`snapshot`] encodes the state, and [`size`] keeps that encoding within one message.
 
@@ -46,6 +47,7 @@ mod streams;
 mod task_queues;
 #[cfg(test)]
 pub(crate) mod tests;
+mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -109,6 +111,8 @@ pub struct Cluster {
     /// The longest lease that any leader may have granted, in milliseconds. No leader grants a
     /// longer one, and every leader waits at least this long for leases to expire.
     pub lease_ms: u64,
+    /// The protocol version of the newest client that has changed the state.
+    pub protocol_version: u32,
 }
 
 /// A registered server.
@@ -123,6 +127,8 @@ pub struct Node {
     /// Time without coordinator contact after which this incarnation stops acknowledging pushes, in
     /// milliseconds. 0 means no limit.
     pub isolation_ms: u64,
+    /// The newest protocol version that this incarnation knows.
+    pub protocol_version: u32,
 }
 
 /// The state of a job.

@@ -19,6 +19,7 @@ use tracing::warn;
 
 pub use identity::{Identity, JOB_URI, ROLE_URI, Role};
 
+use crate::transport::group::PROTOCOL_METADATA;
 use Role::{Coordinator, Operator, Reader, Server, Worker};
 
 /// The prefix of every gRPC path, before the name in [`PERMISSIONS`].
@@ -96,7 +97,8 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
 ];
 
 tokio::task_local! {
-    static CURRENT: Caller;
+    /// The caller of the request that the task serves, and the protocol version that it named.
+    static CURRENT: (Caller, u32);
 }
 
 /// The sender of a request: the identity in its certificate, or anonymous without TLS.
@@ -120,8 +122,15 @@ impl Caller {
     /// log. Empty in a background task and without TLS.
     #[must_use]
     pub fn current_name() -> String {
-        let name = CURRENT.try_with(|caller| caller.0.as_ref().map(ToString::to_string));
+        let name = CURRENT.try_with(|(caller, _)| caller.0.as_ref().map(ToString::to_string));
         name.ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns the protocol version of the client whose gRPC request this task is serving, or 0 if
+    /// there is none.
+    #[must_use]
+    pub fn current_protocol_version() -> u32 {
+        CURRENT.try_with(|(_, version)| *version).unwrap_or(0)
     }
 
     /// Returns the caller's role, or `None` without TLS.
@@ -203,7 +212,8 @@ where
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Either<TaskLocalFuture<Caller, S::Future>, Ready<Result<S::Response, S::Error>>>;
+    type Future =
+        Either<TaskLocalFuture<(Caller, u32), S::Future>, Ready<Result<S::Response, S::Error>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(cx)
@@ -213,8 +223,10 @@ where
         let call = request.uri().path().strip_prefix(PATH_PREFIX).unwrap_or_default();
         let caller = request.extensions().get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| Status::internal("the connection has no caller"));
+        let version = request.headers().get(PROTOCOL_METADATA);
+        let version = version.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
         match caller.and_then(|caller| caller.check_call(call).map(|()| caller)) {
-            Ok(caller) => Either::Left(CURRENT.scope(caller, self.0.call(request))),
+            Ok(caller) => Either::Left(CURRENT.scope((caller, version), self.0.call(request))),
             Err(status) => {
                 log_refusal(status.message());
                 Either::Right(ready(Ok(status.into_http())))

@@ -348,7 +348,13 @@ mod tests {
         };
         let nodes = [(
             NodeId(1),
-            Arc::new(Node { view, version: 1, origin: String::new(), isolation_ms: 0 }),
+            Arc::new(Node {
+                view,
+                version: 1,
+                origin: String::new(),
+                isolation_ms: 0,
+                protocol_version: 1,
+            }),
         )]
         .into();
         Cluster { version: 1, nodes, ..Cluster::default() }

@@ -176,7 +176,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         let (input, inputs) = mpsc::channel(INPUTS_MAX);
         let (cluster, cluster_seen) = watch::channel(Arc::new(state.cluster().clone()));
         let (status, status_seen) = watch::channel(Status { id: options.id, ..Status::default() });
-        let handle = Handle { inputs: input, cluster: cluster_seen, status: status_seen };
+        let handle = Handle::new(input, cluster_seen, status_seen);
         let driver = Driver {
             options,
             node,
@@ -591,11 +591,11 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 outcomes.push((entry.index, entry.term, None));
                 continue;
             }
-            let (command, at_ms, caller) =
+            let (command, origin) =
                 Command::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
             debug!(index = entry.index, ?command, "apply");
-            self.state.advance_time(at_ms);
-            let outcome = self.state.apply_for(&caller, entry.index, command);
+            self.state.advance_time(origin.at_ms);
+            let outcome = self.state.apply_from(&origin, entry.index, command);
             outcomes.push((entry.index, entry.term, Some(outcome)));
         }
         let before = self.cluster.send_replace(Arc::new(self.state.cluster().clone())).version;

@@ -1,16 +1,18 @@
 //! The handle through which the rest of the process sends requests to the Raft driver.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use downpour_proto::Invalid;
 use downpour_proto::access::Caller;
+use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::joining::PeerProgress;
-use crate::state::command::Body;
+use crate::state::command::{Body, Origin};
 use crate::state::{Cluster, Outcome, Rejection, Reply};
 
 /// Timeout of a proposal or read. Callers have their own deadlines; this one bounds how long
@@ -139,15 +141,48 @@ pub struct Handle {
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) cluster: watch::Receiver<Arc<Cluster>>,
     pub(super) status: watch::Receiver<Status>,
+    /// The protocol version of each other member, as of its latest connection.
+    versions: Arc<Mutex<BTreeMap<u64, u32>>>,
 }
 
 impl Handle {
+    pub(super) fn new(
+        inputs: mpsc::Sender<Input>,
+        cluster: watch::Receiver<Arc<Cluster>>,
+        status: watch::Receiver<Status>,
+    ) -> Self {
+        Self { inputs, cluster, status, versions: Arc::default() }
+    }
+
+    /// Records the version of a member that has connected. One that names none has the first.
+    pub(super) fn record_version(&self, member: u64, version: u32) {
+        let is_member = |id: &u64| self.status.borrow().members.iter().any(|one| one.id == *id);
+        let mut versions = self.versions.lock();
+        versions.retain(|id, _| is_member(id));
+        versions.insert(member, version.max(1));
+    }
+
+    /// Refuses a command that would stop another member, which could not read it.
+    fn check_members_know(&self, version: u32) -> Result<(), Rejection> {
+        let versions = self.versions.lock();
+        let status = self.status.borrow();
+        let mut known = status.members.iter().filter_map(|one| versions.get_key_value(&one.id));
+        let Some((id, old)) = known.find(|(_, old)| **old < version) else { return Ok(()) };
+        Err(Rejection::FailedPrecondition(format!(
+            "coordinator {id} has protocol version {old} and would ignore settings of this client, \
+             which has {version}; upgrade the cluster before its clients"
+        )))
+    }
+
     /// Commits and applies a command, and returns its result.
     ///
     /// # Errors
     /// See [`enum@Error`].
     pub async fn propose(&self, body: Body) -> Result<Reply, Error> {
-        let bytes = body.to_log(unix_ms(), Caller::current_name())?;
+        let protocol_version = Caller::current_protocol_version();
+        let origin = Origin { at_ms: unix_ms(), caller: Caller::current_name(), protocol_version };
+        let bytes = body.to_log(origin)?;
+        self.check_members_know(protocol_version)?;
         Ok(self.call(|reply| Input::Propose(bytes, reply)).await??)
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use downpour_node::shutdown::Shutdown;
-use downpour_proto::transport::group::channel;
+use downpour_proto::transport::group::{PROTOCOL_VERSION, channel};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::raft_client::RaftClient;
 use downpour_proto::v1::raft_server::{Raft, RaftServer};
@@ -316,6 +316,7 @@ impl PeerConnection {
             message: Bytes::from(bytes),
             directory_id: self.directory_id,
             address: self.address.clone(),
+            protocol_version: PROTOCOL_VERSION,
         });
         if sent.is_err() {
             self.handle.report(Input::Unreachable(self.target)).await;
@@ -402,6 +403,7 @@ impl Raft for Receiver {
             })?;
             if !std::mem::replace(&mut known, true) {
                 self.peers.connect_to_unknown(envelope.source, &envelope.address);
+                self.peers.handle.record_version(envelope.source, envelope.protocol_version);
             }
             self.peers.handle.deliver(message, envelope.directory_id).await;
         }
@@ -463,7 +465,7 @@ mod tests {
             target: 2,
             directory_id: 1,
             client: client(channel("127.0.0.1:2").expect("valid address")),
-            handle: Handle { inputs, cluster, status },
+            handle: Handle::new(inputs, cluster, status),
         };
         let (sender, mut queue) = mpsc::channel(4);
         for kind in [MessageType::MsgHeartbeat, MessageType::MsgSnapshot, MessageType::MsgAppend] {

@@ -70,6 +70,19 @@ pub struct LoggedCommand {
     /// `ROLE:NAME` of the caller that asked for the command, if it is known.
     #[prost(string, tag = "200")]
     pub caller: String,
+    /// See [`Origin::protocol_version`].
+    #[prost(uint32, tag = "201")]
+    pub protocol_version: u32,
+}
+
+/// When a command was proposed, and for which caller. See [`LoggedCommand`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Origin {
+    pub at_ms: u64,
+    pub caller: String,
+    /// The protocol version of the client, or 0 for a command of a server or of the leader.
+    pub protocol_version: u32,
 }
 
 /// The kinds of logged commands: client requests and the leader's own decisions.
@@ -287,15 +300,16 @@ impl TryFrom<ShardRecoveryEntry> for ShardRecovery {
 }
 
 impl Body {
-    /// Validates the command and encodes it for the log, with `at_ms` as its proposal time.
+    /// Validates the command and encodes it for the log.
     ///
     /// # Errors
     /// Fails if the command is invalid or exceeds [`COMMAND_BYTES_MAX`].
-    pub fn to_log(self, at_ms: u64, caller: String) -> Result<Vec<u8>, Invalid> {
+    pub fn to_log(self, origin: Origin) -> Result<Vec<u8>, Invalid> {
         if let Body::DefineVariables(request) = &self {
             check_range("variables", request.variables.len() as u64, 0, VARIABLES_MAX)?;
         }
-        let logged = LoggedCommand { body: Some(self), at_ms, caller };
+        let Origin { at_ms, caller, protocol_version } = origin;
+        let logged = LoggedCommand { body: Some(self), at_ms, caller, protocol_version };
         let bytes = logged.encoded_len();
         if bytes > COMMAND_BYTES_MAX {
             let problem = format!("is {bytes} bytes, but the limit is {COMMAND_BYTES_MAX}");
@@ -416,6 +430,7 @@ pub struct Registration {
     pub isolation_ms: u64,
     pub lease_ms: u64,
     pub cluster: u64,
+    pub protocol_version: u32,
 }
 
 /// See [`v1::ChangeInSyncRequest`].
@@ -451,17 +466,16 @@ pub struct NewSession {
 }
 
 impl Command {
-    /// Decodes a log entry. Returns the command, its proposal time in milliseconds since the Unix
-    /// epoch, and its caller.
+    /// Decodes a log entry.
     ///
     /// # Errors
     /// Fails if the bytes were not written by [`Body::to_log`].
-    pub fn decode(bytes: &[u8]) -> Result<(Command, u64, String), Invalid> {
+    pub fn decode(bytes: &[u8]) -> Result<(Command, Origin), Invalid> {
         let logged = LoggedCommand::decode(bytes);
         let logged = logged.map_err(|error| Invalid::new("command", error.to_string()))?;
-        let at_ms = logged.at_ms;
-        let caller = logged.caller.clone();
-        Ok((logged.try_into()?, at_ms, caller))
+        let LoggedCommand { at_ms, protocol_version, .. } = logged;
+        let origin = Origin { at_ms, caller: logged.caller.clone(), protocol_version };
+        Ok((logged.try_into()?, origin))
     }
 }
 
@@ -469,6 +483,7 @@ impl TryFrom<LoggedCommand> for Command {
     type Error = Invalid;
 
     fn try_from(logged: LoggedCommand) -> Result<Command, Invalid> {
+        super::versions::check_readable(logged.protocol_version)?;
         logged.body.ok_or_else(|| Invalid::new("command", "has an unknown type"))?.try_into()
     }
 }
@@ -737,6 +752,8 @@ impl TryFrom<v1::RegisterServerRequest> for Registration {
             isolation_ms: request.isolation_ms,
             lease_ms: request.lease_ms,
             cluster: request.cluster,
+            // A server that names no version has the first.
+            protocol_version: request.protocol_version.max(1),
         })
     }
 }

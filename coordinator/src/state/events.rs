@@ -33,7 +33,7 @@ pub struct Event {
 
 impl State {
     /// Like [`State::apply`], but names `caller` in the events of the command.
-    pub fn apply_for(&mut self, caller: &str, index: u64, command: Command) -> Outcome {
+    pub(super) fn apply_for(&mut self, caller: &str, index: u64, command: Command) -> Outcome {
         let replaces = matches!(&command, Command::RestoreJob(restore) if restore.replace);
         let notable = caller.starts_with("operator:")
             || (replaces && !caller.is_empty())

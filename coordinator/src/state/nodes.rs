@@ -55,11 +55,13 @@ impl State {
             isolation_ms,
             lease_ms,
             cluster,
+            protocol_version,
         } = registration;
         let request = format!("register {name} {request_id}");
         if let Some(&CachedResponse::Server(server)) = self.requests.find(&request) {
             return Ok(Reply::Registered(server));
         }
+        self.check_server_version(&name, protocol_version)?;
         let known = self.cluster.nodes.values().find(|node| node.view.name == name);
         if let Some(old) = known
             && !exclusive_name
@@ -104,7 +106,8 @@ impl State {
             drain_deadline_ms: None,
         };
         let version = self.cluster.version;
-        self.cluster.nodes.insert(node, Arc::new(Node { view, version, origin, isolation_ms }));
+        let registered = Node { view, version, origin, isolation_ms, protocol_version };
+        self.cluster.nodes.insert(node, Arc::new(registered));
         if self.cluster.id == 0 {
             self.cluster.id = cluster;
         }

@@ -48,6 +48,8 @@ struct Snapshot {
     deletions: Option<DeletionsRecord>,
     #[prost(fixed64, tag = "102")]
     cluster: u64,
+    #[prost(uint32, tag = "103")]
+    protocol_version: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -75,6 +77,8 @@ struct NodeRecord {
     origin: String,
     #[prost(uint64, tag = "4")]
     isolation_ms: u64,
+    #[prost(uint32, tag = "5")]
+    protocol_version: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -129,6 +133,7 @@ impl State {
             version: node.version,
             origin: node.origin.clone(),
             isolation_ms: node.isolation_ms,
+            protocol_version: node.protocol_version,
         };
         let task_queue = |(job, task_queue): (&JobId, &Arc<TaskQueue>)| JobTaskQueue {
             job: job.0,
@@ -154,6 +159,7 @@ impl State {
             task_queues: self.cluster.task_queues.iter().map(task_queue).collect(),
             lease_ms: self.cluster.lease_ms,
             cluster: self.cluster.id,
+            protocol_version: self.cluster.protocol_version,
             deletions: Some(self.cluster.deletions.as_ref().into()),
         };
         snapshot.encode_to_vec()
@@ -166,6 +172,7 @@ impl State {
     pub fn restore(bytes: &[u8]) -> Result<State, Invalid> {
         let snapshot =
             Snapshot::decode(bytes).map_err(|error| Invalid::new("snapshot", error.to_string()))?;
+        super::versions::check_readable(snapshot.protocol_version)?;
         let version = snapshot.version;
         let lease_ms = snapshot.lease_ms;
         let deletions = Arc::new(snapshot.deletions.unwrap_or_default().into());
@@ -175,12 +182,13 @@ impl State {
             lease_ms,
             deletions,
             last_job: snapshot.last_job,
+            protocol_version: snapshot.protocol_version,
             ..Cluster::default()
         };
         for record in snapshot.nodes {
             let view: NodeView = required("snapshot.nodes.view", record.view)?.try_into()?;
-            let NodeRecord { version, origin, isolation_ms, .. } = record;
-            let node = Node { view, version, origin, isolation_ms };
+            let NodeRecord { version, origin, isolation_ms, protocol_version, .. } = record;
+            let node = Node { view, version, origin, isolation_ms, protocol_version };
             cluster.nodes.insert(node.view.server.node, Arc::new(node));
         }
         for record in snapshot.jobs {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use downpour_coordinator::Config;
 use downpour_core::cluster::view::JobView;
 use downpour_proto::convert::delta::WatchedViews;
+use downpour_proto::transport::group::{PROTOCOL_METADATA, PROTOCOL_VERSION};
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
@@ -433,4 +434,23 @@ async fn longer_lease_is_granted_only_once_committed() {
         group.register(&format!("ps-{lease_ms}"), "").await;
         assert_eq!(heartbeat(&group, server).await.lease_ms, after);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_client_can_read_but_not_change_the_cluster() {
+    fn of_version<T>(version: u32, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert(PROTOCOL_METADATA, version.into());
+        request
+    }
+    let group = Group::start_with(1, |_| {}).await;
+    group.register("ps-0", "").await;
+    let job = group.create_job("ctr", 1, 1).await.job;
+    let delete = v1::DeleteJobRequest { job, ..Default::default() };
+    let mut client = group.client(1);
+    let refused = client.delete_job(of_version(PROTOCOL_VERSION + 1, delete)).await.unwrap_err();
+    assert!(refused.message().ends_with("upgrade the cluster before its clients"), "{refused}");
+    let read = of_version(PROTOCOL_VERSION + 1, v1::GetClusterRequest::default());
+    assert_eq!(client.get_cluster(read).await.unwrap().into_inner().jobs.len(), 1);
+    client.delete_job(of_version(PROTOCOL_VERSION, delete)).await.unwrap();
 }

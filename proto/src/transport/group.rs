@@ -26,6 +26,12 @@ const METADATA: &str = "downpour-coordinators";
 /// Metadata key for the ID of a cluster: the caller's in a request, and its own in the error of a
 /// leader that belongs to another cluster.
 pub const CLUSTER_METADATA: &str = "downpour-cluster";
+/// Request metadata key for the [`PROTOCOL_VERSION`] of a client.
+pub const PROTOCOL_METADATA: &str = "downpour-protocol";
+
+/// Raise this with each release that adds a field which its receiver must not ignore
+/// (docs/internals/protocol.md 1.8).
+pub const PROTOCOL_VERSION: u32 = 1;
 
 /// Maximum number of addresses learned from the group, in addition to the configured ones.
 const LEARNED_MAX: usize = 16;
@@ -55,6 +61,14 @@ impl Group {
         let members = Members { addresses: configured.clone(), channels: HashMap::new() };
         let version = MembershipVersion::default();
         Some(Group { configured, members: Mutex::new(members), leader, version })
+    }
+
+    /// Makes the calls name this build's [`PROTOCOL_VERSION`]. Servers bring no settings, so only
+    /// clients do this.
+    #[must_use]
+    pub fn for_client(mut self) -> Self {
+        self.version.is_client = true;
+        self
     }
 
     /// Returns the addresses that the group was created with.
@@ -194,6 +208,8 @@ pub struct MembershipVersion {
     /// The ID of the cluster whose log this is, or 0 if the process is bound to none.
     cluster: Arc<AtomicU64>,
     index: Arc<AtomicU64>,
+    /// See [`Group::for_client`].
+    is_client: bool,
 }
 
 impl MembershipVersion {
@@ -224,6 +240,9 @@ impl Interceptor for MembershipVersion {
         let cluster = self.cluster.load(Ordering::Relaxed);
         if cluster > 0 {
             request.metadata_mut().insert(CLUSTER_METADATA, MetadataValue::from(cluster));
+        }
+        if self.is_client {
+            request.metadata_mut().insert(PROTOCOL_METADATA, MetadataValue::from(PROTOCOL_VERSION));
         }
         Ok(request)
     }

@@ -99,6 +99,7 @@ async fn register(process: &Process, registration: &Registration) -> anyhow::Res
         request_id: request_id(),
         origin: registration.origin.clone(),
         exclusive_name: process.config.exclusive_name,
+        protocol_version: group::PROTOCOL_VERSION,
         ..v1::RegisterServerRequest::default()
     };
     // Take the time before the first attempt, because any attempt may be the committed one.

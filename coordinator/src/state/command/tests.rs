@@ -12,8 +12,8 @@ fn invalid_command_is_rejected_with_its_field_name() {
         let request = v1::RegisterServerRequest { name, address, zone, request_id, ..rest };
         Body::RegisterServer(request)
     };
-    assert!(register("ps-0", "127.0.0.1:1", "a").to_log(0, String::new()).is_ok());
-    let field = |body: Body| body.to_log(0, String::new()).unwrap_err().field;
+    assert!(register("ps-0", "127.0.0.1:1", "a").to_log(Origin::default()).is_ok());
+    let field = |body: Body| body.to_log(Origin::default()).unwrap_err().field;
     let mut lengthy = register("ps-0", "127.0.0.1:1", "a");
     if let Body::RegisterServer(request) = &mut lengthy {
         request.origin = "x".repeat(TEXT_BYTES_MAX + 1);

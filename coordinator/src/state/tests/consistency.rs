@@ -3,7 +3,7 @@ use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::v1::set_consistency_request::Change;
 
 use super::*;
-use crate::state::command::{Body, ConsistencyChange};
+use crate::state::command::{Body, ConsistencyChange, Origin};
 
 fn table(name: &str) -> VariableSpec {
     let shape = Shape::Table(TableSpec::new(1, Init::Zeros, name));
@@ -55,7 +55,7 @@ fn mode_change_is_idempotent_and_survives_a_snapshot() {
 fn invalid_mode_change_never_enters_the_log() {
     let field = |change| {
         let request = v1::SetConsistencyRequest { job: 1, change };
-        Body::SetConsistency(request).to_log(0, String::new()).unwrap_err().field
+        Body::SetConsistency(request).to_log(Origin::default()).unwrap_err().field
     };
     assert_eq!(field(None), "change");
     let mode = |mode| v1::ConsistencyMode { mode: Some(mode) };

@@ -61,6 +61,7 @@ impl Coordinators {
         let Some(group) = Group::new(addresses.into_iter().map(Into::into).collect()) else {
             return Err(Error::invalid("coordinators", "no address given; expected host:port"));
         };
+        let group = group.for_client();
         tls::install_default().map_err(|error| Error::invalid("TLS", error.to_string()))?;
         // Jitter only needs a seed that differs between processes and between clients.
         let seed = RandomState::new().hash_one(std::process::id());
