@@ -46,6 +46,25 @@ def test_planned_restarts_train_each_sample_once(tmp_path, replicas):
         assert set(counts(job, keys)) == {1}
 
 
+def test_a_server_that_left_without_a_save_is_no_loss(tmp_path):
+    data = write_parquet(tmp_path / "data.parquet", t=KEYS, y=[0, 1] * 8)
+    schema = {"dim": 2, "key": [{"column": "t", "raw": True}], "label": [{"column": "y"}]}
+    with Cluster(tmp_path, servers=2) as cluster:
+        job = cluster.job(tmp_path / "checkpoints", replicas=2)
+        model = Counter(job)
+        for step, batch in enumerate(job.loader(data, schema, batch_size=4, pipeline_depth=1)):
+            model.push(batch["t"])
+            if step == 1:
+                counts(job)
+                for server in cluster.servers:
+                    cluster.stop(server)
+                # The server that saved returns first, so its shards pass to the other's replicas.
+                for server in reversed(cluster.servers):
+                    server.start()
+                    wait_until(lambda server=server: server.count(" registered ") == 2)
+        assert set(counts(job)) == {1}
+
+
 def test_server_that_stops_last_saves_its_later_writes(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path, servers=2) as cluster:

@@ -63,6 +63,29 @@ pub(crate) async fn save(
     )))
 }
 
+/// Tells the coordinators that the job's frozen replicas on this server accept no more pushes.
+pub(crate) async fn report_stopped(server: &ServerState, job: JobId) -> anyhow::Result<()> {
+    let replicas = server.all();
+    let frozen = replicas
+        .iter()
+        .filter(|replica| replica.key.job == job && replica.frozen.load(Ordering::Relaxed));
+    let request = v1::ReportStoppedRequest {
+        job: job.0,
+        server: Some(server.me.into()),
+        shards: frozen.map(|replica| replica.key.shard.0).collect(),
+    };
+    let report = server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
+        let request = request.clone();
+        async move { client.report_stopped(request).await }
+    });
+    match report.await {
+        Err(status) if status.code() != Code::NotFound => {
+            Err(message(status).context("cannot reach a coordinator"))
+        }
+        _ => Ok(()),
+    }
+}
+
 struct FinalSave<'a> {
     server: &'a ServerState,
     job: JobId,
@@ -85,7 +108,7 @@ impl FinalSave<'_> {
     /// exit. Any checkpoint that started after the freeze will do, whichever process requested it.
     async fn step(&mut self) -> anyhow::Result<bool> {
         if self.at_freeze.is_none() {
-            self.report_stopped().await?;
+            report_stopped(self.server, self.job).await?;
         }
         let Some(status) = self.status().await? else { return Ok(true) };
         let now = status.checkpoints.unwrap_or_default();
@@ -142,28 +165,6 @@ impl FinalSave<'_> {
         info!(job = self.name, checkpoint, uri, "saved the last replicas");
         if let Some(own) = self.locations.first().filter(|own| *own != uri) {
             warn!(job = self.name, "{own} is out of date; resume a new cluster from {uri}");
-        }
-    }
-
-    async fn report_stopped(&self) -> anyhow::Result<()> {
-        let replicas = self.server.all();
-        let frozen = replicas.iter().filter(|replica| {
-            replica.key.job == self.job && replica.frozen.load(Ordering::Relaxed)
-        });
-        let request = v1::ReportStoppedRequest {
-            job: self.job.0,
-            server: Some(self.server.me.into()),
-            shards: frozen.map(|replica| replica.key.shard.0).collect(),
-        };
-        let report = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
-            let request = request.clone();
-            async move { client.report_stopped(request).await }
-        });
-        match report.await {
-            Err(status) if status.code() != Code::NotFound => {
-                Err(message(status).context("cannot reach a coordinator"))
-            }
-            _ => Ok(()),
         }
     }
 

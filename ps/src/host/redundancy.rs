@@ -16,11 +16,13 @@ use downpour_proto::v1;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::host::final_save::save;
+use crate::host::final_save::{report_stopped, save};
 use crate::host::server_state::ServerState;
 
 /// A peer that does not respond to a ping within this time is assumed to lose its replicas.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The last report only spares the workers a restart, so it must not hold up the exit for long.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The readiness check: fails while a shard that this server could replicate lacks a replica.
 pub(crate) fn check(server: &ServerState) -> Result<(), String> {
@@ -62,11 +64,23 @@ pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Res
     loop {
         let jobs = freeze_jobs_at_risk(server, &survivors(server).await);
         if jobs.is_empty() {
+            stop_all_replicas(server).await;
             return Ok(());
         }
         let saved = join_all(jobs.into_iter().map(|job| save(server, job, deadline))).await;
         saved.into_iter().collect::<anyhow::Result<()>>()?;
     }
+}
+
+/// Reports the replicas that needed no save as stopped too.
+///
+/// They stay in their in-sync sets for a while. If the other servers stop meanwhile, the
+/// coordinators would expect one of these replicas to accept pushes, and take its end for a loss.
+async fn stop_all_replicas(server: &ServerState) {
+    let jobs = BTreeSet::from_iter(server.all().iter().map(|replica| replica.key.job));
+    freeze(server, &jobs);
+    let reports = jobs.into_iter().map(|job| report_stopped(server, job));
+    _ = timeout(REPORT_TIMEOUT, join_all(reports)).await;
 }
 
 /// Returns the peers that will keep their replicas after this server exits.
@@ -107,11 +121,15 @@ fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) ->
             jobs.insert(view.job);
         }
     }
-    for replica in replicas.iter().filter(|replica| jobs.contains(&replica.key.job)) {
+    freeze(server, &jobs);
+    jobs
+}
+
+fn freeze(server: &ServerState, jobs: &BTreeSet<JobId>) {
+    for replica in server.all().iter().filter(|replica| jobs.contains(&replica.key.job)) {
         let _shard = replica.shard.lock();
         replica.frozen.store(true, Ordering::Relaxed);
     }
-    jobs
 }
 
 #[cfg(test)]
