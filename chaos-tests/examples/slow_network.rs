@@ -11,6 +11,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use downpour_chaos_tests::proxy::Proxy;
 
+/// The system allocator would fault in new pages for every buffer that waits for its delay.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [listen, target, delay_ms] = arguments.as_slice() else {

@@ -27,8 +27,10 @@ use crate::network::{self, Network, NetworkHandle};
 /// Time until a lost segment is retransmitted (at least 200 ms on Linux).
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 const BACKLOG: u32 = 1024;
-/// Size of one read, in bytes.
-const READ_BYTES: usize = 1 << 16;
+/// The least room for a read, in bytes.
+const READ_BYTES_MIN: usize = 1 << 16;
+/// The size of the buffers that reads fill, in bytes. One read can then take a whole message.
+const BUFFER_BYTES: usize = 1 << 19;
 
 /// A TCP proxy that runs on its own runtime or on that of its network. After it is dropped it
 /// accepts no new connections, and existing ones end with the runtime.
@@ -256,7 +258,8 @@ async fn forward(
         requests,
         framed: &framed,
         started: false,
-        buffer: BytesMut::new(),
+        head: Vec::new(),
+        body_left: 0,
     };
     let name = shared.name();
     let both = async {
@@ -287,7 +290,9 @@ async fn relay(
     let mut retransmit_at = Instant::now();
     let mut ended = false;
     while !(ended && delayed.is_empty()) {
-        buffer.reserve(READ_BYTES);
+        if buffer.capacity() < READ_BYTES_MIN {
+            buffer.reserve(BUFFER_BYTES);
+        }
         let due = delayed.front().map(|&(at, _)| at);
         tokio::select! {
             biased;
@@ -312,31 +317,43 @@ async fn relay(
     to.shutdown().await
 }
 
-/// Parses the frames in one direction of a connection.
+/// Finds the frames in one direction of a connection, without copying their bodies.
 struct Frames<'a> {
     connection: u64,
     requests: bool,
     /// Whether the client opened the connection with the framed protocol's hello.
     framed: &'a AtomicBool,
     started: bool,
-    /// The received part of the next frame.
-    buffer: BytesMut,
+    /// The received part of the hello, or of the next frame's header.
+    head: Vec<u8>,
+    /// The bytes that the current frame's body still lacks.
+    body_left: usize,
 }
 
 impl Frames<'_> {
-    fn each(&mut self, bytes: &[u8], mut each: impl FnMut((u64, u64), Kind)) {
-        self.buffer.extend_from_slice(bytes);
+    fn each(&mut self, mut bytes: &[u8], mut each: impl FnMut((u64, u64), Kind)) {
         if self.requests && !self.started {
-            let Some((hello, _)) = self.buffer.split_at_checked(HELLO_BYTES) else { return };
+            let Some(hello) = self.take_head::<HELLO_BYTES>(&mut bytes) else { return };
             self.framed.store(hello.starts_with(&MAGIC), Ordering::Relaxed);
             self.started = true;
-            self.buffer.advance(HELLO_BYTES);
         }
-        if !self.framed.load(Ordering::Relaxed) {
-            return self.buffer.clear();
+        while self.framed.load(Ordering::Relaxed) {
+            let skipped = self.body_left.min(bytes.len());
+            self.body_left -= skipped;
+            bytes.advance(skipped);
+            let Some(header) = self.take_head(&mut bytes) else { return };
+            let Ok((kind, request, body_bytes)) = frame::parse_header(&header) else { return };
+            self.body_left = body_bytes;
+            each((self.connection, request), kind);
         }
-        while let Ok(Ok(frame)) = frame::take(&mut self.buffer) {
-            each((self.connection, frame.request), frame.kind);
-        }
+    }
+
+    /// Collects `N` bytes, over as many calls as that takes.
+    fn take_head<const N: usize>(&mut self, bytes: &mut &[u8]) -> Option<[u8; N]> {
+        let count = bytes.len().min(N - self.head.len());
+        self.head.extend_from_slice(bytes.split_off(..count)?);
+        let head = *self.head.first_chunk()?;
+        self.head.clear();
+        Some(head)
     }
 }

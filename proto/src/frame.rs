@@ -166,14 +166,12 @@ pub fn reserve_for_read(buffer: &mut BytesMut, missing: usize) -> Limit<&mut Byt
     buffer.limit(next)
 }
 
-/// Removes the next frame from `buffer`, or returns the number of bytes that it still lacks.
+/// Decodes a frame's header into its kind, its request ID and the size of its body in bytes.
 ///
 /// # Errors
 /// Fails if the header is invalid. The rest of the stream is then unreadable.
-pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
-    let Some(mut header) = buffer.get(..HEADER_BYTES) else {
-        return Ok(Err(HEADER_BYTES - buffer.len()));
-    };
+pub fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(Kind, u64, usize), Invalid> {
+    let mut header = &header[..];
     let body_bytes = header.get_u32_le() as usize;
     let code = header.get_u8();
     let zeros = header.get_uint_le(3);
@@ -186,6 +184,18 @@ pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
             format!("is {body_bytes} bytes, which exceeds the limit of {MESSAGE_BYTES_MAX}");
         return Err(Invalid::new("frame.length", problem));
     }
+    Ok((kind, request, body_bytes))
+}
+
+/// Removes the next frame from `buffer`, or returns the number of bytes that it still lacks.
+///
+/// # Errors
+/// Fails as [`parse_header`] does.
+pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
+    let Some(header) = buffer.first_chunk() else {
+        return Ok(Err(HEADER_BYTES - buffer.len()));
+    };
+    let (kind, request, body_bytes) = parse_header(header)?;
     let missing = (HEADER_BYTES + body_bytes).saturating_sub(buffer.len());
     if missing > 0 {
         return Ok(Err(missing));
