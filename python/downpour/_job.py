@@ -722,7 +722,7 @@ class Job:
 
     def _store_buffers(self) -> None:
         if self._model is not None:
-            self._model.store_assigned_buffers()
+            self._model.store_assigned_buffers(self._model.buffers)
             self._model.store_exact_buffers()
 
     def _mark_changed(self) -> None:

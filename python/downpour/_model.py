@@ -98,17 +98,18 @@ class Variable:
         if self.momentum:
             self._snapshot = self._versioned.detach().clone()
 
-    def assigned(self, in_loop: bool) -> Floats | None:
-        """Returns the values of a buffer that has been changed since `mark_as_shared`."""
+    def is_touched(self) -> bool:
+        """Returns whether a buffer was replaced or written, other than through `data`."""
+        return self._versioned is not self.tensor or self.tensor._version != self.version
+
+    def is_assigned(self) -> Tensor:
+        """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
-            return None
-        if self._versioned._version != self.version:
-            return floats(self.tensor)
-        # A comparison waits for the device, which a step cannot afford for each BatchNorm.
-        if in_loop and self.is_norm_statistic and self._versioned is self.tensor:
-            return None
+            return torch.tensor(False)
+        if self._versioned._version != self.version or self._snapshot.shape != self.tensor.shape:
+            return torch.tensor(True)
         # `Module.to` replaces the tensor too, by one with the same values.
-        return None if self._snapshot.to(self.tensor).equal(self.tensor) else floats(self.tensor)
+        return self._snapshot.to(self.tensor).ne(self.tensor).any()
 
     def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
@@ -493,15 +494,22 @@ class AttachedModel:
         """Stores assignments, which a step would push as a change once for each worker."""
         is_root = module is getattr(self.module, "_orig_mod", self.module)
         if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
-            self.store_assigned_buffers(in_loop=True)
+            # A comparison would wait for the batch's upload. The step pushes a write to BatchNorm's
+            # `data` together with the batch's statistics.
+            self.store_assigned_buffers(
+                [one for one in self.buffers if one.is_touched() or not one.is_norm_statistic]
+            )
             self._has_forward_begun = torch.is_grad_enabled()
 
-    def store_assigned_buffers(self, in_loop: bool = False) -> dict[Variable, Floats]:
-        """Stores the averaged buffers that the program has set between steps, and returns them."""
+    def store_assigned_buffers(self, buffers: Sequence[Variable]) -> dict[Variable, Floats]:
+        """Stores those of `buffers` that the program has set between steps, and returns them."""
+        if self.in_step or not self.trains:
+            return {}
+        is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
+        assigned = download({buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]})
         stored = {}
-        for buffer in self.buffers if self.trains and not self.in_step else ():
-            values = buffer.assigned(in_loop)
-            if values is not None and np.isfinite(values).all():
+        for buffer, values in assigned.items():
+            if np.isfinite(values).all():
                 self.native.write_dense(buffer.name, values)
                 self.job._is_changed = True
                 stored[buffer] = buffer.written = values.copy()
@@ -656,7 +664,7 @@ class AttachedModel:
 
     def refresh(self, keep_buffers: bool = False) -> None:
         self.check_unchanged(download({variable: variable.tensor for variable in self.parameters}))
-        self.store_assigned_buffers()
+        self.store_assigned_buffers(self.buffers)
         values = self.native.refresh()
         self.load(values, keep_buffers)
         self.store_exact_buffers()
@@ -686,7 +694,7 @@ class AttachedModel:
     ) -> None:
         if values is not None:
             self.check_unchanged({})
-            if assigned := self.store_assigned_buffers(in_loop=True):
+            if assigned := self.store_assigned_buffers(self.buffers):
                 values = list(map(assigned.get, self.variables, values))
             self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:

@@ -50,7 +50,7 @@ class Wide(nn.Module):
         (EmbeddingBag, True),
     ],
 )
-def test_a_step_takes_three_transfers_and_follows_the_cpu(
+def test_a_step_takes_four_transfers_and_follows_the_cpu(
     cluster, job, tmp_path, modules, has_bags
 ):
     random = np.random.default_rng(0)
@@ -79,7 +79,8 @@ def test_a_step_takes_three_transfers_and_follows_the_cpu(
             loss.backward()
             optimizer.step(loss=loss)
             if counts is not None:
-                assert step == 0 or counts == {"upload": 2, "download": 1}
+                # The second download tells whether the program has set a buffer.
+                assert step == 0 or counts == {"upload": 2, "download": 2}
                 counts.clear()
         return job.evaluate(path)["logloss"]
 

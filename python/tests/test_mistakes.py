@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from support import SCHEMA, Net, batches, difference, train, twin, write_clicks
+from support import DEVICE, SCHEMA, Net, batches, difference, train, twin, write_clicks
 from torch import nn
 
 import downpour
@@ -103,6 +103,25 @@ def test_statistics_that_are_set_through_data_are_kept(job):
     assert models[0].eval()[1].running_mean == 3
     job.attach(models[1])
     assert models[1][1].running_mean == 3
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("is_after_step", [False, True])
+def test_statistics_that_are_set_through_data_in_a_loop_are_kept(job, tmp_path, is_after_step):
+    model = Net(norm=True)
+    norm = model.mlp[1]
+    optimizer = job.optimizer(model)
+    clicks = write_clicks(tmp_path / "clicks.parquet", 40)
+    expected = torch.zeros(8)
+    for batch in job.loader(clicks, SCHEMA, 8, pipeline_depth=3, device=DEVICE):
+        torch.testing.assert_close(norm.running_mean.cpu(), expected, rtol=1e-5, atol=1e-5)
+        if not is_after_step:
+            norm.running_mean.data.add_(3)
+        train(model, optimizer, [batch])
+        if is_after_step:
+            norm.running_mean.data.add_(3)
+        expected = norm.running_mean.cpu().clone()
+    assert expected.min() > 8
 
 
 @pytest.mark.parametrize("calls_root", [True, False])
