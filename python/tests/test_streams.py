@@ -301,6 +301,17 @@ def test_windows_have_the_scores_from_before_training(cluster, job, folder, resu
     assert window["calibration"] == pytest.approx(predictions.mean() / labels.mean(), abs=1e-5)
 
 
+def test_a_folder_that_loses_trained_files_warns_of_rewrites(job, folder, caplog):
+    model = Counter(job)
+    for is_rewritten in (False, True):
+        if is_rewritten:
+            (folder.path / "0.parquet").unlink()
+        folder.add(key=KEYS[::-1] if is_rewritten else KEYS, click=0)
+        for batch in job.loader(folder.new(), SCHEMA):
+            model.push(batch["t"])
+        assert ("sorted or compacted" in caplog.text) == is_rewritten
+
+
 def test_malformed_records_are_skipped_up_to_a_share(cluster, job, folder, caplog):
     model = Clicks(job)
 

@@ -357,6 +357,21 @@ impl FolderStream {
         Ok(())
     }
 
+    /// Sketches recognize only some rewrites, but every rewrite deletes its input. `files` must be
+    /// newer than `cursor`.
+    fn warn_of_deletions(&self, files: &Listing, cursor: &str) -> Result<()> {
+        let done = Cursor::parse(&self.path, cursor)?.done;
+        if files.values().filter(|file| done.contains_key(&file.id)).count() < done.len() {
+            self.warn_once(format!(
+                "files that the stream had passed have left {}. That is harmless if they were \
+                 deleted or renamed. If they were sorted or compacted into new files, their rows \
+                 may be trained again; write a Delta table instead",
+                self.path
+            ));
+        }
+        Ok(())
+    }
+
     fn cut_from(
         &self,
         files: &Listing,
@@ -434,7 +449,9 @@ impl Stream for FolderStream {
         {
             return Ok(cut);
         }
-        self.cut_from(&self.list()?, cursor, end.as_ref(), limits)
+        let files = self.list()?;
+        self.warn_of_deletions(&files, cursor)?;
+        self.cut_from(&files, cursor, end.as_ref(), limits)
     }
 
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {

@@ -181,7 +181,13 @@ impl StreamSource {
                 Ok(cut) => cursor = cut.cursor,
                 Err(error @ DataError::Unavailable { .. }) => return Err(error),
                 // Records that are gone or unreadable are a reason to skip.
-                Err(_) => return Ok(target),
+                Err(error) => {
+                    tracing::warn!(
+                        "training goes on at the skipped time, because {error}. Any later records \
+                         that the checkpoint had already begun are trained again"
+                    );
+                    return Ok(target);
+                }
             }
         }
         if stream.cut(&target, Some(&cursor), limits).is_ok_and(|cut| !cut.tasks.is_empty()) {
