@@ -8,6 +8,7 @@ mod answer;
 mod index;
 mod kernel;
 mod request;
+mod rescore;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,13 @@
 //! Answers requests: finds the eligible items, retrieves the best of them, and ranks those.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use arrow_array::RecordBatch;
 use serde_json::Value;
 
 use super::Index;
 use super::request::{Fallback, ITEMS_MAX, Item, Request, Response, id_text, invalid, to_column};
+use super::rescore;
 use super::search::{self, Eligible, Hit, Query};
 use crate::{Error, Result};
 
@@ -65,7 +66,7 @@ impl Index {
         };
         let (mut eligible, unknown) = self.eligible(request)?;
         // Older vectors only choose the candidates, which the current model then scores.
-        let k = if self.is_fresh() { count } else { 3 * count + 100 };
+        let k = if self.is_fresh() { count } else { rescore::candidates(count) };
         let retrieval = match (self.towers, &request.similar_to) {
             (None, Some(_)) => {
                 return Err(invalid(
@@ -200,25 +201,15 @@ impl Index {
         Ok(sorted(items, scores))
     }
 
-    /// Returns the best `count` of the candidates that older vectors chose, by the current model.
-    ///
-    /// If over 1% of them were among the last third of the candidates, the vectors have moved so
-    /// far that better items are likely to lie beyond, and the search is repeated more widely.
-    fn rescore(&self, mut query: Query, mut found: Vec<Hit>, count: usize) -> Result<Vec<Hit>> {
-        loop {
-            let items = items_of(&found);
+    /// Returns the best `count` items by the current model, from those that older vectors `found`.
+    fn rescore(&self, query: &Query, found: Vec<Hit>, count: usize) -> Result<Vec<Hit>> {
+        let search = |k| search::top(&self.parts, &[&Query { k, ..query.clone() }]).concat();
+        let score = |items: &[u32]| {
             let vectors = items.chunks(search::BLOCK_ITEMS).map(|items| self.vectors(items));
             let vectors = vectors.collect::<Result<Vec<_>>>()?.concat();
-            let mut hits = sorted(&items, vectors.chunks(self.dim()).map(|item| query.score(item)));
-            hits.truncate(count);
-            let last_third: HashSet<_> = items[items.len() * 2 / 3..].iter().collect();
-            let risen = hits.iter().filter(|hit| last_third.contains(&hit.item)).count();
-            if 100 * risen <= count || items.len() < query.k || query.k >= ITEMS_MAX {
-                return Ok(hits);
-            }
-            query.k *= 4;
-            found = search::top(&self.parts, &[&query]).concat();
-        }
+            Ok(vectors.chunks(self.dim()).map(|item| query.score(item)).collect())
+        };
+        rescore::best(count, found, search, score)
     }
 
     /// `found` yields the result of the plan's search, if it has one.
@@ -233,7 +224,7 @@ impl Index {
         let mut hits = match retrieval {
             Retrieval::Search(_) if self.is_fresh() => found.next().unwrap_or_default(),
             Retrieval::Search(query) => {
-                self.rescore(query, found.next().unwrap_or_default(), count)?
+                self.rescore(&query, found.next().unwrap_or_default(), count)?
             }
             Retrieval::Scored(hits) => hits,
             Retrieval::Fallback(order, items) => {
@@ -243,7 +234,8 @@ impl Index {
         };
         hits.truncate(count);
         if let Some(ranker) = ranker {
-            hits = ranker.rank(request, &items_of(&hits), request.output.as_deref())?;
+            let items = Vec::from_iter(hits.iter().map(|hit| hit.item));
+            hits = ranker.rank(request, &items, request.output.as_deref())?;
         }
         let columns = request.attributes.iter().map(|name| Ok((name, self.catalog.column(name)?)));
         let columns = columns.collect::<std::result::Result<BTreeMap<_, _>, String>>();
@@ -262,10 +254,6 @@ impl Index {
             fallback,
         })
     }
-}
-
-fn items_of(hits: &[Hit]) -> Vec<u32> {
-    hits.iter().map(|hit| hit.item).collect()
 }
 
 fn sorted(items: &[u32], scores: impl IntoIterator<Item = f32>) -> Vec<Hit> {

@@ -127,6 +127,7 @@ impl Eligible {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Query {
     pub(super) vector: Vec<f32>,
     /// Whether each item's vector is scaled to unit length first.
