@@ -14,6 +14,9 @@ pub(super) const STEPS_MAX: usize = 12;
 const SAMPLE_STEPS: usize = 4;
 /// The number of steps after which the latency is measured again.
 const PROBE_STEPS: usize = 2000;
+/// The first measurement is repeated after this step. Early steps create rows and fault in memory,
+/// so any overlap would seem to pay, and to need more depth than it does.
+const WARM_UP_STEPS: usize = 32;
 /// Headroom for round trips that are slower than the median.
 const MARGIN: f64 = 1.15;
 /// The share of a step's time that overlap must save to be worth its CPU time and staleness.
@@ -94,7 +97,9 @@ pub(super) struct Overlap {
     samples: Vec<Timing>,
     /// The number of steps to ignore, because they were pulled at another depth or for a pause.
     ignored_steps: usize,
-    steps_since_probe: usize,
+    steps: usize,
+    /// The step after which the latency is measured again.
+    next_probe: usize,
     /// The length of the last pause, in steps. It fades while overlap pays.
     pause_steps: usize,
     /// The number of other workers, estimated as their pushes during one step of this worker.
@@ -115,7 +120,7 @@ impl Overlap {
     pub(super) fn observe(&mut self, step: Timing, steps_max: usize) {
         let depth_max = (steps_max as f64 / (1.0 + self.others.round())) as usize;
         self.set_depth(self.depth().min(depth_max));
-        self.steps_since_probe += 1;
+        self.steps += 1;
         if self.ignored_steps > 0 {
             self.ignored_steps -= 1;
             return;
@@ -148,7 +153,8 @@ impl Overlap {
             |period: Duration, serial: Timing| period < serial.total().mul_f64(1.0 - GAIN_MIN);
         let period = if self.depth() == 1 {
             self.serial = median;
-            self.steps_since_probe = 0;
+            let is_warm = self.steps > WARM_UP_STEPS;
+            self.next_probe = if is_warm { self.steps + PROBE_STEPS } else { WARM_UP_STEPS };
             median.computing + median.reading
         } else if pays(median.total(), self.serial) {
             self.pause_steps /= 2;
@@ -158,7 +164,7 @@ impl Overlap {
         } else {
             return None;
         };
-        if self.steps_since_probe > PROBE_STEPS || (self.depth() == 1 && !pays(period, median)) {
+        if self.steps > self.next_probe || (self.depth() == 1 && !pays(period, median)) {
             return Some(1);
         }
         let cycle = self.serial.waiting + self.serial.computing;
@@ -188,14 +194,16 @@ mod tests {
     use super::*;
 
     /// Runs steps of 10 ms whose round trips take `latency_ms`, on servers that need `service_ms`
-    /// for each. Returns the final depth.
+    /// for each. Returns the median of the last depths, because a pause ends with a short trial.
     fn run(overlap: &mut Overlap, latency_ms: u64, service_ms: u64) -> usize {
-        for _ in 0..100 {
+        let mut depths = [0; 200];
+        for depth in &mut depths {
             let period = ((latency_ms + 10) / overlap.depth() as u64).max(service_ms).max(10);
             let [reading, waiting, computing] = [0, period - 10, 10].map(Duration::from_millis);
             overlap.observe(Timing { reading, waiting, computing }, STEPS_MAX);
+            *depth = overlap.depth();
         }
-        overlap.depth()
+        *depths[150..].select_nth_unstable(25).1
     }
 
     #[test]
@@ -205,6 +213,15 @@ mod tests {
         for (latency_ms, service_ms, depth) in cases {
             assert_eq!(run(&mut Overlap::default(), latency_ms, service_ms), depth);
         }
+    }
+
+    #[test]
+    fn slow_first_steps_do_not_keep_a_useless_overlap() {
+        let overlap = &mut Overlap::default();
+        let [reading, waiting, computing] = [0, 50, 20].map(Duration::from_millis);
+        (0..5).for_each(|_| overlap.observe(Timing { reading, waiting, computing }, STEPS_MAX));
+        assert!(overlap.depth() > 2);
+        assert_eq!(run(overlap, 0, 0), 1);
     }
 
     #[test]
