@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import subprocess
+import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -46,8 +47,9 @@ class Folder:
         self._numbers = itertools.count()
         path.mkdir()
 
-    def add(self, **columns):
+    def add(self, age_s=0, **columns):
         pd.DataFrame(columns).to_parquet(self.path / "_new")
+        os.utime(self.path / "_new", 2 * (time.time() - age_s,))
         (self.path / "_new").rename(self.path / f"{next(self._numbers)}.parquet")
 
     def add_clicks(self, inverted=False, rows=1024):
@@ -243,7 +245,7 @@ def test_start_at_the_end_survives_an_early_failure(tmp_path, folder):
 
         def arrive():
             wait_until(lambda: cluster.describe().get("stream"))
-            folder.add(key=KEYS[4:])
+            folder.add(key=KEYS[4:], age_s=60)
 
         job = cluster.job(location)
         counter = Counter(job)
@@ -257,6 +259,25 @@ def test_start_at_the_end_survives_an_early_failure(tmp_path, folder):
         job = cluster.job(location)
         count(job, Counter(job), folder.new(start="latest"))
         assert counts(job) == [0] * 4 + [1] * 12
+
+
+def test_skipping_a_rewrite_still_knows_the_trained_files(tmp_path, folder):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        folder.add(key=KEYS[:8], age_s=9)
+        count(job, Counter(job), folder.new())
+        job.save()
+        folder.add(key=KEYS, age_s=5)
+        cluster.leave()
+        flags = ["--replace", "--yes", "--skip-until=now"]
+        cluster.psctl("checkpoint", "restore", location, JOB, *flags)
+        job = cluster.job(location)
+        counter = Counter(job)
+        count(job, counter, folder.new())
+        (folder.path / "0.parquet").rename(folder.path / "renamed.parquet")
+        count(job, counter, folder.new())
+        assert counts(job) == [1] * 8 + [0] * 8
 
 
 def test_accumulated_steps_are_repeated_but_never_lost(tmp_path, folder):
@@ -308,7 +329,7 @@ def test_a_folder_that_loses_trained_files_warns_of_rewrites(job, folder, caplog
             (folder.path / "0.parquet").unlink()
         folder.add(key=KEYS[::-1] if is_rewritten else KEYS, click=0)
         for batch in job.loader(folder.new(), SCHEMA):
-            model.push(batch["t"])
+            model.push(batch["key"])
         assert ("sorted or compacted" in caplog.text) == is_rewritten
 
 
@@ -458,6 +479,22 @@ def test_guide_changes_the_recommendation(tmp_path, broker, monkeypatch):
     broker.create_topic("clicks")
     monkeypatch.setenv("BROKER", broker.address)
     assert pages.run(pages.blocks("guides/online-learning.md"), tmp_path)["before"] == "tea"
+    # The restarted worker gets past the history and the export, and goes on with the topic.
+    with subprocess.Popen([sys.executable, "online.py"], cwd=tmp_path) as worker:
+        location = tmp_path / "checkpoints"
+        before = current(location)
+        producer = broker.producer()
+
+        def has_saved():
+            assert worker.poll() is None
+            producer.produce("clicks", b'{"user":1,"item":"tea","click":0}')
+            producer.flush()
+            return current(location) != before
+
+        try:
+            wait_until(has_saved)
+        finally:
+            worker.terminate()
 
 
 @pytest.mark.full

@@ -114,6 +114,11 @@ pub trait Stream: Send + Sync {
     /// out what arrived after that cursor.
     fn cut(&self, cursor: &str, end: Option<&str>, limits: CutLimits) -> Result<Cut>;
 
+    /// Returns the cursor for going on at `target` when the records after `cursor` cannot be cut.
+    fn jump(&self, _cursor: &str, target: &str) -> Result<String> {
+        Ok(target.into())
+    }
+
     /// Reads a task. Every block but the last has `block_rows` rows. The rows and their order
     /// depend only on the arguments, so that every worker derives the same steps.
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks>;

@@ -454,6 +454,19 @@ impl Stream for FolderStream {
         self.cut_from(&files, cursor, end.as_ref(), limits)
     }
 
+    fn jump(&self, cursor: &str, target: &str) -> Result<String> {
+        // The trained files must still be recognized when they are renamed or compacted.
+        let mut cursor = Cursor::parse(&self.path, cursor)?;
+        let present: HashSet<_> = self.list()?.values().map(|file| file.id).collect();
+        cursor.done.extend(Cursor::parse(&self.path, target)?.done);
+        if cursor.rest.take().is_some() {
+            // The begun file starts over unless it is skipped, and is no copy of itself.
+            cursor.sketches.pop_if(|begun| !cursor.done.contains_key(&begun.id));
+        }
+        self.make_room(&mut cursor, &present)?;
+        Ok(cursor.text())
+    }
+
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
         let mut pieces = Vec::new();
         for piece in from_text::<Vec<Piece>>(&self.path, task)? {

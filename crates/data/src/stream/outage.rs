@@ -29,6 +29,10 @@ impl<S: Stream> Stream for OutageGuard<S> {
         self.buckets.detect_outage(&self.name(), || self.stream.cut(cursor, end, limits))
     }
 
+    fn jump(&self, cursor: &str, target: &str) -> Result<String> {
+        self.stream.jump(cursor, target)
+    }
+
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
         let name = self.name();
         let buckets = self.buckets.clone();

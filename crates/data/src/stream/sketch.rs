@@ -17,6 +17,8 @@ use crate::{Encoded, Result};
 const HEAD_ROWS: usize = 256;
 /// Fewer distinct rows than this may recur by chance.
 const DISTINCT_ROWS_MIN: usize = 8;
+/// Rows that a new file would have by a higher chance than this are no sign of a rewrite.
+const CHANCE_MAX: f64 = 0.01;
 
 /// A hash of a file's path in the folder.
 pub(super) type FileId = [u8; 6];
@@ -108,10 +110,15 @@ pub(super) fn examine(
     }
     let mut all = hashes;
     for block in blocks {
-        all.extend(row_hashes(&block?.rows).into_iter().filter(|hash| sought.contains(hash)));
+        all.extend(row_hashes(&block?.rows));
     }
-    let has_all = sought.is_subset(&all.into_iter().collect());
-    Ok(Some((sketch, if has_all { Origin::Rewrite } else { Origin::New })))
+    all.sort_unstable();
+    let has_all = sought.iter().all(|hash| all.binary_search(hash).is_ok());
+    // By the Good-Turing estimate, the file has an unrelated row as often as it repeats its own.
+    let single = all.chunk_by(PartialEq::eq).filter(|equal| equal.len() == 1).count();
+    let chance = (1.0 - single as f64 / all.len() as f64).powi(sought.len() as i32);
+    let is_rewrite = has_all && chance <= CHANCE_MAX;
+    Ok(Some((sketch, if is_rewrite { Origin::Rewrite } else { Origin::New })))
 }
 
 fn row_hashes(encoded: &Encoded) -> Vec<u32> {

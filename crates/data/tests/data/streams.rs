@@ -280,6 +280,25 @@ fn retention_is_no_rewrite_even_if_sizes_or_single_rows_match() {
 }
 
 #[test]
+fn rows_that_recur_by_chance_are_no_rewrite() {
+    let dir = TestDir::new();
+    let mut job = Job::new(&dir.name(""));
+    let write_ids = |name, rows: u64, stride: u64| {
+        let lines =
+            (0..rows).map(|row| format!("{{\"id\": {}, \"click\": 1}}\n", (row + 1) * stride % 53));
+        write(&dir, name, String::from_iter(lines), 1);
+    };
+    write_ids("a.jsonl", 300, 1);
+    write_ids("b.jsonl", 300, 2);
+    assert_eq!(job.run().unwrap().len(), 600);
+    for name in ["a.jsonl", "b.jsonl"] {
+        fs::remove_file(dir.path(name)).unwrap();
+    }
+    write_ids("c.jsonl", 600, 3);
+    assert_eq!(job.run().unwrap().len(), 600);
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_full_cursor_forgets_only_deleted_files() {
     let dir = TestDir::new();

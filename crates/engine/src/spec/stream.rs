@@ -7,6 +7,7 @@ use downpour_core::hash::salt;
 use downpour_data::stream::{CutLimits, Start, Stream, StreamOptions, open_stream};
 use downpour_data::{Error as DataError, Files, Schema};
 use downpour_mlflow::now_ms;
+use downpour_model::labels::StreamStart;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -67,8 +68,8 @@ impl Streaming {
 pub(crate) struct StreamSource {
     pub(crate) path: String,
     pub(crate) options: Streaming,
-    /// The time of [`Start::Latest`] in Unix milliseconds, if another loop has fixed it.
-    pub(crate) earlier_start_ms: Mutex<Option<u64>>,
+    /// What [`Start::Latest`] stands for, if another loop has fixed it.
+    pub(crate) earlier_start: Mutex<Option<StreamStart>>,
     stop: CancellationToken,
     opened: Mutex<Option<Opened>>,
     /// The latest sample, which has only the columns of its schema.
@@ -96,7 +97,7 @@ impl StreamSource {
         Self {
             path,
             options,
-            earlier_start_ms: Mutex::default(),
+            earlier_start: Mutex::default(),
             stop,
             opened: Mutex::default(),
             sample: Mutex::default(),
@@ -159,11 +160,12 @@ impl StreamSource {
             let Some(until_ms) = skip_until_ms else { return Ok(cursor.into()) };
             return self.skip(&*opened.stream, cursor.into(), cursor_at(until_ms)?);
         }
-        let start_ms = skip_until_ms.or_else(|| *self.earlier_start_ms.lock());
-        match (start_ms, &opened.latest) {
-            (Some(start_ms), _) => cursor_at(start_ms),
-            (None, Some((_, latest))) => Ok(latest.clone()),
-            (None, None) => opened.stream.first_cursor(),
+        let earlier = self.earlier_start.lock().clone();
+        match (skip_until_ms, earlier, &opened.latest) {
+            (Some(until_ms), ..) => cursor_at(until_ms),
+            (None, Some(start), _) => start.cursor.map_or_else(|| cursor_at(start.unix_ms), Ok),
+            (None, None, Some((_, latest))) => Ok(latest.clone()),
+            (None, None, None) => opened.stream.first_cursor(),
         }
     }
 
@@ -184,9 +186,9 @@ impl StreamSource {
                 Err(error) => {
                     tracing::warn!(
                         "training goes on at the skipped time, because {error}. Any later records \
-                         that the checkpoint had already begun are trained again"
+                         that the checkpoint had already begun may be trained again"
                     );
-                    return Ok(target);
+                    return stream.jump(&cursor, &target);
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use downpour_core::setting::Setting;
 use downpour_data::Schema;
 use downpour_data::stream::Start;
-use downpour_model::labels::{STREAM_STARTS, WARM_START};
+use downpour_model::labels::{STREAM_STARTS, StreamStart, WARM_START};
 
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
@@ -57,18 +57,21 @@ impl TrainBuilder {
         Ok(())
     }
 
-    /// Stores the time that [`Start::Latest`] stands for, so that a job that fails before it has
-    /// saved a cursor passes over no records. Returns false if there was nothing new to store.
+    /// Stores what [`Start::Latest`] stands for, so that a job that fails before it has saved a
+    /// cursor passes over no records. Returns false if there was nothing new to store.
     fn record_start(&self, stream: &StreamSource, schema: &Schema) -> Result<bool> {
         let opened = stream.open(schema)?;
-        let Some((own_ms, _)) = opened.latest else { return Ok(false) };
-        let mut start_ms = own_ms;
+        let Some((unix_ms, cursor)) = &opened.latest else { return Ok(false) };
+        let own = StreamStart::new(*unix_ms, cursor);
+        let mut start = own.clone();
         self.job.labels().update(STREAM_STARTS, |starts| {
-            start_ms = *starts.get_or_insert_default().entry(opened.id()).or_insert(own_ms);
+            let stored = starts.get_or_insert_default().entry(opened.id());
+            start.clone_from(stored.or_insert_with(|| own.clone()));
             Ok(())
         })?;
-        *stream.earlier_start_ms.lock() = (start_ms != own_ms).then_some(start_ms);
-        Ok(start_ms == own_ms)
+        let is_own = start == own;
+        *stream.earlier_start.lock() = (!is_own).then_some(start);
+        Ok(is_own)
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that

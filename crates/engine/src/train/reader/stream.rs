@@ -106,8 +106,8 @@ impl<'a> StreamReader<'a> {
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let step_end = (start + 1).next_multiple_of(fetch.task.batch_size.get());
-                let end = block.rows().min(start + batch_size).min(step_end);
+                let end = batch_end(start, fetch.task.batch_size.get(), batch_size);
+                let end = end.min(block.rows());
                 let mut encoded = Encoded::empty(&self.reader.layout.schema);
                 encoded.extend(&block, start..end);
                 let rows = rows_before + start as u64..rows_before + end as u64;
@@ -200,6 +200,14 @@ impl<'a> StreamReader<'a> {
     }
 }
 
+/// Returns where the batch from row `start` ends. Each of the task's steps of `step_rows` is
+/// divided evenly, because a remainder of one row could not be trained with BatchNorm.
+fn batch_end(start: usize, step_rows: usize, batch_size: usize) -> usize {
+    let batches = step_rows.div_ceil(batch_size);
+    let index = start * batches / step_rows;
+    ((index + 1) * step_rows).div_ceil(batches)
+}
+
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
     let thread = std::thread::Builder::new().name("downpour-stream".into());
     thread.spawn(work).map(drop).map_err(Error::Runtime)
@@ -227,5 +235,22 @@ fn reject_bad_labels(block: &mut Block, schema: &Schema, label_use: LabelUse) {
     if start > 0 {
         kept.extend(rows, start..rows.rows());
         block.rows = kept;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_divide_the_steps_of_a_task_evenly() {
+        let ends = |batch_size| {
+            let ends = std::iter::successors(Some(0), |&at| Some(batch_end(at, 100, batch_size)));
+            Vec::from_iter(ends.skip(1).take(5))
+        };
+        assert_eq!(ends(33), [25, 50, 75, 100, 125]);
+        assert_eq!(ends(34), [34, 67, 100, 134, 167]);
+        assert_eq!(ends(100), [100, 200, 300, 400, 500]);
+        assert_eq!(ends(999), ends(100));
     }
 }
