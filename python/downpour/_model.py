@@ -226,6 +226,8 @@ class AttachedModel:
         #: Each module's parameters before that call, which replaces them if it has `assign=True`.
         self._before_loading: list[tuple[nn.Module, dict[str, Any]]] = []
         self._hooks: list[Any] = []
+        #: The version counter of each table's parameter, which only the program changes.
+        self._table_versions: dict[str, int] = {}
         #: Whether changes of the buffers may come from a forward pass of the current step.
         self._has_forward_begun = False
         #: The variables that a step has reported as frozen since the last loader started.
@@ -259,11 +261,7 @@ class AttachedModel:
             for attribute, table in module._tables.items():
                 own = module.get_parameter(attribute)
                 if self.trains and module._model is None and _was_initialized(own):
-                    message = (
-                        f"initializing the parameter of table {table.name!r} has no effect, "
-                        "because the servers create its rows; pass `init=` to its module instead"
-                    )
-                    warnings.warn(message, RuntimeWarning, stacklevel=4)
+                    _warn_of_initialization(table.name)
                 # The user's own optimizer must not see the rows, so they get another parameter.
                 shown = own if self.shares_dense else nn.Parameter(own.data, own.requires_grad)
                 rows = self.tables.setdefault(table.name, TableRows(table, shown))
@@ -401,6 +399,7 @@ class AttachedModel:
         """Gives the model the job's dense values, whatever has happened to its own."""
         self._write(values, False, Upload())
         self._load_exact_buffers()
+        self._table_versions = {name: rows.parameter._version for name, rows in self.tables.items()}
         self.is_behind = False
 
     def _uploads(self) -> dict[str, InitialRows]:
@@ -494,16 +493,22 @@ class AttachedModel:
         """Stores assignments, which a step would push as a change once for each worker."""
         is_root = module is getattr(self.module, "_orig_mod", self.module)
         if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
-            # A comparison would wait for the batch's upload. The step pushes a write to BatchNorm's
-            # `data` together with the batch's statistics.
+            # On a device, a comparison would wait for the batch's upload. The step pushes a write
+            # to BatchNorm's `data` together with the batch's statistics.
             self.store_assigned_buffers(
-                [one for one in self.buffers if one.is_touched() or not one.is_norm_statistic]
+                [
+                    buffer
+                    for buffer in self.buffers
+                    if buffer.tensor.is_cpu or buffer.is_touched() or not buffer.is_norm_statistic
+                ]
             )
             self._has_forward_begun = torch.is_grad_enabled()
 
-    def store_assigned_buffers(self, buffers: Sequence[Variable]) -> dict[Variable, Floats]:
+    def store_assigned_buffers(
+        self, buffers: Sequence[Variable], even_in_step: bool = False
+    ) -> dict[Variable, Floats]:
         """Stores those of `buffers` that the program has set between steps, and returns them."""
-        if self.in_step or not self.trains:
+        if (self.in_step and not even_in_step) or not self.trains:
             return {}
         is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
         assigned = download({buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]})
@@ -685,6 +690,10 @@ class AttachedModel:
                 "servers, so the change would be lost. Load or initialize weights before "
                 "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
             )
+        for name, version in self._table_versions.items() if self.shares_dense else ():
+            if self.tables[name].parameter._version != version:
+                self._table_versions[name] = self.tables[name].parameter._version
+                _warn_of_initialization(name)
 
     def load(
         self,
@@ -694,7 +703,8 @@ class AttachedModel:
     ) -> None:
         if values is not None:
             self.check_unchanged({})
-            if assigned := self.store_assigned_buffers(self.buffers):
+            # No step will push what has changed since a forward pass that left no gradients.
+            if assigned := self.store_assigned_buffers(self.buffers, not self.has_gradients):
                 values = list(map(assigned.get, self.variables, values))
             self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:
@@ -744,6 +754,14 @@ def remove_hooks(module: nn.Module) -> None:
         for key, hook in list(hooks.items()):
             if getattr(hook, "hook", hook) in (_before_load, _after_load, _before_forward):
                 del hooks[key]
+
+
+def _warn_of_initialization(table: str) -> None:
+    message = (
+        f"initializing the parameter of table {table!r} has no effect, because the servers create "
+        "its rows; pass `init=` to its module instead"
+    )
+    warnings.warn(message, RuntimeWarning, stacklevel=5)
 
 
 def _was_initialized(parameter: Tensor) -> bool:

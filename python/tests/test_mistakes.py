@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from support import DEVICE, SCHEMA, Net, batches, difference, train, twin, write_clicks
+from support import DEVICE, SCHEMA, Net, batches, difference, loss_of, train, twin, write_clicks
 from torch import nn
 
 import downpour
@@ -53,6 +53,14 @@ def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
         job.optimizer(model)
 
 
+def test_initializing_an_attached_table_warns(job):
+    model = Net()
+    optimizer = job.optimizer(model)
+    nn.init.normal_(*model.bag.parameters())
+    with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
+        train(model, optimizer, batches(1))
+
+
 @pytest.mark.filterwarnings("error")
 def test_reading_or_casting_a_parameter_does_not_warn(job):
     model = Net().double()
@@ -94,6 +102,33 @@ def test_a_buffer_keeps_the_value_that_the_program_gives_it(job, tmp_path, halve
     halve(model)
     job.attach(other := annealed())
     assert other.temperature == 0.5**7
+
+
+@pytest.mark.parametrize("steps", [range(5), range(0, 4, 2)])
+def test_a_buffer_that_is_set_after_an_unused_forward_is_kept(job, tmp_path, steps):
+    model = annealed()
+    optimizer = job.optimizer(model)
+    clicks = write_clicks(tmp_path / "clicks.parquet", 40)
+    for step, batch in enumerate(job.loader(clicks, SCHEMA, 8)):
+        if step in steps:
+            train(model, optimizer, [batch])
+        model(batch)
+        model.temperature.div_(2)
+    job.attach(other := annealed())
+    assert model.temperature == other.temperature == 0.5**5
+
+
+def test_statistics_that_all_workers_set_change_once(cluster, job):
+    models = [Net(norm=True), Net(norm=True)]
+    with cluster.job(job.name, worker=1) as second:
+        optimizers = [job.optimizer(models[0]), second.optimizer(models[1])]
+        for model in models:
+            model.mlp[1].running_mean.data.fill_(300)
+        losses = [loss_of(model, *batches(1)) for model in models]
+        for loss, optimizer in zip(losses, optimizers, strict=True):
+            loss.backward()
+            optimizer.step()
+        assert models[1].mlp[1].running_mean.tolist() == pytest.approx([243] * 8, abs=1)
 
 
 def test_statistics_that_are_set_through_data_are_kept(job):
