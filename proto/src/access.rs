@@ -19,8 +19,10 @@ use tracing::warn;
 
 pub use identity::{Identity, JOB_URI, ROLE_URI, Role};
 
-use crate::transport::group::PROTOCOL_METADATA;
 use Role::{Coordinator, Operator, Reader, Server, Worker};
+
+/// Request metadata key for the protocol version of a client.
+pub const PROTOCOL_METADATA: &str = "downpour-protocol";
 
 /// The prefix of every gRPC path, before the name in [`PERMISSIONS`].
 pub const PATH_PREFIX: &str = "/downpour.v1.";

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use downpour_coordinator::Config;
 use downpour_core::cluster::view::JobView;
+use downpour_proto::access::PROTOCOL_METADATA;
 use downpour_proto::convert::delta::WatchedViews;
-use downpour_proto::transport::group::{PROTOCOL_METADATA, PROTOCOL_VERSION};
+use downpour_proto::transport::group::PROTOCOL_VERSION;
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};

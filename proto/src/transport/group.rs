@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::Invalid;
+use crate::access::PROTOCOL_METADATA;
 use crate::access::Role;
 use crate::transport::grpc::{self, LEADER_METADATA, MESSAGE_BYTES_MAX};
 use crate::transport::{stream, tls};
@@ -26,8 +27,6 @@ const METADATA: &str = "downpour-coordinators";
 /// Metadata key for the ID of a cluster: the caller's in a request, and its own in the error of a
 /// leader that belongs to another cluster.
 pub const CLUSTER_METADATA: &str = "downpour-cluster";
-/// Request metadata key for the [`PROTOCOL_VERSION`] of a client.
-pub const PROTOCOL_METADATA: &str = "downpour-protocol";
 
 /// Raise this with each release that adds a field which its receiver must not ignore
 /// (docs/internals/protocol.md 1.8).
