@@ -45,6 +45,8 @@ enum Action {
         machine: bool,
     },
     Start(Host),
+    /// Kills the process until the given time, unless it has a shard's last in-sync replica.
+    KillUnlessLast(Host, Duration),
     Partition(Host, Host),
     /// Drops traffic from the first host to the second.
     PartitionOneWay(Host, Host),
@@ -249,8 +251,8 @@ impl Injector {
             }
             Kind::PartitionAndKillPrimary => {
                 let Some((primary, _)) = replica_hosts else { return false };
-                // Long enough for pushes to arrive and be resent, but not for the backups to be
-                // removed from the in-sync set.
+                // Long enough for pushes to arrive and be resent, but rarely for the backups to be
+                // removed. A new connection is refused, and its backup then counts as gone.
                 let reset = now + rng.millis(30, 200);
                 let kill = reset + rng.millis(20, 500);
                 let end = kill + rng.millis(1000, 4000);
@@ -258,8 +260,7 @@ impl Injector {
                 for host in PROBES.into_iter().chain(OTHERS) {
                     self.plan(reset, Action::Reset(host, primary));
                 }
-                self.plan(kill, Action::Kill { host: primary, machine: false });
-                self.plan(end, Action::Start(primary));
+                self.plan(kill, Action::KillUnlessLast(primary, end));
             }
             Kind::KillPrimaryAndSuccessor => {
                 let route = observed
@@ -380,6 +381,17 @@ impl Injector {
             Action::Start(host) => {
                 self.shared.down.borrow_mut().remove(host);
                 sim.bounce(host);
+            }
+            Action::KillUnlessLast(host, until) => {
+                let observed = self.shared.observed.borrow();
+                let routes = observed.job.iter().flat_map(|job| &job.shards);
+                let mut alone = routes.filter(|route| route.in_sync.len() == 1);
+                let is_last = alone.any(|route| observed.host_of(route.in_sync[0]) == Some(host));
+                drop(observed);
+                if !is_last {
+                    self.execute(sim, Action::Kill { host, machine: false }, now);
+                    self.plan(until, Action::Start(host));
+                }
             }
             Action::Partition(a, b) => sim.partition(a, b),
             Action::PartitionOneWay(a, b) => sim.partition_oneway(a, b),
