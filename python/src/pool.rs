@@ -1,10 +1,7 @@
 //! Sums of rows on the CPU, and their gradient. PyTorch's own backward pass sorts the indices
 //! first, which takes several times as long.
 
-use downpour_core::simd::instruction_set::InstructionSet;
-use downpour_core::simd::prefetch::Prefetcher;
-use downpour_data::pool::add;
-use downpour_engine::batch::{Gather, JaggedIndices, Spacing};
+use downpour_engine::batch::{Gather, JaggedIndices, Spacing, scatter_rows, select_rows};
 use numpy::PyReadonlyArray1;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -69,7 +66,7 @@ impl Pooling {
         let dim = self.dim;
         require(rows.len() == self.rows * dim)?;
         if self.is_selection {
-            return Ok(array(py, select(rows, dim, &self.gather.bags.positions)));
+            return Ok(array(py, select_rows(rows, dim, &self.gather.bags.positions)));
         }
         let mut sums = vec![0.0; self.gather.bags.len() * dim];
         self.gather.gather_into(rows, dim, &(0..dim), &mut sums, Spacing::PerBag(dim));
@@ -82,65 +79,9 @@ impl Pooling {
         require(sums.len() == self.gather.bags.len() * dim)?;
         let mut rows = vec![0.0; self.rows * dim];
         match self.is_selection {
-            true => scatter(sums, dim, &self.gather.bags.positions, &mut rows),
+            true => scatter_rows(sums, dim, &self.gather.bags.positions, &mut rows),
             false => self.gather.scatter(dim, &(0..dim), sums, Spacing::PerBag(dim), &mut rows),
         }
         Ok(array(py, rows))
     }
-}
-
-/// The number of positions by which rows are fetched ahead of their use.
-const PREFETCH_DISTANCE: usize = 16;
-
-/// Returns the positions, and fetches the `dim` floats of each row before its turn.
-#[inline(always)]
-fn prefetching(positions: &[u32], rows: *const f32, dim: usize) -> impl Iterator<Item = usize> {
-    let prefetcher = Prefetcher::best();
-    positions.iter().enumerate().map(
-        #[inline(always)]
-        move |(at, &position)| {
-            let later = positions.get(at + PREFETCH_DISTANCE).unwrap_or(&position);
-            prefetcher.range(rows.wrapping_add(*later as usize * dim), dim);
-            position as usize
-        },
-    )
-}
-
-/// Runs `$body` with `$dim` as a constant if it is a common one, so that rows are copied inline.
-macro_rules! specialized {
-    ($dim:ident, $body:expr) => {
-        specialized!($dim, $body, [1, 4, 8, 16, 32, 64])
-    };
-    ($dim:ident, $body:expr, [$($known:literal),*]) => {
-        InstructionSet::best().run(
-            #[inline(always)]
-            || match $dim {
-                $($known => {
-                    let $dim = $known;
-                    $body
-                })*
-                _ => $body,
-            },
-        )
-    };
-}
-
-/// Returns the rows at `positions`.
-fn select(rows: &[f32], dim: usize, positions: &[u32]) -> Vec<f32> {
-    let mut selected = Vec::with_capacity(positions.len() * dim);
-    specialized!(dim, {
-        for position in prefetching(positions, rows.as_ptr(), dim) {
-            selected.extend_from_slice(&rows[position * dim..][..dim]);
-        }
-    });
-    selected
-}
-
-/// Adds each row of `gradient` to the row of `sums` at its position.
-fn scatter(gradient: &[f32], dim: usize, positions: &[u32], sums: &mut [f32]) {
-    specialized!(dim, {
-        for (at, position) in prefetching(positions, sums.as_ptr(), dim).enumerate() {
-            add(&mut sums[position * dim..][..dim], &gradient[at * dim..][..dim], 1.0);
-        }
-    });
 }

@@ -8,6 +8,7 @@ mod gradient;
 mod keys;
 mod lookup;
 mod prepare;
+mod select;
 
 pub use cache::{RowCache, Selection};
 pub use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
@@ -16,3 +17,4 @@ pub use keys::{UniqueKeys, unique};
 pub use lookup::Rows;
 pub(crate) use lookup::{lookup, pull, pull_with_state};
 pub(crate) use prepare::PreparedBatch;
+pub use select::{scatter_rows, select_rows};

@@ -1,0 +1,68 @@
+//! Copies single rows, which is what pooling comes to when each bag has one key and no weight.
+
+use downpour_core::simd::instruction_set::InstructionSet;
+use downpour_core::simd::prefetch::Prefetcher;
+use downpour_data::pool::add;
+
+/// The number of positions by which rows are fetched ahead of their use.
+const PREFETCH_DISTANCE: usize = 16;
+
+/// Returns the positions, and fetches the `dim` floats of each row before its turn.
+#[inline(always)]
+fn prefetching(positions: &[u32], rows: *const f32, dim: usize) -> impl Iterator<Item = usize> {
+    let prefetcher = Prefetcher::best();
+    positions.iter().enumerate().map(
+        #[inline(always)]
+        move |(at, &position)| {
+            let later = positions.get(at + PREFETCH_DISTANCE).unwrap_or(&position);
+            prefetcher.range(rows.wrapping_add(*later as usize * dim), dim);
+            position as usize
+        },
+    )
+}
+
+/// Runs `$body` with `$dim` as a constant if it is a common one, so that rows are copied inline.
+macro_rules! specialized {
+    ($dim:ident, $body:expr) => {
+        specialized!($dim, $body, [1, 4, 8, 16, 32, 64])
+    };
+    ($dim:ident, $body:expr, [$($known:literal),*]) => {
+        InstructionSet::best().run(
+            #[inline(always)]
+            || match $dim {
+                $($known => {
+                    let $dim = $known;
+                    $body
+                })*
+                _ => $body,
+            },
+        )
+    };
+}
+
+/// Returns the rows at `positions`. Each has `dim` floats.
+///
+/// # Panics
+/// Panics if a position is beyond `rows`.
+#[must_use]
+pub fn select_rows(rows: &[f32], dim: usize, positions: &[u32]) -> Vec<f32> {
+    let mut selected = Vec::with_capacity(positions.len() * dim);
+    specialized!(dim, {
+        for position in prefetching(positions, rows.as_ptr(), dim) {
+            selected.extend_from_slice(&rows[position * dim..][..dim]);
+        }
+    });
+    selected
+}
+
+/// Adds each row of `gradient` to the row of `sums` at its position.
+///
+/// # Panics
+/// Panics if `gradient` or `sums` is too short.
+pub fn scatter_rows(gradient: &[f32], dim: usize, positions: &[u32], sums: &mut [f32]) {
+    specialized!(dim, {
+        for (at, position) in prefetching(positions, sums.as_ptr(), dim).enumerate() {
+            add(&mut sums[position * dim..][..dim], &gradient[at * dim..][..dim], 1.0);
+        }
+    });
+}
