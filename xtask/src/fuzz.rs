@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::{Result, process};
+use crate::{Result, onnxruntime, process};
 
-pub(crate) const TARGETS: [&str; 5] = ["frames", "requests", "checkpoints", "schemas", "text"];
+pub(crate) const TARGETS: [&str; 8] =
+    ["frames", "requests", "checkpoints", "schemas", "text", "records", "filters", "serving"];
 
 const CARGO_FUZZ_VERSION: &str = "0.13.2";
 
@@ -25,6 +26,7 @@ pub(crate) fn run(root: &Path, target: Option<&str>, minutes: u32) -> Result<()>
         format!("{error}; fuzzing needs nightly Rust: run `rustup toolchain install nightly`")
     })?;
     let cargo_fuzz = install(root)?;
+    onnxruntime::ensure(root)?;
     // The targets use the versions of the dependencies that Downpour ships with.
     fs::copy(root.join("Cargo.lock"), root.join("chaos-tests/fuzz/Cargo.lock"))
         .map_err(|error| format!("cannot copy Cargo.lock into chaos-tests/fuzz/: {error}"))?;

@@ -149,7 +149,9 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             sequence: part.sequence,
             clock: request.clock,
             rejection: None,
-            updates: part.updates.into_iter().map(update).collect(), step: None };
+            updates: part.updates.into_iter().map(update).collect(),
+            step: None,
+        };
         let context = PushContext {
             epoch: shard.epoch(),
             rollback_epoch: shard.state().rollback_epoch(),

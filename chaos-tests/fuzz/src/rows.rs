@@ -1,6 +1,28 @@
-//! Checks of encoded rows.
+//! Reads files into encoded rows, and checks those.
 
-use downpour_data::{Encoded, Schema};
+use std::sync::Arc;
+
+use downpour_data::{Batches, Dataset, Encoded, Encoder, Files, Result, Schema};
+
+/// Returns true for the magic numbers of gzip, zstd and Parquet, which other libraries decode.
+pub fn is_for_another_library(content: &[u8]) -> bool {
+    [&b"\x1f\x8b"[..], b"\x28\xb5", b"PAR1"].iter().any(|magic| content.starts_with(magic))
+}
+
+/// Reads all splits into one batch.
+pub fn read(files: Files, schema: &Schema) -> Result<Encoded> {
+    let splits = files.splits()?;
+    let encoder = Encoder::new(schema.clone());
+    let batch_size = 1 << 20;
+    let batch = Batches::new(Arc::new(files), encoder, splits, batch_size).next();
+    batch.unwrap_or_else(|| Ok(Encoded::empty(schema))).inspect(|rows| check(schema, rows))
+}
+
+/// Checks that two readings of a file have the same keys and labels.
+pub fn assert_same(first: &Encoded, second: &Encoded) {
+    let labels = |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|label| label.to_bits()));
+    assert_eq!((&first.features, labels(first)), (&second.features, labels(second)));
+}
 
 /// Checks the shapes and values that training relies on.
 pub fn check(schema: &Schema, encoded: &Encoded) {

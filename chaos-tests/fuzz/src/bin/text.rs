@@ -3,9 +3,9 @@
 
 #![no_main]
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
-use downpour_data::{Batches, Dataset, Encoded, Encoder, Files, Result, Schema, open};
+use downpour_data::{Schema, open};
 use downpour_fuzz::{rows, write_seeds};
 use libfuzzer_sys::fuzz_target;
 
@@ -51,8 +51,7 @@ fn run(data: &[u8]) {
         VARIANTS.map(|(_, inputs, file, _)| Schema::parse(&text(inputs, file)).expect("a schema"))
     });
     let Some((first, content)) = data.split_first() else { return };
-    // These are the magic numbers of gzip, zstd and Parquet, which other libraries decode.
-    if [&b"\x1f\x8b"[..], b"\x28\xb5", b"PAR1"].iter().any(|magic| content.starts_with(magic)) {
+    if rows::is_for_another_library(content) {
         return;
     }
     let variant = usize::from(first.wrapping_sub(b'0')) % VARIANTS.len();
@@ -66,24 +65,12 @@ fn run(data: &[u8]) {
 fn compare(path: &str, content: &[u8], schema: &Schema) {
     let Ok(files) = open(&[path], schema) else { return };
     let split_bytes = (content.len() as u64 / 4).max(8);
-    let whole = read(files.clone(), schema);
-    let split = read(files.split_size(1, split_bytes), schema);
+    let whole = rows::read(files.clone(), schema);
+    let split = rows::read(files.split_size(1, split_bytes), schema);
     // Only the first split looks for the header, so it must not be filled by blank lines. Real
     // splits have tens of kilobytes.
     let text = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
     if let (Ok(whole), false) = (whole, matches!(text, [b'\n' | b'\r', ..])) {
-        let split = split.expect("a file that is valid as a whole can be split");
-        let labels =
-            |rows: &Encoded| Vec::from_iter(rows.labels.iter().map(|label| label.to_bits()));
-        assert_eq!((&whole.features, labels(&whole)), (&split.features, labels(&split)));
+        rows::assert_same(&whole, &split.expect("a file that is valid as a whole can be split"));
     }
-}
-
-/// Reads all splits into one batch.
-fn read(files: Files, schema: &Schema) -> Result<Encoded> {
-    let splits = files.splits()?;
-    let encoder = Encoder::new(schema.clone());
-    let batch_size = 1 << 20;
-    let batch = Batches::new(Arc::new(files), encoder, splits, batch_size).next();
-    batch.unwrap_or_else(|| Ok(Encoded::empty(schema))).inspect(|rows| rows::check(schema, rows))
 }
