@@ -114,6 +114,7 @@ nav:
       - Evaluation reports: reference/evaluation.md
       - Checkpoint format: reference/checkpoint-format.md
       - Export format: reference/export-format.md
+      - Compatibility: reference/compatibility.md
       - Benchmarks: benchmarks.md
   - Internals:
       - Architecture: internals/architecture.md

@@ -1,0 +1,98 @@
+"""Checks that the checkpoints and exports of earlier releases still give the same scores.
+
+As a program, this file writes the fixtures of the installed version. Never change older ones.
+"""
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from clusters import run_psctl
+
+import downpour
+
+FIXTURES = Path(__file__).with_name("releases")
+JOB = "release"
+SCHEMA = {
+    "dim": 4,
+    "key": [{"columns": ["user", "item"]}],
+    "number": [{"column": "price", "transform": "log"}],
+    "label": [{"column": "click"}],
+}
+
+
+def train(cluster, directory, epochs):
+    """Trains the job in `directory` until it has had `epochs` epochs, and returns it."""
+    job = cluster.job(JOB, shards=2, checkpoints=directory / "checkpoints")
+    model = downpour.models.DeepFM(SCHEMA, hidden=(8,))
+    # One batch of the whole file makes the result independent of the order of the rows.
+    job.fit(model, directory / "clicks.parquet", batch_size=64, epochs=epochs, progress=False)
+    return job
+
+
+def scores(export, directory):
+    # The last rows have keys that were never trained.
+    return downpour.load(export).predict(pd.read_parquet(directory / "scores.parquet")).iloc[:, 0]
+
+
+@pytest.fixture(params=sorted(path.name for path in FIXTURES.glob("*")))
+def release(request, tmp_path):
+    return shutil.copytree(FIXTURES / request.param, tmp_path / "release")
+
+
+def assert_scores(export, release, column):
+    expected = pd.read_parquet(release / "scores.parquet")[column]
+    np.testing.assert_allclose(scores(export, release), expected, rtol=0, atol=1e-5)
+
+
+def test_this_version_has_fixtures():
+    assert (FIXTURES / downpour.__version__.rpartition(".")[0]).exists()
+
+
+def test_an_old_export_gives_the_same_scores(release):
+    assert_scores(release / "export", release, "saved")
+
+
+def test_an_old_checkpoint_exports_the_same_scores(release):
+    run_psctl("export", JOB, "--from", release / "checkpoints", "--to", release / "new")
+    assert_scores(release / "new", release, "saved")
+
+
+def test_an_old_checkpoint_resumes_with_its_optimizer_state(cluster, release):
+    with train(cluster, release, epochs=3) as job:
+        job.export(release / "new")
+    cluster.delete_job(JOB)
+    assert_scores(release / "new", release, "resumed")
+
+
+def write_fixtures():
+    target = FIXTURES.absolute() / downpour.__version__.rpartition(".")[0]
+    torch.manual_seed(0)
+    random = np.random.default_rng(0)
+    rows = pd.DataFrame({"user": random.integers(0, 9, 72), "price": 50 * random.random(72)})
+    rows["item"] = random.choice(["tea", "coffee", "cocoa"], 72)
+    rows["click"] = (rows["item"] == "tea").astype(int)
+    rows.loc[64:, ["user", "item"]] = 100, "juice"
+    with tempfile.TemporaryDirectory() as temporary, downpour.connect() as cluster:
+        os.chdir(temporary)
+        directory = Path()
+        rows[:64].to_parquet("clicks.parquet")
+        rows.to_parquet("scores.parquet")
+        for epochs in (1, 2):
+            with train(cluster, directory, epochs) as job:
+                job.export("export") if epochs == 2 else job.save()
+        shutil.copytree(directory, target)
+        with train(cluster, directory, epochs=3) as job:
+            job.export("resumed")
+        rows["saved"] = scores("export", directory)
+        rows["resumed"] = scores("resumed", directory)
+        rows.to_parquet(target / "scores.parquet")
+
+
+if __name__ == "__main__":
+    write_fixtures()
