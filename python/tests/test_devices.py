@@ -50,9 +50,7 @@ class Wide(nn.Module):
         (EmbeddingBag, True),
     ],
 )
-def test_a_step_takes_four_transfers_and_follows_the_cpu(
-    cluster, job, tmp_path, modules, has_bags
-):
+def test_a_step_takes_four_transfers_and_follows_the_cpu(cluster, job, tmp_path, modules, has_bags):
     random = np.random.default_rng(0)
     columns = {name: random.integers(0, 30, ROWS) for name in TABLES}
     if modules is Embedding:
