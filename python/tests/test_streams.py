@@ -480,10 +480,10 @@ def test_guide_changes_the_recommendation(tmp_path, broker, monkeypatch):
     monkeypatch.setenv("BROKER", broker.address)
     assert pages.run(pages.blocks("guides/online-learning.md"), tmp_path)["before"] == "tea"
     # The restarted worker gets past the history and the export, and goes on with the topic.
-    with subprocess.Popen([sys.executable, "online.py"], cwd=tmp_path) as worker:
-        location = tmp_path / "checkpoints"
-        before = current(location)
-        producer = broker.producer()
+    location = tmp_path / "project/checkpoints"
+    before = current(location)
+    producer = broker.producer()
+    with subprocess.Popen([sys.executable, "online.py"], cwd=location.parent) as worker:
 
         def has_saved():
             assert worker.poll() is None
