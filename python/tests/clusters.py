@@ -197,13 +197,13 @@ class Cluster(ExitStack):
 class Follower(Process):
     """A model server that follows the job in a location."""
 
-    def __init__(self, directory: Path, location: Any, poll_ms: int = 100) -> None:
+    def __init__(self, directory: Path, location: Any, *more: str, poll_ms: int = 100) -> None:
         self.address = new_address()
         self.admin = new_address()
         self.scratch = directory / "scratch"
         flags = [f"--follow={location}", f"--job={JOB}", f"--scratch-dir={self.scratch}"]
         flags += [f"--listen={self.address}", f"--admin={self.admin}", f"--poll-ms={poll_ms}"]
-        super().__init__(directory / "follower.log", "downpour-serve", *flags)
+        super().__init__(directory / "follower.log", "downpour-serve", *flags, *more)
 
     def counts(self) -> list[float] | None:
         """Returns the scores of `KEYS`, or `None` if the server is not ready."""

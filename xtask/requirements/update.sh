@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-for group in clients default docs full newest peers trainers; do
+for group in clients default dist docs full newest peers trainers; do
     .cache/uv/uv pip compile --quiet --group "$group" --output-file "xtask/requirements/$group.txt" \
         --python-version 3.11 --python-platform x86_64-manylinux_2_28 --no-emit-package triton \
         --generate-hashes --no-annotate --custom-compile-command xtask/requirements/update.sh "$@"

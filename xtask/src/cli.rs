@@ -18,9 +18,11 @@ Examples:
   cargo xtask bench --data
   cargo xtask bench --state -o json
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
+  cargo xtask chaos --scenario soak --seconds 7200
   cargo xtask sim --seeds 1..101
   KUBECONFIG=~/.kube/config cargo xtask k8s --overlay dev --restarts 1
   cargo xtask fuzz requests --minutes 5
+  cargo xtask dist
   cargo xtask test --full
   cargo xtask test --only fmt --only tidy";
 
@@ -41,7 +43,8 @@ pub(crate) enum Command {
     Train { args: Vec<OsString> },
     /// Benchmark a release build against a baseline of bare sockets
     Bench(Bench),
-    /// Inject faults into a local cluster; passes all arguments to `downpour-chaos`
+    /// Inject faults into a local cluster; passes all arguments to `downpour-chaos`, or with
+    /// `--scenario soak` to chaos-tests/soak.py
     Chaos { args: Vec<OsString> },
     /// Simulate clusters under faults; passes all arguments to `downpour-sim`
     Sim { args: Vec<OsString> },
@@ -60,6 +63,8 @@ pub(crate) enum Command {
         #[arg(long)]
         list: bool,
     },
+    /// Build and check the wheel and the source distribution in target/dist; publishes nothing
+    Dist,
     /// Check both SDKs on a CUDA GPU
     Gpu {
         /// The device to check
@@ -98,6 +103,9 @@ pub(crate) struct Bench {
     /// Compare the Python package with plain PyTorch instead
     #[arg(long, group = "kind")]
     pub(crate) python: bool,
+    /// Compare it with PyTorch, DistributedDataParallel, TorchRec and TensorFlow instead
+    #[arg(long, group = "kind")]
+    pub(crate) peers: bool,
     /// Measure how well a Python worker feeds an accelerator, next to FBGEMM, instead
     #[arg(long, group = "kind")]
     pub(crate) feed: bool,
@@ -216,6 +224,7 @@ mod tests {
     fn bench_accepts_options_in_any_order() {
         let bench = |quick, train, output| Bench {
             workers: false,
+            peers: false,
             feed: false,
             recommend: false,
             stream: false,

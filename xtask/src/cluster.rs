@@ -49,6 +49,7 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
 pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<()> {
     let mut command = match bench {
         Bench { python: true, .. } => sdk::bench(root, bench, "bench/python_sdk.py")?,
+        Bench { peers: true, .. } => sdk::bench_peers(root, bench)?,
         Bench { feed: true, .. } => sdk::bench_feed(root, bench)?,
         Bench { stream: true, .. } => sdk::bench_stream(root, bench)?,
         Bench { recommend: true, .. } => sdk::bench_recommend(root, bench)?,
@@ -133,10 +134,17 @@ fn script(root: &Path, mut python: Command, path: &str) -> Result<Command> {
     Ok(python)
 }
 
-/// Uses release binaries, so that timing matches production.
+/// Uses release binaries, so that timing matches production. The soak test uses the wheel.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
-    let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");
-    let binaries: &[&str] = if needs_worker { &[CHAOS, GENERATOR, BENCH_WORKER] } else { &[CHAOS] };
+    let selects = |scenario: &str| {
+        args.windows(2).any(|pair| pair[0] == "--scenario" && pair[1] == scenario)
+            || args.contains(&format!("--scenario={scenario}").into())
+    };
+    if selects("soak") {
+        return process::exec(sdk::with_kafka(root)?.arg("chaos-tests/soak.py").args(args));
+    }
+    let binaries: &[&str] =
+        if selects("workers") { &[CHAOS, GENERATOR, BENCH_WORKER] } else { &[CHAOS] };
     process::exec(build(root, "release", binaries, "downpour-chaos")?.args(args))
 }
 

@@ -3,7 +3,7 @@
 //! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
 //! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
 //! - [`fuzz`] implements `fuzz` and `asan`.
-//! - [`sdk`] builds, tests and benchmarks the Python package, and builds the docs site.
+//! - [`sdk`] builds, tests, benchmarks and packages the Python package, and builds the docs site.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules, [`cycles`] for imports and [`features`] for the wheel.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
@@ -61,6 +61,7 @@ fn run(command: Command) -> Result<()> {
         Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),
         Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Dist => sdk::dist(root)?,
         Command::Gpu { device } => sdk::check_device(root, &device)?,
         Command::Fuzz { target, minutes } => fuzz::run(root, target.as_deref(), minutes)?,
         Command::Asan => fuzz::asan(root)?,

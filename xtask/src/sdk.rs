@@ -38,7 +38,7 @@ const PIP_SETTINGS: [(&str, &str); 7] = [
 /// The variables that replace uv's default index.
 const INDEX_VARIABLES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
 
-const DEMO_PACKAGES: [&str; 2] = ["maturin==1.17.0", "pyarrow"];
+const DEMO_PACKAGES: &str = "maturin==1.17.0 pyarrow";
 /// The demo prefers the PyTorch of the tests, so that it is downloaded only once.
 const DEMO_TORCH: [&str; 2] = ["torch", "torch==2.11.0; python_version < '3.15'"];
 
@@ -52,12 +52,28 @@ print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                                 torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
 
-/// What `cargo xtask bench --stream` needs. It shares its broker and its faults with the tests.
+/// What `cargo xtask bench --stream` and the soak test need.
 const STREAM_PACKAGES: &str =
-    "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas pytest";
+    "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas psutil pytest";
+
+/// The environments of `cargo xtask bench --peers`. TorchRec depends on the CUDA build of FBGEMM.
+const PEERS: [(&str, &[&str]); 2] = [
+    ("tensorflow", &["tensorflow-cpu==2.22.1"]),
+    (
+        "torchrec",
+        &[
+            "torch==2.11.0 fbgemm-gpu-cpu==1.6.0 iopath numpy pyre-extensions tensordict \
+             torchmetrics==1.0.3 setuptools==80.9.0 tqdm",
+            "--no-deps torchrec==1.6.1",
+        ],
+    ),
+];
 
 /// The peer of `cargo xtask bench --feed`. Each FBGEMM imports with only one version of PyTorch.
-const FBGEMM_PACKAGES: [&str; 4] = ["fbgemm-gpu-cpu==1.6.0", "numpy", "pyarrow", "torch==2.11.0"];
+const FBGEMM_PACKAGES: &str = "fbgemm-gpu-cpu==1.6.0 numpy pyarrow torch==2.11.0";
+
+/// One pytest process keeps less than a core busy. The tests of a file share its fixtures.
+const IN_PARALLEL: [&str; 2] = ["--numprocesses=2", "--dist=loadfile"];
 
 /// The `psctl` arguments that train a small model with the Rust worker, up to the device's name.
 const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o json -- \
@@ -134,9 +150,7 @@ impl<'a> Environment<'a> {
              \x20 time      on 2 cores, 8 to 25 min to compile; 1 min to download at 50 MB/s"
         );
         let environment = Self::create(root, "demo")?;
-        process::run_to_stderr(
-            environment.command("uv").args(["pip", "install"]).args(DEMO_PACKAGES),
-        )?;
+        environment.install(DEMO_PACKAGES)?;
         environment.provide_torch()?;
         // An installer would hide cargo's progress, so maturin is run directly.
         let out = environment.directory.join("wheel");
@@ -184,6 +198,13 @@ impl<'a> Environment<'a> {
         }
         eprintln!("Downloading PyTorch with its CUDA libraries (2.8 GB)");
         process::run_to_stderr(&mut install())
+    }
+
+    /// Installs packages, whose requirements are separated by spaces.
+    fn install(&self, packages: &str) -> Result<()> {
+        process::run_to_stderr(
+            self.command("uv").args(["pip", "install"]).args(packages.split(' ')),
+        )
     }
 
     fn site_packages(&self) -> Result<PathBuf> {
@@ -290,11 +311,12 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     environment.run("ruff", &["format", "--check"])?;
     let quick = ["-m", "not full"];
     thread::scope(|scope| {
-        // The tests leave a core idle for much of their time.
         let mypy =
             scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
-        let selection = if tier == Tier::Full { ["-m", "not trainers"] } else { quick };
-        let tests = environment.run("pytest", &selection);
+        let tests = match tier {
+            Tier::Full => environment.run("pytest", &["-m", "not trainers"]),
+            Tier::Default => environment.run("pytest", &[quick, IN_PARALLEL].concat()),
+        };
         let mypy = mypy.join().expect("running mypy panicked")?;
         let [report, errors] =
             [&mypy.stdout, &mypy.stderr].map(|text| String::from_utf8_lossy(text));
@@ -322,11 +344,19 @@ pub(crate) fn site(root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Builds the files of a release in `target/dist`.
+pub(crate) fn dist(root: &Path) -> Result<()> {
+    let environment = Environment::pinned(root, "dist")?;
+    let directory = process::binaries("dist")?;
+    wheels::remove(&directory)?;
+    let mut python = environment.command("python");
+    process::run(python.arg("xtask/src/dist.py").arg(&directory))
+}
+
 /// Returns a Python that has the packages of the serving benchmark.
 pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
     let environment = Environment::create(root, "fastapi")?;
-    let mut install = environment.command("uv");
-    process::run_to_stderr(install.args(["pip", "install"]).args(FASTAPI_PACKAGES.split(' ')))?;
+    environment.install(FASTAPI_PACKAGES)?;
     Ok(environment.command("python"))
 }
 
@@ -347,21 +377,36 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
 
 pub(crate) fn bench_recommend(root: &Path, options: &Bench) -> Result<Command> {
     let python = bench(root, options, "bench/recommend.py")?;
-    let packages = ["pip", "install", "faiss-cpu==1.16.1", "onnx", "onnxscript"];
-    Environment::create(root, "demo")?.run("uv", &packages)?;
+    Environment::create(root, "demo")?.install("faiss-cpu==1.16.1 onnx onnxscript")?;
     Ok(python)
 }
 
+/// Returns a Python that has the wheel, and what the broker and the faults of the tests need.
+pub(crate) fn with_kafka(root: &Path) -> Result<Command> {
+    let environment = Environment::with_wheel(root)?;
+    environment.install(STREAM_PACKAGES)?;
+    Ok(environment.command("python"))
+}
+
 pub(crate) fn bench_stream(root: &Path, options: &Bench) -> Result<Command> {
-    let python = bench(root, options, "bench/stream.py")?;
-    let mut install = Environment::create(root, "demo")?.command("uv");
-    process::run_to_stderr(install.args(["pip", "install"]).args(STREAM_PACKAGES.split(' ')))?;
+    let mut python = with_kafka(root)?;
+    python.arg("bench/stream.py").args(options.quick.then_some("--quick"));
+    Ok(python)
+}
+
+pub(crate) fn bench_peers(root: &Path, options: &Bench) -> Result<Command> {
+    let mut python = bench(root, options, "bench/peers.py")?;
+    for (name, installs) in PEERS {
+        let peer = Environment::create(root, name)?;
+        installs.iter().try_for_each(|packages| peer.install(packages))?;
+        python.arg(format!("--{name}-python")).arg(peer.directory.join("bin/python"));
+    }
     Ok(python)
 }
 
 pub(crate) fn bench_feed(root: &Path, options: &Bench) -> Result<Command> {
     let peer = Environment::create(root, "fbgemm")?;
-    process::run_to_stderr(peer.command("uv").args(["pip", "install"]).args(FBGEMM_PACKAGES))?;
+    peer.install(FBGEMM_PACKAGES)?;
     let mut python = bench(root, options, "bench/feed.py")?;
     python.arg("--peer-python").arg(peer.directory.join("bin/python"));
     Ok(python)
