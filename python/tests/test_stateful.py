@@ -4,6 +4,7 @@ After each action, the live job, a restore, an export and a follower must agree 
 the user's own files must be untouched. `STATEFUL_SEQUENCES` sets the length of the full run.
 """
 
+import copy
 import itertools
 import os
 import shutil
@@ -269,7 +270,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(age=st.integers(0, 3))
     def take_and_load_a_state_dict(self, age):
-        self.state_dicts.append((self.counter.state_dict(), self.live))
+        self.state_dicts.append((copy.deepcopy(self.counter.state_dict()), self.live))
         self.write_rows(KEYS[:1], 51)
         own = [entry for entry in self.state_dicts if entry[1].life == self.live.life]
         state, self.live = own[-1 - age % len(own)]
