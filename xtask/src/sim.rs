@@ -18,7 +18,7 @@ const FULL_SEEDS: &str = "1..21";
 const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ack-before-backup", 2),
     ("repeat-before-commit", 7),
-    ("skip-fence-and-catch-up", 5),
+    ("skip-fence-and-catch-up", 3),
     ("promote-outsider", 2),
     ("keep-incarnation", 4),
     ("drop-closed-mark", 1),
@@ -30,7 +30,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ignore-min-in-sync", 5),
     ("close-only-newest", 1),
     ("reuse-session-numbers", 1),
-    ("retry-only-last-shard", 8),
+    ("retry-only-last-shard", 1),
     ("roll-back-too-early", 4),
     ("skip-rate-change", 1),
     ("forget-removals", 3),
