@@ -87,12 +87,12 @@ def with_torchrec(data, rows):
     return sharded, torch.optim.Adagrad(model.dense, lr=0.005)
 
 
-def work(rank, data, library, store):
+def work(rank, data, system, store):
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=WORKERS)
     rows = pytorch_e.read(data, "e_emb_init.f32", EMBEDDING + 1)
-    model, optimizer = {"ddp": with_ddp, "torchrec": with_torchrec}[library](data, rows)
+    model, optimizer = {"ddp": with_ddp, "torchrec": with_torchrec}[system](data, rows)
     samples = 0
     for step, (ids, numbers, labels) in enumerate(pytorch_e.batches(data, "train")[rank::WORKERS]):
         if step == WARM_UP_BATCHES // WORKERS:
@@ -115,10 +115,10 @@ def work(rank, data, library, store):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", type=Path, help="directory written by `psctl bench train --data`")
-    parser.add_argument("library", choices=["ddp", "torchrec"])
+    parser.add_argument("system", choices=["ddp", "torchrec"])
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        arguments = (args.data, args.library, Path(directory, "store"))
+        arguments = (args.data, args.system, Path(directory, "store"))
         torch.multiprocessing.spawn(work, arguments, WORKERS)
 
 
