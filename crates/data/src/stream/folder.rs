@@ -37,7 +37,7 @@ const FOOTER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Two bytes each of the hashes of a file's size and of its modification time or entity tag.
 type Stamp = [u8; 4];
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Cursor {
     done: BTreeMap<FileId, Stamp>,
     /// What remains of the file that was begun.
@@ -359,8 +359,8 @@ impl FolderStream {
 
     /// Sketches recognize only some rewrites, but every rewrite deletes its input. `files` must be
     /// newer than `cursor`.
-    fn warn_of_deletions(&self, files: &Listing, cursor: &str) -> Result<()> {
-        let done = Cursor::parse(&self.path, cursor)?.done;
+    fn warn_of_deletions(&self, files: &Listing, cursor: &Cursor) {
+        let done = &cursor.done;
         if files.values().filter(|file| done.contains_key(&file.id)).count() < done.len() {
             self.warn_once(format!(
                 "files that the stream had passed have left {}. That is harmless if they were \
@@ -369,17 +369,15 @@ impl FolderStream {
                 self.path
             ));
         }
-        Ok(())
     }
 
     fn cut_from(
         &self,
         files: &Listing,
-        cursor: &str,
+        mut cursor: Cursor,
         end: Option<&Cursor>,
         limits: CutLimits,
     ) -> Result<Cut> {
-        let mut cursor = Cursor::parse(&self.path, cursor)?;
         let mut begun = cursor.rest.as_ref().map(|rest| rest.file.as_str());
         let mut waiting = Vec::new();
         for file in files.values() {
@@ -440,17 +438,18 @@ impl Stream for FolderStream {
     }
 
     fn cut(&self, cursor: &str, end: Option<&str>, limits: CutLimits) -> Result<Cut> {
+        let cursor = Cursor::parse(&self.path, cursor)?;
         let end = end.map(|end| Cursor::parse(&self.path, end)).transpose()?;
         let cached = self.listing.lock().clone().filter(|(_, expiry)| Instant::now() < *expiry);
         // An old listing may delay a file, but it must neither fail nor end a run.
         if let Some((files, _)) = cached
-            && let Ok(cut) = self.cut_from(&files, cursor, end.as_ref(), limits)
+            && let Ok(cut) = self.cut_from(&files, cursor.clone(), end.as_ref(), limits)
             && (end.is_none() || cut.backlog > 0)
         {
             return Ok(cut);
         }
         let files = self.list()?;
-        self.warn_of_deletions(&files, cursor)?;
+        self.warn_of_deletions(&files, &cursor);
         self.cut_from(&files, cursor, end.as_ref(), limits)
     }
 

@@ -30,7 +30,7 @@ impl<S: Stream> Stream for OutageGuard<S> {
     }
 
     fn jump(&self, cursor: &str, target: &str) -> Result<String> {
-        self.stream.jump(cursor, target)
+        self.buckets.detect_outage(&self.name(), || self.stream.jump(cursor, target))
     }
 
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
