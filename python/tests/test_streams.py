@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -237,8 +238,11 @@ def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
         assert cluster.describe()["paused"]
 
 
-def test_start_at_the_end_survives_an_early_failure(tmp_path, folder):
-    folder.add(key=KEYS[:4])
+@pytest.mark.parametrize("copies", [0, 2500])
+def test_start_at_the_end_survives_an_early_failure(tmp_path, folder, copies):
+    folder.add(key=KEYS[:4], age_s=9)
+    for number in range(copies):
+        shutil.copy2(folder.path / "0.parquet", folder.path / f"old-{number}.parquet")
     stream = downpour.Stream(folder.path, start="latest", max_delay="20ms")
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster, ThreadPoolExecutor() as pool:
@@ -257,7 +261,10 @@ def test_start_at_the_end_survives_an_early_failure(tmp_path, folder):
             cluster.restore(location, current(location))
         cluster.leave()
         job = cluster.job(location)
-        count(job, Counter(job), folder.new(start="latest"))
+        counter = Counter(job)
+        count(job, counter, {"key": [99]})
+        count(job, counter, folder.new(start="latest"))
+        assert counts(job, [99]) == [1]
         assert counts(job) == [0] * 4 + [1] * 12
 
 

@@ -20,8 +20,9 @@ use downpour_core::id::{
 };
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_core::protocol::quality::Limits;
-use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
+use downpour_core::protocol::task_queue::{
+    Advance, CURSOR_BYTES_MAX, Plan, StreamSettings, TaskQueue,
+};
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -388,7 +389,7 @@ pub enum Command {
     /// Closes a session for the given reason, or at an operator's request if there is none.
     EvictSession(JobId, SessionId, Option<String>),
     /// Defines the job's task queue from a worker's plan.
-    DefineTaskQueue(JobId, SessionId, Plan, Limits),
+    DefineTaskQueue(JobId, SessionId, Plan, StreamSettings),
     /// Approves all training of a job's stream so far.
     AcceptQuality(JobId),
     /// Reports a worker's finished tasks and requests new ones from the task queue of this
@@ -604,10 +605,18 @@ impl TryFrom<Body> for Command {
                 Command::EvictSession(job(request.job)?, session(request.session)?, reason)
             }
             Body::DefineTaskQueue(request) => {
-                let v1::DefineTaskQueueRequest { job: id, session: one, plan, limits } = request;
+                let v1::DefineTaskQueueRequest {
+                    job: id,
+                    session: one,
+                    plan,
+                    limits,
+                    first_cursor,
+                } = request;
+                check_range("first_cursor", first_cursor.len() as u64, 0, CURSOR_BYTES_MAX as u64)?;
                 let limits = limits.unwrap_or_default().try_into()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
-                Command::DefineTaskQueue(job(id)?, session(one)?, plan, limits)
+                let settings = StreamSettings { limits, first_cursor };
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan, settings)
             }
             Body::AcceptQuality(request) => Command::AcceptQuality(job(request.job)?),
             Body::AdvanceTaskQueue(request) => {

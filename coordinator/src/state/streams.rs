@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::quality::{Candidate, Limits, Quality};
+use downpour_core::protocol::quality::{Candidate, Quality};
 use downpour_core::protocol::task_queue::{
-    DEFINITIONS_BYTES_MAX, StreamState, TASK_OVERHEAD_BYTES,
+    DEFINITIONS_BYTES_MAX, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
 };
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1;
@@ -61,8 +61,9 @@ impl State {
         Arc::make_mut(self.cluster.task_queues.get_mut(&id)?).quality_mut()
     }
 
-    /// Lets a worker continue the job's stream with its `limits`.
-    pub(super) fn join_stream(&mut self, id: JobId, session: SessionId, mut limits: Limits) {
+    /// Lets a worker continue the job's stream with its `settings`.
+    pub(super) fn join_stream(&mut self, id: JobId, session: SessionId, settings: StreamSettings) {
+        let StreamSettings { mut limits, first_cursor } = settings;
         let Some(Quality { limits: before, breach, .. }) =
             self.cluster.stream(id).map(|stream| &stream.quality)
         else {
@@ -85,7 +86,9 @@ impl State {
             }
         }
         if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
-            Arc::make_mut(task_queue).continue_stream();
+            let task_queue = Arc::make_mut(task_queue);
+            task_queue.start_stream_at(&first_cursor);
+            task_queue.continue_stream();
         }
         if let Some(quality) = self.quality_mut(id) {
             quality.limits = limits;

@@ -10,5 +10,5 @@ pub use features::{Feature, Features, Layout};
 pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
 pub use source::{Parquet, Paths, Source};
 pub use stream::Streaming;
-pub(crate) use stream::{StreamSource, wait_for_source};
+pub(crate) use stream::{Opened, StreamSource, wait_for_source};
 pub use table::{Table, TableHandle};

@@ -236,7 +236,7 @@ impl TrainBuilder {
     /// [checks](TrainBuilder::checks), if the data differs from that of the job's other workers, or
     /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
-        self.prepare_stream()?;
+        let saves_start = self.prepare_stream()?;
         // The files of a stream are only a sample.
         let finished_paths = self.source.paths().filter(|paths| paths.stream.is_none());
         let validation = self.validation_plan()?;
@@ -297,6 +297,9 @@ impl TrainBuilder {
             self.job.require_whole_model()?;
             if layout.checked && !start_position.done {
                 self.job.record_data(finished_paths);
+            }
+            if saves_start {
+                self.job.save()?;
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop

@@ -34,8 +34,6 @@ pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
 /// The datasets that the job has trained on.
 pub static DATASETS: Label<Datasets> = Label::json("datasets");
-/// Where the job first came to each stream that it reads from the end.
-pub static STREAM_STARTS: Label<BTreeMap<String, StreamStart>> = Label::json("stream-starts");
 /// The job's warm start, and how far it has come.
 pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
@@ -222,24 +220,6 @@ pub enum Upload {
     Running(u64),
     /// All rows have been written.
     Done,
-}
-
-/// A value in [`STREAM_STARTS`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamStart {
-    /// In milliseconds since the Unix epoch.
-    pub unix_ms: u64,
-    /// The end of the stream at that time. The time alone would also pass over records that arrive
-    /// later but have an older time, as a moved file does.
-    pub cursor: Option<String>,
-}
-
-impl StreamStart {
-    /// Leaves out the cursor of a large folder, which would take the room of [`GRAPH`].
-    #[must_use]
-    pub fn new(unix_ms: u64, cursor: &str) -> Self {
-        Self { unix_ms, cursor: (cursor.len() <= 28 << 10).then(|| cursor.into()) }
-    }
 }
 
 /// The value of [`WARM_START`].

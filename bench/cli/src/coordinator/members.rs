@@ -364,7 +364,7 @@ impl Tasks {
             batch_size: 1,
             ..Default::default()
         });
-        let request = v1::DefineTaskQueueRequest { job, session, plan, limits: None };
+        let request = v1::DefineTaskQueueRequest { job, session, plan, ..Default::default() };
         let defined = call!(connection, Other, define_task_queue, request).await?;
         let request = v1::AdvanceTaskQueueRequest {
             job,

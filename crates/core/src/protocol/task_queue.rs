@@ -31,8 +31,8 @@ use crate::model::spec::{InvalidSpec, check_range};
 
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
 pub use stream::{
-    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamState,
-    StreamTask, TASK_OVERHEAD_BYTES, TaskReport,
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamSettings,
+    StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskReport,
 };
 pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,

@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Job, resume, unversioned, versioned_id, with_session_error};
-use crate::spec::Streaming;
+use crate::spec::{Opened, Streaming};
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
@@ -101,8 +101,7 @@ pub struct StartPosition {
 /// The data of a task queue.
 pub(crate) enum TaskSource<'a> {
     Dataset(&'a dyn Dataset),
-    /// A stream's [ID](Plan::data) and options.
-    Stream(String, &'a Streaming),
+    Stream(Opened, &'a Streaming),
 }
 
 /// Task state shared by the reader, the pipeline and the lease loop.
@@ -203,19 +202,21 @@ impl Tasks {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
-        let (plan, streaming) = match source {
+        let (plan, stream) = match source {
             TaskSource::Dataset(dataset) => {
                 (with_known_data_id(plan(read_options, dataset)?, known), None)
             }
-            TaskSource::Stream(id, streaming) => {
+            TaskSource::Stream(opened, streaming) => {
                 let ReadOptions { batch_size, seed, shuffle: shuffled, .. } = *read_options;
-                (Plan { seed, shuffled, ..Plan::stream(id, batch_size as u32) }, Some(streaming))
+                let plan = Plan { seed, shuffled, ..Plan::stream(opened.id(), batch_size as u32) };
+                (plan, Some((streaming, opened.latest.unwrap_or_default())))
             }
         };
-        let limits = streaming.map(Streaming::limits);
+        let (streaming, first_cursor) = stream.unzip();
+        let settings = streaming.map(Streaming::limits).zip(first_cursor);
         status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
         let defined =
-            coordinators.define_task_queue(session.job(), session.id(), &plan, limits).await;
+            coordinators.define_task_queue(session.job(), session.id(), &plan, settings).await;
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
                 "cannot resume job {name:?}: {message}. Use the job's original data and options, \

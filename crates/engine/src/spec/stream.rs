@@ -6,8 +6,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use downpour_core::hash::salt;
 use downpour_data::stream::{CutLimits, Start, Stream, StreamOptions, open_stream};
 use downpour_data::{Error as DataError, Files, Schema};
-use downpour_mlflow::now_ms;
-use downpour_model::labels::StreamStart;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -68,8 +66,6 @@ impl Streaming {
 pub(crate) struct StreamSource {
     pub(crate) path: String,
     pub(crate) options: Streaming,
-    /// What [`Start::Latest`] stands for, if another loop has fixed it.
-    pub(crate) earlier_start: Mutex<Option<StreamStart>>,
     stop: CancellationToken,
     opened: Mutex<Option<Opened>>,
     /// The latest sample, which has only the columns of its schema.
@@ -80,9 +76,9 @@ pub(crate) struct StreamSource {
 #[derive(Clone)]
 pub(crate) struct Opened {
     pub(crate) stream: Arc<dyn Stream>,
-    /// The time in Unix milliseconds and the cursor for [`Start::Latest`], which must not pass over
-    /// the records that arrive during start-up.
-    pub(crate) latest: Option<(u64, String)>,
+    /// The cursor for [`Start::Latest`], which must not pass over the records that arrive during
+    /// start-up.
+    pub(crate) latest: Option<String>,
 }
 
 impl Opened {
@@ -94,14 +90,7 @@ impl Opened {
 
 impl StreamSource {
     pub(crate) fn new(path: String, options: Streaming, stop: CancellationToken) -> Self {
-        Self {
-            path,
-            options,
-            earlier_start: Mutex::default(),
-            stop,
-            opened: Mutex::default(),
-            sample: Mutex::default(),
-        }
+        Self { path, options, stop, opened: Mutex::default(), sample: Mutex::default() }
     }
 
     pub(crate) fn open(&self, schema: &Schema) -> Result<Opened> {
@@ -113,7 +102,7 @@ impl StreamSource {
         let open = || {
             let stream = open_stream(&self.path, schema, options)?;
             let latest = match options.start {
-                Start::Latest => Some((now_ms(), stream.first_cursor()?)),
+                Start::Latest => Some(stream.first_cursor()?),
                 _ => None,
             };
             Ok(Opened { stream, latest })
@@ -156,16 +145,11 @@ impl StreamSource {
             let options = StreamOptions { start, ..self.options.source.clone() };
             open_stream(&self.path, schema, &options)?.first_cursor()
         };
-        if !cursor.is_empty() {
-            let Some(until_ms) = skip_until_ms else { return Ok(cursor.into()) };
-            return self.skip(&*opened.stream, cursor.into(), cursor_at(until_ms)?);
-        }
-        let earlier = self.earlier_start.lock().clone();
-        match (skip_until_ms, earlier, &opened.latest) {
-            (Some(until_ms), ..) => cursor_at(until_ms),
-            (None, Some(start), _) => start.cursor.map_or_else(|| cursor_at(start.unix_ms), Ok),
-            (None, None, Some((_, latest))) => Ok(latest.clone()),
-            (None, None, None) => opened.stream.first_cursor(),
+        match (cursor, skip_until_ms) {
+            ("", None) => opened.stream.first_cursor(),
+            ("", Some(until_ms)) => cursor_at(until_ms),
+            (_, None) => Ok(cursor.into()),
+            (_, Some(until_ms)) => self.skip(&*opened.stream, cursor.into(), cursor_at(until_ms)?),
         }
     }
 

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use downpour_core::setting::Setting;
-use downpour_data::Schema;
 use downpour_data::stream::Start;
-use downpour_model::labels::{STREAM_STARTS, StreamStart, WARM_START};
+use downpour_model::labels::WARM_START;
 
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
@@ -18,9 +17,10 @@ impl TrainBuilder {
         self.source.paths()?.stream
     }
 
-    /// Adapts the options to a stream, and refuses those that need data with an end.
-    pub(super) fn prepare_stream(&mut self) -> Result<()> {
-        let Some(stream) = self.stream() else { return Ok(()) };
+    /// Adapts the options to a stream, and refuses those that need data with an end. Returns true
+    /// if the job must be saved once the loop has joined its queue.
+    pub(super) fn prepare_stream(&mut self) -> Result<bool> {
+        let Some(stream) = self.stream() else { return Ok(false) };
         self.dynamic_sharding = true;
         let problem = if self.read_options.epochs != 1 {
             "each record of a stream is trained once; leave the number of epochs at 1"
@@ -33,14 +33,17 @@ impl TrainBuilder {
     }
 
     /// Takes care of a model that was trained before it came to the stream or to its limit.
-    fn begin_stream(&self, stream: &StreamSource) -> Result<()> {
-        let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else { return Ok(()) };
+    fn begin_stream(&self, stream: &StreamSource) -> Result<bool> {
+        let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else {
+            return Ok(false);
+        };
+        let opened = stream.open(&layout.schema)?;
         let queue = self.job.status()?.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
         // The first window may fail, and the operator then needs this model to return to.
         let is_new_limit = stream.options.has_limit() && !is_gated;
-        let is_new_start = self.record_start(stream, &layout.schema)?;
-        if (is_new_limit || is_new_start) && queue.clock.max(self.job.progress().clock) > 0 {
+        let is_trained = queue.clock.max(self.job.progress().clock) > 0;
+        if is_new_limit && is_trained {
             self.job.save()?;
         }
         if queue.clock == 0
@@ -54,24 +57,9 @@ impl TrainBuilder {
                 Setting::StreamStart
             );
         }
-        Ok(())
-    }
-
-    /// Stores what [`Start::Latest`] stands for, so that a job that fails before it has saved a
-    /// cursor passes over no records. Returns false if there was nothing new to store.
-    fn record_start(&self, stream: &StreamSource, schema: &Schema) -> Result<bool> {
-        let opened = stream.open(schema)?;
-        let Some((unix_ms, cursor)) = &opened.latest else { return Ok(false) };
-        let own = StreamStart::new(*unix_ms, cursor);
-        let mut start = own.clone();
-        self.job.labels().update(STREAM_STARTS, |starts| {
-            let stored = starts.get_or_insert_default().entry(opened.id());
-            start.clone_from(stored.or_insert_with(|| own.clone()));
-            Ok(())
-        })?;
-        let is_own = start == own;
-        *stream.earlier_start.lock() = (!is_own).then_some(start);
-        Ok(is_own)
+        // After a restore to a checkpoint without the cursor, the end would be a later one.
+        let is_new_stream = queue.plan.is_none_or(|plan| plan.data != opened.id());
+        Ok(is_trained && is_new_stream && opened.latest.is_some())
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
@@ -100,7 +88,7 @@ impl TrainBuilder {
         let optimizers = self.job.optimizers();
         let stream = self.stream();
         let source = match &stream {
-            Some(stream) => TaskSource::Stream(stream.open(&layout.schema)?.id(), &stream.options),
+            Some(stream) => TaskSource::Stream(stream.open(&layout.schema)?, &stream.options),
             None => TaskSource::Dataset(dataset.as_ref()),
         };
         let joined =

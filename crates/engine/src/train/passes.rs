@@ -6,6 +6,7 @@ use downpour_model::labels::DATASETS;
 use serde::{Deserialize, Serialize};
 
 use super::{Steps, TrainBuilder, Validation};
+use crate::job::unversioned;
 use crate::{Error, Result};
 
 /// The training loops that this process has run, each of which adds epochs to those before it.
@@ -60,13 +61,21 @@ impl Passes {
                 queue.is_finished()
                     || queue.plan.as_ref().is_some_and(|plan| plan.data == next.plan)
             });
+        // A worker defines the queue of its next data before it records that data. A failure or a
+        // checkpoint can come in between.
+        let is_just_left = next.plan != self.plan
+            && datasets.is_current(&id)
+            && status.task_queue.as_ref().is_some_and(|queue| {
+                let data = queue.plan.as_ref().map_or("", |plan| unversioned(&plan.data));
+                queue.epoch == 0 && queue.done == 0 && !next.plan.starts_with(data)
+            });
         if !std::mem::replace(&mut next.is_confirmed, true) {
             let queue = status.task_queue.filter(|_| datasets.is_current(&id));
             next.epochs_done = next.epochs_done.min(queue.map_or(0, |queue| queue.epoch));
         }
         next.add_epochs(epochs, keeps_best)?;
         let mut steps = None;
-        if may_return || !datasets.has_moved_past(&id) {
+        if may_return || !(is_just_left || datasets.has_moved_past(&id)) {
             // Each loop on a stream goes on where the last one ended.
             let epochs = if is_stream { epochs } else { next.epochs };
             steps = Some(builder.epochs(epochs).start()?);

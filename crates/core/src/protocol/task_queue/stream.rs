@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::{Plan, TaskQueue};
 use crate::model::spec::InvalidSpec;
-use crate::protocol::quality::{Quality, Scores, Times};
+use crate::protocol::quality::{Limits, Quality, Scores, Times};
 use crate::sim_bugs::{Bug, planted};
 
 /// The [number of tasks](Plan::tasks) in the plan of a stream.
@@ -26,7 +26,7 @@ pub const TASK_OVERHEAD_BYTES: usize = 16;
 pub struct StreamState {
     /// Where the next task begins. It is empty until a worker has found the start.
     pub cursor: Arc<str>,
-    /// The number of proposals that have changed the cursor.
+    /// The number of times that the cursor has changed.
     pub revision: u64,
     /// If set, the next task begins no earlier than at this time in milliseconds.
     pub skip_until_ms: Option<u64>,
@@ -57,6 +57,15 @@ pub struct StreamTask {
     pub records: u64,
     /// Whether the model may have seen some of the records, so that their scores are too good.
     pub is_replay: bool,
+}
+
+/// What a worker brings to a stream when it joins the queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamSettings {
+    /// The limits that replace the job's.
+    pub limits: Limits,
+    /// Where to start if the job has no cursor. If empty, the first proposal decides.
+    pub first_cursor: String,
 }
 
 /// The part of a worker's request that concerns a stream.
@@ -170,6 +179,15 @@ impl TaskQueue {
         }
         if let Some(stream) = &mut self.stream {
             stream.cursor = self.earlier_cursors.remove(&self.plan.data).unwrap_or_default();
+        }
+    }
+
+    /// Sets the cursor of a stream, unless a worker or an operator has said where it goes on.
+    pub fn start_stream_at(&mut self, cursor: &str) {
+        let Some(stream) = &mut self.stream else { return };
+        if stream.cursor.is_empty() && stream.skip_until_ms.is_none() && !cursor.is_empty() {
+            stream.cursor = cursor.into();
+            stream.revision += 1;
         }
     }
 
@@ -319,6 +337,16 @@ mod tests {
         queue.advance(WORKER, &report(2, &[0, 1]));
         assert_eq!((&*queue.stream().unwrap().cursor, queue.done()), ("10", 2));
         assert!(!queue.is_finished());
+    }
+
+    #[test]
+    fn only_the_first_worker_chooses_the_start() {
+        let mut queue = queue();
+        for cursor in ["", "10", "20"] {
+            queue.start_stream_at(cursor);
+        }
+        queue.advance(WORKER, &propose(1, 0, "5", false));
+        assert_eq!(&*queue.stream().unwrap().cursor, "10");
     }
 
     #[test]
