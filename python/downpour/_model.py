@@ -217,6 +217,8 @@ class AttachedModel:
         self.parameters: list[Variable] = []
         self.buffers: list[Variable] = []
         self.exact_buffers: list[ExactBuffer] = []
+        #: What the program gave the statistics on a device before this step, or else NaN.
+        self.assignments: dict[Variable, Tensor] = {}
         #: The parameters and buffers, in the order of the native module's arrays.
         self.variables: list[Variable] = []
         #: Attaches the model as before, after its job has been restored.
@@ -340,7 +342,7 @@ class AttachedModel:
         self.variables = [variable for group, _ in groups.values() for variable in group]
         for module in self.embeddings:
             module._model = self
-            module._watch_parameters(False)
+            module._watch_parameters(self.shares_dense)
             module._loaded = module._copied_from = None
             for attribute, table in module._tables.items():
                 if self.shares_dense:
@@ -397,6 +399,7 @@ class AttachedModel:
 
     def _overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""
+        self.assignments.clear()
         self._write(values, False, Upload())
         self._load_exact_buffers()
         self._table_versions = {name: rows.parameter._version for name, rows in self.tables.items()}
@@ -493,15 +496,15 @@ class AttachedModel:
         """Stores assignments, which a step would push as a change once for each worker."""
         is_root = module is getattr(self.module, "_orig_mod", self.module)
         if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
-            # On a device, a comparison would wait for the batch's upload. The step pushes a write
-            # to BatchNorm's `data` together with the batch's statistics.
-            self.store_assigned_buffers(
-                [
-                    buffer
-                    for buffer in self.buffers
-                    if buffer.tensor.is_cpu or buffer.is_touched() or not buffer.is_norm_statistic
-                ]
-            )
+            compared = []
+            for buffer in () if self.in_step else self.buffers:
+                if buffer.tensor.is_cpu or buffer.is_touched() or not buffer.is_norm_statistic:
+                    compared.append(buffer)
+                else:
+                    # Reading the comparison now would wait for the batch's upload.
+                    values = buffer.tensor.detach()
+                    self.assignments[buffer] = values.where(buffer.is_assigned(), torch.nan)
+            self.store_assigned_buffers(compared)
             self._has_forward_begun = torch.is_grad_enabled()
 
     def store_assigned_buffers(
@@ -512,8 +515,13 @@ class AttachedModel:
             return {}
         is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
         assigned = download({buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]})
+        return self.store_buffers(assigned)
+
+    def store_buffers(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:
+        """Overwrites the job's buffers with those values that are finite, and returns them."""
         stored = {}
         for buffer, values in assigned.items():
+            self.assignments.pop(buffer, None)
             if np.isfinite(values).all():
                 self.native.write_dense(buffer.name, values)
                 self.job._is_changed = True

@@ -36,15 +36,15 @@ def test_classes_of_torch_optim_are_rules(job):
     assert job.optimizer(model, dense=torch.optim.AdamW).param_groups[1]["weight_decay"] == 0.01
 
 
+INITS = [
+    nn.init.normal_,
+    lambda parameter: parameter.data.normal_(),
+    lambda parameter: setattr(parameter, "data", torch.randn_like(parameter)),
+]
+
+
 @pytest.mark.parametrize("prepare", [nn.Module.train, nn.Module.double, copy.deepcopy])
-@pytest.mark.parametrize(
-    "init",
-    [
-        nn.init.normal_,
-        lambda parameter: parameter.data.normal_(),
-        lambda parameter: setattr(parameter, "data", torch.randn_like(parameter)),
-    ],
-)
+@pytest.mark.parametrize("init", INITS)
 def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
     model = prepare(Net())
     for parameter in model.parameters():
@@ -53,10 +53,13 @@ def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
         job.optimizer(model)
 
 
-def test_initializing_an_attached_table_warns(job):
+@pytest.mark.parametrize("steps", [0, 2])
+@pytest.mark.parametrize("init", INITS)
+def test_initializing_an_attached_table_warns(job, init, steps):
     model = Net()
     optimizer = job.optimizer(model)
-    nn.init.normal_(*model.bag.parameters())
+    train(model, optimizer, batches(steps))
+    init(*model.bag.parameters())
     with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
         train(model, optimizer, batches(1))
 
@@ -67,8 +70,10 @@ def test_reading_or_casting_a_parameter_does_not_warn(job):
     for parameter in model.parameters():
         parameter.data = parameter.data.float()
         parameter.data = parameter.data.to("cpu")
-    job.optimizer(model)
-    assert {type(parameter) for parameter in model.parameters()} == {nn.Parameter}
+    optimizer = job.optimizer(model)
+    for batch in batches(3):
+        train(model, optimizer, [batch])
+        sum(parameter.data.norm() for parameter in model.double().float().parameters())
 
 
 def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
@@ -129,6 +134,23 @@ def test_statistics_that_all_workers_set_change_once(cluster, job):
             loss.backward()
             optimizer.step()
         assert models[1].mlp[1].running_mean.tolist() == pytest.approx([243] * 8, abs=1)
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_statistics_that_all_workers_set_on_a_device_change_once(cluster, job, is_abandoned):
+    models = [Net(norm=True), Net(norm=True)]
+    with cluster.job(job.name, worker=1) as second:
+        for model in models:
+            model.mlp[1].momentum = 1e-4
+        optimizers = [job.optimizer(models[0]), second.optimizer(models[1])]
+        for model in models:
+            model.mlp[1].running_mean.data.fill_(300)
+            loss_of(model, *batches(1)).backward()
+        for optimizer in optimizers:
+            optimizer.zero_grad() if is_abandoned else optimizer.step()
+    job.attach(other := Net(norm=True))
+    assert other.mlp[1].running_mean.tolist() == pytest.approx([300] * 8, abs=1)
 
 
 def test_statistics_that_are_set_through_data_are_kept(job):

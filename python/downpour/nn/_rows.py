@@ -65,6 +65,10 @@ class InitialRows(NamedTuple):
         return self
 
 
+#: Replaces a parameter's values, which `_WatchedParameter` would take for an initialization.
+_set_data = cast(Any, Tensor.data).__set__
+
+
 class TableRows:
     """The rows of one table that have a gradient in the current step."""
 
@@ -79,7 +83,7 @@ class TableRows:
     def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         parameter = self.parameter
         if self._empty is None:
-            self._empty = parameter.data
+            self._empty = parameter.detach()
         if parameter.grad is not None:
             if np.array_equal(keys, self.keys):
                 gradient = gradient + parameter.grad.to(gradient)
@@ -88,19 +92,19 @@ class TableRows:
                 keys, first, inverse = np.unique(both, return_index=True, return_inverse=True)
                 indices = torch.from_numpy(np.concatenate([first, inverse]))
                 kept, index = _device.upload(indices, values.device).tensor_split([len(first)])
-                values = torch.cat([parameter.data.to(values), values])[kept]
+                values = torch.cat([parameter.detach().to(values), values])[kept]
                 parts = torch.cat([parameter.grad.to(gradient), gradient])
                 gradient = torch.zeros_like(values).index_add_(0, index, parts)
             parameter.grad = None
         self.keys = keys
-        parameter.data = values
+        _set_data(parameter, values)
         parameter.grad = gradient
 
     def release(self) -> None:
         """Discards the gradient."""
         self.parameter.grad = None
         if self._empty is not None:
-            self.parameter.data = self._empty
+            _set_data(self.parameter, self._empty)
             self._empty = None
 
 
@@ -125,7 +129,7 @@ def _is_checkpointing() -> bool:
 
 
 class _WatchedParameter(nn.Parameter):
-    """A table's parameter until it is attached. Writes through `data` also change its version."""
+    """A table's parameter. Writes through `data` also change its version."""
 
     @property
     def data(self) -> Tensor:
@@ -136,7 +140,7 @@ class _WatchedParameter(nn.Parameter):
         is_cast = (values.dtype, values.device) != (self.dtype, self.device)
         if values.numel() or not (is_cast or values.untyped_storage() is self.untyped_storage()):
             torch.autograd.graph.increment_version(self)
-        cast(Any, Tensor.data).__set__(self, values)
+        _set_data(self, values)
 
 
 class EmbeddingModule(nn.Module):
@@ -170,7 +174,7 @@ class EmbeddingModule(nn.Module):
         # Some conversions of `Module.to` reject a subclass of Parameter, and others drop it.
         self._watch_parameters(False)
         super()._apply(*args, **kwargs)
-        self._watch_parameters(self._model is None)
+        self._watch_parameters(self._model is None or self._model.shares_dense)
         return self
 
     @property

@@ -231,6 +231,7 @@ class Optimizer(torch.optim.Optimizer):
         super().zero_grad(set_to_none)
 
     def _abandon_step(self) -> None:
+        self._model.store_buffers(download(self._model.assignments))
         self._model.end_step()
         self._model.forget_rows()
 
@@ -280,6 +281,7 @@ class Optimizer(torch.optim.Optimizer):
         self._warn_of_missing_gradients()
         model.declare_newly_frozen()
         model.store_exact_buffers(in_step=True)
+        model.store_buffers({buffer: arrays[buffer.name] for buffer in model.assignments})
         tables = [
             (name, rows.keys, arrays[rows]) for name, rows in model.tables.items() if rows in arrays
         ]
@@ -304,13 +306,15 @@ class Optimizer(torch.optim.Optimizer):
         """Copies all that a step needs to the host at once.
 
         Returns the gradients by `TableRows` or by the variable's index, the values of buffers and
-        at times of parameters by `Variable`, and a loss that is a tensor as "loss".
+        at times of parameters by `Variable`, the model's `assignments` by the variable's name, and
+        a loss that is a tensor as "loss".
         """
         model = self._model
         tensors: dict[Any, Tensor] = {"loss": loss} if isinstance(loss, Tensor) else {}
         for rows in model.tables.values():
             if rows.parameter.grad is not None and len(rows.keys):
                 tensors[rows] = rows.parameter.grad
+        tensors |= {buffer.name: values for buffer, values in model.assignments.items()}
         checks_parameters = model.steps < 2 or model.steps % 100 == 0
         for index, variable in enumerate(model.variables):
             if variable.momentum or checks_parameters:
