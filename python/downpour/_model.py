@@ -712,7 +712,9 @@ class AttachedModel:
         if values is not None:
             self.check_unchanged({})
             # No step will push what has changed since a forward pass that left no gradients.
-            if assigned := self.store_assigned_buffers(self.buffers, not self.has_gradients):
+            assigned = self.store_assigned_buffers(self.buffers, not self.has_gradients)
+            assigned |= self.store_buffers(download(self.assignments))
+            if assigned:
                 values = list(map(assigned.get, self.variables, values))
             self._write(values, keep_buffers, upload or Upload())
             if self.is_behind:

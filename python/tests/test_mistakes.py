@@ -74,6 +74,10 @@ def test_reading_or_casting_a_parameter_does_not_warn(job):
     for batch in batches(3):
         train(model, optimizer, [batch])
         sum(parameter.data.norm() for parameter in model.double().float().parameters())
+    loss_of(model, batch).backward()
+    for parameter in model.parameters():
+        parameter.data = parameter.data.float()
+    optimizer.step()
 
 
 def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
@@ -137,8 +141,8 @@ def test_statistics_that_all_workers_set_change_once(cluster, job):
 
 
 @pytest.mark.device
-@pytest.mark.parametrize("is_abandoned", [False, True])
-def test_statistics_that_all_workers_set_on_a_device_change_once(cluster, job, is_abandoned):
+@pytest.mark.parametrize("ending", ["step", "abandon", "evaluate"])
+def test_statistics_that_all_workers_set_on_a_device_change_once(cluster, job, ending):
     models = [Net(norm=True), Net(norm=True)]
     with cluster.job(job.name, worker=1) as second:
         for model in models:
@@ -147,8 +151,10 @@ def test_statistics_that_all_workers_set_on_a_device_change_once(cluster, job, i
         for model in models:
             model.mlp[1].running_mean.data.fill_(300)
             loss_of(model, *batches(1)).backward()
+        if ending == "evaluate":
+            list(job.loader({"t": [1, 2], "row": [0.0, 1.0], "click": [0, 1]}, SCHEMA, train=False))
         for optimizer in optimizers:
-            optimizer.zero_grad() if is_abandoned else optimizer.step()
+            optimizer.zero_grad() if ending == "abandon" else optimizer.step()
     job.attach(other := Net(norm=True))
     assert other.mlp[1].running_mean.tolist() == pytest.approx([300] * 8, abs=1)
 

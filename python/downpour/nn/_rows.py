@@ -138,7 +138,8 @@ class _WatchedParameter(nn.Parameter):
     @data.setter
     def data(self, values: Tensor) -> None:
         is_cast = (values.dtype, values.device) != (self.dtype, self.device)
-        if values.numel() or not (is_cast or values.untyped_storage() is self.untyped_storage()):
+        is_same = values.untyped_storage() is self.untyped_storage()
+        if values.shape != self.shape or not (is_cast or is_same):
             torch.autograd.graph.increment_version(self)
         _set_data(self, values)
 

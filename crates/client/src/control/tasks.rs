@@ -8,8 +8,7 @@ use crate::{Coordinators, Error};
 
 impl Coordinators {
     /// Defines the data that this worker trains on together with the job's other workers. For a
-    /// stream, `stream` has the limits that replace the job's, and the
-    /// [first cursor](v1::DefineTaskQueueRequest::first_cursor).
+    /// stream, `limits` replace the job's.
     ///
     /// # Errors
     /// Fails with "already exists" if the job is partway through different data. See also
@@ -19,14 +18,11 @@ impl Coordinators {
         job: JobId,
         session: SessionId,
         plan: &Plan,
-        stream: Option<(v1::QualityLimits, String)>,
+        limits: Option<v1::QualityLimits>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
-        let plan = Some(plan.into());
-        let (limits, first_cursor) = stream.unzip();
-        let first_cursor = first_cursor.unwrap_or_default();
-        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, first_cursor };
+        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()), limits };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();
