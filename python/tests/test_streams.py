@@ -238,12 +238,12 @@ def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
         assert cluster.describe()["paused"]
 
 
-@pytest.mark.parametrize("copies", [0, 2500])
-def test_start_at_the_end_survives_an_early_failure(tmp_path, folder, copies):
+@pytest.mark.parametrize(("copies", "min_auc"), [(0, 0.6), (2500, None)])
+def test_start_at_the_end_survives_an_early_failure(tmp_path, folder, copies, min_auc):
     folder.add(key=KEYS[:4], age_s=9)
     for number in range(copies):
         shutil.copy2(folder.path / "0.parquet", folder.path / f"old-{number}.parquet")
-    stream = downpour.Stream(folder.path, start="latest", max_delay="20ms")
+    stream = downpour.Stream(folder.path, start="latest", max_delay="20ms", min_auc=min_auc)
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster, ThreadPoolExecutor() as pool:
 
@@ -253,18 +253,21 @@ def test_start_at_the_end_survives_an_early_failure(tmp_path, folder, copies):
 
         job = cluster.job(location)
         counter = Counter(job)
-        count(job, counter, {"key": [99]})
+        for _ in range(2):
+            count(job, counter, {"key": [99]})
         job.save()
         pool.submit(arrive)
         with doomed(job.loader(stream, SCHEMA)) as batches:
             counter.push(next(batches)["key"])
-            cluster.restore(location, current(location))
+            name = cluster.describe()["stream"]["approved"] if min_auc else current(location)
+            cluster.restore(location, name)
         cluster.leave()
         job = cluster.job(location)
         counter = Counter(job)
-        count(job, counter, {"key": [99]})
+        for _ in range(2):
+            count(job, counter, {"key": [99]})
         count(job, counter, folder.new(start="latest"))
-        assert counts(job, [99]) == [1]
+        assert counts(job, [99]) == [2]
         assert counts(job) == [0] * 4 + [1] * 12
 
 

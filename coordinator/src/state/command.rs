@@ -613,7 +613,7 @@ impl TryFrom<Body> for Command {
                     first_cursor,
                 } = request;
                 check_range("first_cursor", first_cursor.len() as u64, 0, CURSOR_BYTES_MAX as u64)?;
-                let limits = limits.unwrap_or_default().try_into()?;
+                let limits = limits.map(TryInto::try_into).transpose()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
                 let settings = StreamSettings { limits, first_cursor };
                 Command::DefineTaskQueue(job(id)?, session(one)?, plan, settings)

@@ -63,12 +63,13 @@ impl State {
 
     /// Lets a worker continue the job's stream with its `settings`.
     pub(super) fn join_stream(&mut self, id: JobId, session: SessionId, settings: StreamSettings) {
-        let StreamSettings { mut limits, first_cursor } = settings;
+        let StreamSettings { limits, first_cursor } = settings;
         let Some(Quality { limits: before, breach, .. }) =
             self.cluster.stream(id).map(|stream| &stream.quality)
         else {
             return;
         };
+        let mut limits = limits.unwrap_or(*before);
         // Model servers have been using everything so far, and need a version to start with.
         if limits.is_set() && !before.is_set() && breach.is_none() {
             self.approve_all(id);

@@ -248,11 +248,11 @@ impl TrainBuilder {
             };
         let optimizers = self.job.optimizers().clone();
         let restart_schedule = self.restart_schedule;
-        let joined = match self.join(validation) {
+        let joined = match self.join(validation, saves_start) {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_data().unwrap_or(false) => {
                 (_, data) = self.check_data()?;
-                self.join(validation)?
+                self.join(validation, saves_start)?
             }
             joined => joined?,
         };
@@ -298,8 +298,9 @@ impl TrainBuilder {
             if layout.checked && !start_position.done {
                 self.job.record_data(finished_paths);
             }
-            if saves_start {
+            if saves_start && let Some(tasks) = &tasks {
                 self.job.save()?;
+                tasks.set_limits(&self.job)?;
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop

@@ -8,7 +8,7 @@ use crate::{Coordinators, Error};
 
 impl Coordinators {
     /// Defines the data that this worker trains on together with the job's other workers. For a
-    /// stream, `limits` replace the job's.
+    /// stream, `limits` replace the job's, and `first_cursor` applies if the job has no cursor.
     ///
     /// # Errors
     /// Fails with "already exists" if the job is partway through different data. See also
@@ -19,10 +19,13 @@ impl Coordinators {
         session: SessionId,
         plan: &Plan,
         limits: Option<v1::QualityLimits>,
+        first_cursor: Option<String>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
-        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()), limits };
+        let plan = Some(plan.into());
+        let first_cursor = first_cursor.unwrap_or_default();
+        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, first_cursor };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

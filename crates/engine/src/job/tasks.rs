@@ -101,7 +101,12 @@ pub struct StartPosition {
 /// The data of a task queue.
 pub(crate) enum TaskSource<'a> {
     Dataset(&'a dyn Dataset),
-    Stream(Opened, &'a Streaming),
+    Stream {
+        opened: Opened,
+        options: &'a Streaming,
+        /// Whether the job's limits stay until [`Tasks::set_limits`].
+        defers_limits: bool,
+    },
 }
 
 /// Task state shared by the reader, the pipeline and the lease loop.
@@ -202,21 +207,24 @@ impl Tasks {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
-        let (plan, stream) = match source {
+        let mut limits = None;
+        let mut first_cursor = None;
+        let (plan, streaming) = match source {
             TaskSource::Dataset(dataset) => {
                 (with_known_data_id(plan(read_options, dataset)?, known), None)
             }
-            TaskSource::Stream(opened, streaming) => {
+            TaskSource::Stream { opened, options, defers_limits } => {
                 let ReadOptions { batch_size, seed, shuffle: shuffled, .. } = *read_options;
                 let plan = Plan { seed, shuffled, ..Plan::stream(opened.id(), batch_size as u32) };
-                (plan, Some((streaming, opened.latest.unwrap_or_default())))
+                limits = (!defers_limits).then(|| options.limits());
+                first_cursor = opened.latest;
+                (plan, Some(options))
             }
         };
-        let (streaming, first_cursor) = stream.unzip();
-        let settings = streaming.map(Streaming::limits).zip(first_cursor);
         status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
-        let defined =
-            coordinators.define_task_queue(session.job(), session.id(), &plan, settings).await;
+        let defined = coordinators
+            .define_task_queue(session.job(), session.id(), &plan, limits, first_cursor)
+            .await;
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
                 "cannot resume job {name:?}: {message}. Use the job's original data and options, \

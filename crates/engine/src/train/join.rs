@@ -18,7 +18,7 @@ impl TrainBuilder {
     }
 
     /// Adapts the options to a stream, and refuses those that need data with an end. Returns true
-    /// if the job must be saved once the loop has joined its queue.
+    /// if the job must be saved once the loop has joined its queue, and before its limits apply.
     pub(super) fn prepare_stream(&mut self) -> Result<bool> {
         let Some(stream) = self.stream() else { return Ok(false) };
         self.dynamic_sharding = true;
@@ -32,7 +32,7 @@ impl TrainBuilder {
         Err(Error::usage(format!("{}: {problem}", stream.path)))
     }
 
-    /// Takes care of a model that was trained before it came to the stream or to its limit.
+    /// Returns true if the model was trained before it came to the stream's end or to its limit.
     fn begin_stream(&self, stream: &StreamSource) -> Result<bool> {
         let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else {
             return Ok(false);
@@ -43,9 +43,6 @@ impl TrainBuilder {
         // The first window may fail, and the operator then needs this model to return to.
         let is_new_limit = stream.options.has_limit() && !is_gated;
         let is_trained = queue.clock.max(self.job.progress().clock) > 0;
-        if is_new_limit && is_trained {
-            self.job.save()?;
-        }
         if queue.clock == 0
             && stream.options.source.start == Start::Earliest
             && self.job.labels().get(WARM_START)?.is_some()
@@ -58,8 +55,9 @@ impl TrainBuilder {
             );
         }
         // After a restore to a checkpoint without the cursor, the end would be a later one.
-        let is_new_stream = queue.plan.is_none_or(|plan| plan.data != opened.id());
-        Ok(is_trained && is_new_stream && opened.latest.is_some())
+        let is_new_start =
+            opened.latest.is_some() && queue.plan.is_none_or(|plan| plan.data != opened.id());
+        Ok(is_trained && (is_new_limit || is_new_start))
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
@@ -80,6 +78,7 @@ impl TrainBuilder {
     pub(super) fn join(
         &self,
         validation: Option<ValidationPlan>,
+        defers_limits: bool,
     ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
         let (Ok((layout, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
             return Ok(None);
@@ -88,7 +87,11 @@ impl TrainBuilder {
         let optimizers = self.job.optimizers();
         let stream = self.stream();
         let source = match &stream {
-            Some(stream) => TaskSource::Stream(stream.open(&layout.schema)?, &stream.options),
+            Some(stream) => TaskSource::Stream {
+                opened: stream.open(&layout.schema)?,
+                options: &stream.options,
+                defers_limits,
+            },
             None => TaskSource::Dataset(dataset.as_ref()),
         };
         let joined =

@@ -28,6 +28,9 @@ pub struct Passes {
     /// Whether `epochs_done` is known not to exceed the job's count. A saved state may.
     #[serde(skip)]
     is_confirmed: bool,
+    /// Whether this process has run the last loop, instead of skipping it or loading its state.
+    #[serde(skip)]
+    has_run: bool,
 }
 
 impl Passes {
@@ -63,7 +66,7 @@ impl Passes {
             });
         // A worker defines the queue of its next data before it records that data. A failure or a
         // checkpoint can come in between.
-        let is_just_left = next.plan != self.plan
+        let is_just_left = (next.plan != self.plan || !self.has_run)
             && datasets.is_current(&id)
             && status.task_queue.as_ref().is_some_and(|queue| {
                 let data = queue.plan.as_ref().map_or("", |plan| unversioned(&plan.data));
@@ -88,6 +91,7 @@ impl Passes {
                 Ok(())
             })?;
         }
+        next.has_run = steps.is_some();
         *self = next;
         Ok(steps)
     }

@@ -116,8 +116,9 @@ impl<'a> Worker<'a> {
             Some(variable) => variable.id,
             None => session.define(&[table]).await?[0].variable.id,
         };
-        let view =
-            coordinators.define_task_queue(session.job(), session.id(), &data.plan, None).await?;
+        let view = coordinators
+            .define_task_queue(session.job(), session.id(), &data.plan, None, None)
+            .await?;
         Ok(Self { coordinators, data, session, variable, salt, view, sequence: 0 })
     }
 

@@ -62,8 +62,8 @@ pub struct StreamTask {
 /// What a worker brings to a stream when it joins the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamSettings {
-    /// The limits that replace the job's.
-    pub limits: Limits,
+    /// The limits that replace the job's, if any.
+    pub limits: Option<Limits>,
     /// Where to start if the job has no cursor. If empty, the first proposal decides.
     pub first_cursor: String,
 }

@@ -15,7 +15,7 @@ use downpour_mlflow::now_ms;
 use downpour_proto::v1;
 
 use super::Tasks;
-use crate::job::Tracker;
+use crate::job::{Job, Tracker};
 use crate::spec::{StreamSource, Streaming, wait_for_source};
 use crate::{Error, Result};
 
@@ -216,6 +216,17 @@ impl StreamLeases {
 }
 
 impl Tasks {
+    /// Gives the job this loop's limits. A first limit approves the job's latest checkpoint.
+    pub(crate) fn set_limits(&self, job: &Job) -> Result<()> {
+        let limits = self.with_stream(|stream| stream.options.limits());
+        let session = job.session();
+        let coordinators = job.cluster().coordinators();
+        let defined =
+            coordinators.define_task_queue(session.job(), session.id(), &self.plan, limits, None);
+        job.cluster().block_on(defined)??;
+        Ok(())
+    }
+
     /// Proposes tasks until the loop is closed.
     pub(crate) fn cut_stream(&self, source: &StreamSource, schema: &Schema) -> Result<()> {
         let opened = source.open(schema)?;
