@@ -12,7 +12,7 @@ def parser(description, *, bin_dir=True):
     result.add_argument("-o", "--output", choices=["text", "json"], default="text")
     if bin_dir:
         result.add_argument(
-            "--bin-dir", type=Path, default="target/demo", help="Downpour's programs"
+            "--bin-dir", type=Path, default="target/release", help="Downpour's programs"
         )
     return result
 

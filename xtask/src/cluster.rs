@@ -45,7 +45,7 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
     process::exec(build(root, "demo", &PROGRAMS, "psctl")?.arg("local").args(args))
 }
 
-/// Runs the benchmark that `bench` selects.
+/// Runs the benchmark that `bench` selects. All use the release profile, which users install.
 pub(crate) fn bench(root: &Path, bench: &Bench) -> Result<()> {
     let mut command = match bench {
         Bench { python: true, .. } => sdk::bench(root, bench, "bench/python_sdk.py")?,
@@ -120,17 +120,15 @@ fn bench_coordinator(root: &Path, bench: &Bench) -> Result<Command> {
     Ok(command)
 }
 
-/// Uses release binaries, because the results are published.
 fn downpour_bench(root: &Path, binaries: &[&str], subcommand: &str) -> Result<Command> {
     let mut command = build(root, "release", binaries, BENCH)?;
     command.arg(subcommand);
     Ok(command)
 }
 
-/// Uses the profile of `cargo xtask train` and of the Python package.
 fn script(root: &Path, mut python: Command, path: &str) -> Result<Command> {
-    build(root, "demo", &PROGRAMS, "psctl")?;
-    python.args([path, "--bin-dir"]).arg(process::binaries("demo")?);
+    build(root, "release", &PROGRAMS, "psctl")?;
+    python.args([path, "--bin-dir"]).arg(process::binaries("release")?);
     Ok(python)
 }
 

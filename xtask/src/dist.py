@@ -5,48 +5,17 @@ The wheel is built from the source distribution, which proves that the latter is
 
 import argparse
 import hashlib
-import json
 import os
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
 from pathlib import Path
 
-#: maturin puts the root's LICENSE* files into both distributions.
-NOTICES = Path("LICENSE-DEPENDENCIES.txt")
-NOTICE_PREFIXES = ("licen", "copying", "copyright", "notice", "unlicense")
+from notices import NOTICES, notices
 
 
 def run(*command, **options):
     subprocess.run(command, check=True, stdout=sys.stderr, **options)
-
-
-def cargo(*arguments):
-    return subprocess.check_output(["cargo", *arguments, "--locked"], text=True)
-
-
-def notices():
-    """Returns the licenses of the crates in the native module, with each distinct text once."""
-    tree = cargo("tree", "--package=downpour-python", "--edges=normal", "--prefix=none")
-    linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
-    platform = "--filter-platform=x86_64-unknown-linux-gnu"
-    packages = json.loads(cargo("metadata", "--format-version=1", platform))["packages"]
-    lines = ["Downpour's native module contains these crates:", ""]
-    users = defaultdict(dict)
-    for package in packages:
-        if package["source"] is None or (package["name"], f"v{package['version']}") not in linked:
-            continue
-        name = f"{package['name']} {package['version']}"
-        lines.append(f"{name}: {package['license']}, {package['repository'] or 'crates.io'}")
-        # Crates that wrap a C library have its license in a subdirectory.
-        for path in sorted(Path(package["manifest_path"]).parent.rglob("*")):
-            is_notice = path.name.lower().startswith(NOTICE_PREFIXES) and path.suffix != ".rs"
-            if is_notice and path.is_file():
-                users[path.read_text(errors="replace").strip()][name] = None
-    for text, names in users.items():
-        lines += ["", "=" * 100, f"From {', '.join(names)}", "", text]
-    return "\n".join(lines) + "\n"
 
 
 def build(out):
@@ -57,8 +26,8 @@ def build(out):
     options = ["--sdist", "--profile=release", "--compatibility=pypi", "--auditwheel=check"]
     try:
         # The unpacked files have old times, so Cargo would take any earlier build for current.
-        with tempfile.TemporaryDirectory(dir=out.parent) as target:
-            run("maturin", "build", *options, f"--target-dir={target}", f"--out={out}")
+        run("cargo", "clean", "--locked", "--release", "--workspace")
+        run("maturin", "build", *options, f"--target-dir={out.parent}", f"--out={out}")
     finally:
         NOTICES.unlink()
 
@@ -77,7 +46,7 @@ def check_installed(wheel):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("out", type=Path, help="an empty or missing directory")
+    parser.add_argument("out", type=Path, help="a new directory in Cargo's target directory")
     args = parser.parse_args()
     build(args.out)
     [wheel] = args.out.glob("*manylinux*.whl")

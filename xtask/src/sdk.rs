@@ -141,22 +141,25 @@ impl<'a> Environment<'a> {
         Ok(environment)
     }
 
-    /// Creates an environment with an optimized wheel, as `pip install .` builds it.
-    fn with_wheel(root: &'a Path) -> Result<Self> {
+    /// Creates an environment with a wheel of the Cargo profile `profile`, and of that name.
+    fn with_wheel(root: &'a Path, profile: &str) -> Result<Self> {
         eprintln!(
-            "The Python package is built and installed in .cache/venv/demo. The first run takes:\n\
+            "The Python package is built and installed in .cache/venv/{profile}. The first run \
+             takes:\n\
              \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
              \x20 disk      up to 7 GB in .cache/ and target/\n\
-             \x20 time      on 2 cores, 8 to 25 min to compile; 1 min to download at 50 MB/s"
+             \x20 time      on 2 cores, 8 to 25 min to compile, and twice that with the release \
+             profile; 1 min to download at 50 MB/s"
         );
-        let environment = Self::create(root, "demo")?;
+        let environment = Self::create(root, profile)?;
         environment.install(DEMO_PACKAGES)?;
         environment.provide_torch()?;
         // An installer would hide cargo's progress, so maturin is run directly.
         let out = environment.directory.join("wheel");
         wheels::remove(&out)?;
         let mut maturin = environment.command("maturin");
-        process::run_to_stderr(maturin.args(["build", "--compatibility=linux", "-o"]).arg(&out))?;
+        maturin.args(["build", "--compatibility=linux", "--profile", profile]);
+        process::run_to_stderr(maturin.arg("-o").arg(&out))?;
         let wheel = fs::read_dir(&out).ok().and_then(|mut files| files.next()?.ok());
         let wheel = wheel.ok_or_else(|| format!("maturin wrote no wheel to {}", out.display()))?;
         let mut install = environment.command("uv");
@@ -361,7 +364,7 @@ pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
 }
 
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
-    let mut python = Environment::with_wheel(root)?.command("python");
+    let mut python = Environment::with_wheel(root, "demo")?.command("python");
     eprintln!("Training the README's example on the bundled Census-Income dataset");
     // The demo must not create a job on a cluster that the user happens to have configured.
     python.arg("python/examples/quickstart.py").env_remove("DOWNPOUR_COORDINATORS");
@@ -377,13 +380,13 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
 
 pub(crate) fn bench_recommend(root: &Path, options: &Bench) -> Result<Command> {
     let python = bench(root, options, "bench/recommend.py")?;
-    Environment::create(root, "demo")?.install("faiss-cpu==1.16.1 onnx onnxscript")?;
+    Environment::create(root, "release")?.install("faiss-cpu==1.16.1 onnx onnxscript")?;
     Ok(python)
 }
 
 /// Returns a Python that has the wheel, and what the broker and the faults of the tests need.
 pub(crate) fn with_kafka(root: &Path) -> Result<Command> {
-    let environment = Environment::with_wheel(root)?;
+    let environment = Environment::with_wheel(root, "release")?;
     environment.install(STREAM_PACKAGES)?;
     Ok(environment.command("python"))
 }
@@ -413,7 +416,7 @@ pub(crate) fn bench_feed(root: &Path, options: &Bench) -> Result<Command> {
 }
 
 pub(crate) fn bench(root: &Path, bench: &Bench, script: &str) -> Result<Command> {
-    let mut python = Environment::with_wheel(root)?.command("python");
+    let mut python = Environment::with_wheel(root, "release")?.command("python");
     python.arg(script).args(bench.quick.then_some("--quick"));
     Ok(python)
 }
