@@ -101,7 +101,8 @@ fn checkpoint_is_evaluated_without_touching_the_job() {
     );
     let day1 = case.ok(&format!("{train} day1.csv")).json();
     let saved = std::fs::read_dir(case.path("saved/schema-skew")).unwrap();
-    let first = saved.map(|entry| entry.unwrap().file_name()).max().unwrap();
+    let checkpoints = saved.map(Result::unwrap).filter(|entry| entry.path().is_dir());
+    let first = checkpoints.map(|entry| entry.file_name()).max().unwrap();
     let first = first.to_str().unwrap();
     let day2 = case.ok(&format!("{train} day2.csv")).json();
     assert_ne!(day1["auc"], day2["auc"]);
