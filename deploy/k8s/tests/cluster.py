@@ -1,7 +1,8 @@
 """Tests deploy/k8s with real pods, on the cluster that KUBECONFIG names.
 
 Runs the commands of deploy/k8s/README.md, then restarts and upgrades a cluster while workers and
-`psctl verify` push to it. Works on a copy of the manifests, in new namespaces that it deletes.
+`psctl verify` push to it. With `python`, the workers run Python, and model servers follow them.
+Works on a copy of the manifests, in new namespaces that it deletes.
 """
 
 import argparse
@@ -20,16 +21,17 @@ from pathlib import Path
 
 import yaml
 
-from manifests import ROOT
+from manifests import ROOT, Objects, render
 
 # The limit for one command or wait, in seconds. A rolling restart on a busy node takes ten minutes.
 TIMEOUT_S = 1800
 IMAGE = "downpour:0.1.0"
-NAMESPACES = {"dev": "downpour-dev", "prod": "downpour"}
+OVERLAYS = ("dev", "prod", "python")
 RESTARTED = ("statefulset/downpour-coordinator", "statefulset/downpour-ps")
 WORKERS = "--selector=app.kubernetes.io/component=worker"
 EXAMPLES = f"""examples:
-  kind create cluster --kubeconfig /tmp/kind.yaml && kind load docker-image {IMAGE}
+  kind create cluster --kubeconfig /tmp/kind.yaml
+  kind load docker-image downpour{{,-python,-worker}}:0.1.0
   KUBECONFIG=/tmp/kind.yaml cargo xtask k8s
   KUBECONFIG=/tmp/kind.yaml cargo xtask k8s --overlay prod --restarts 1 --next-image downpour:0.2.0
 """
@@ -44,9 +46,9 @@ def parse_arguments():
         "cargo xtask k8s", description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--overlay", choices=NAMESPACES, help="test only this overlay; the README's commands run with dev")
+    add("--overlay", choices=OVERLAYS, help="test only this overlay; the README's commands run with dev")
     add("--restarts", type=int, default=5, metavar="N", help="number of rolling restarts (default: 5)")
-    add("--image", default=IMAGE, help=f"an image that the cluster has or can pull (default: {IMAGE})")
+    add("--image", default=IMAGE, help=f"workers add -worker or -python to its name (default: {IMAGE})")
     add("--next-image", metavar="IMAGE", help="the image to upgrade to (default: --image under its full name)")
     add("--keep", action="store_true", help="do not delete the namespace after a failure")
     add("-o", "--output", choices=("text", "json"), default="text", help="format of the figures (default: text)")
@@ -70,12 +72,14 @@ def main():
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     figures = {}
-    for overlay in [arguments.overlay] if arguments.overlay else NAMESPACES:
+    for overlay in [arguments.overlay] if arguments.overlay else OVERLAYS:
         with tempfile.TemporaryDirectory() as directory:
             cluster = Cluster(Path(directory), overlay, arguments.image)
             try:
                 figures[overlay] = run_readme(cluster) if overlay == "dev" else {}
-                figures[overlay] |= run_upgrades(cluster, arguments.restarts, arguments.next_image)
+                start_cluster(cluster)
+                scenario = run_python_workers if overlay == "python" else run_rust_workers
+                figures[overlay] |= scenario(cluster, arguments.restarts, arguments.next_image)
             except BaseException:
                 cluster.print_diagnostics()
                 if not arguments.keep:
@@ -126,16 +130,21 @@ class Cluster:
     def __init__(self, directory, overlay, image):
         self.directory = directory
         self.namespace = f"downpour-test-{overlay}-{secrets.token_hex(4)}"
-        self.overlay = shutil.copytree(ROOT, directory / "deploy/k8s") / "overlays" / overlay
+        overlays = shutil.copytree(ROOT, directory / "deploy/k8s") / "overlays"
+        self.overlay = overlays / ("dev" if overlay == "python" else overlay)
         self.training = self.overlay / "training"
-        for path in self.overlay.rglob("kustomization.yaml"):
+        self.python = overlays / "python"
+        self.serving = overlays / "serving"
+        for path in (*self.overlay.rglob("kustomization.yaml"), self.serving / "kustomization.yaml"):
             replace(path, r"(?m)^namespace: .*", f"namespace: {self.namespace}")
         replace(self.overlay / "setup/namespace.yaml", r"(?m)^  name: .*", f"  name: {self.namespace}")
         if overlay == "prod":
             self.shrink()
         self.pin_to_one_node()
-        for path in (self.overlay, self.training):
-            self.set_image(path, image)
+        self.set_image(self.overlay, image)
+        self.set_image(self.serving, image)
+        self.set_image(self.training, image, "-worker")
+        self.set_image(self.python, image, "-python")
         # This fails if the namespace exists, so the test never uses or deletes one that is not its own.
         run("kubectl", "create", "--save-config", "--filename", self.overlay / "setup/namespace.yaml")
         log(f"testing {overlay} in namespace {self.namespace}")
@@ -157,15 +166,17 @@ class Cluster:
         expect(nodes, "the cluster has no node without taints")
         selector = {"kubernetes.io/hostname": nodes[0]["metadata"]["labels"]["kubernetes.io/hostname"]}
         patch = json.dumps([{"op": "add", "path": "/spec/template/spec/nodeSelector", "value": selector}])
-        for path in (self.overlay / "kustomization.yaml", self.training / "kustomization.yaml"):
+        target = {"kind": "StatefulSet|Job|Deployment"}
+        for directory in (self.overlay, self.training, self.serving):
+            path = directory / "kustomization.yaml"
             kustomization = yaml.safe_load(path.read_text())
-            kustomization["patches"].append({"patch": patch, "target": {"kind": "StatefulSet|Job"}})
+            kustomization.setdefault("patches", []).append({"patch": patch, "target": target})
             path.write_text(yaml.safe_dump(kustomization))
 
     @staticmethod
-    def set_image(directory, image):
+    def set_image(directory, image, suffix=""):
         name, _, tag = image.rpartition(":")
-        replace(directory / "kustomization.yaml", "newName: .*", f"newName: {name}")
+        replace(directory / "kustomization.yaml", "newName: .*", f"newName: {name}{suffix}")
         replace(directory / "kustomization.yaml", "newTag: .*", f'newTag: "{tag}"')
 
     def kubectl(self, *arguments, **options):
@@ -199,7 +210,7 @@ class Cluster:
         log(f"deleting namespace {self.namespace}")
         run("kubectl", "delete", "namespace", self.namespace, "--wait=false")
         # Servers that still have shards would use their whole grace period to look for a coordinator.
-        self.kubectl("delete", "statefulsets,jobs", "--all")
+        self.kubectl("delete", "statefulsets,jobs,deployments", "--all")
         self.kubectl("delete", "pods", "--all", "--now", "--ignore-not-found")
         run("kubectl", "delete", "namespace", self.namespace, "--ignore-not-found")
 
@@ -208,7 +219,7 @@ def run_readme(cluster):
     """Runs every `sh` block of the README, and checks after each section what the README promises."""
     figures = {}
     checks = {"Start a cluster": check_start, "Get the results": check_results, "Upgrade": check_scale_is_kept}
-    text = (ROOT / "README.md").read_text().replace(NAMESPACES["dev"], cluster.namespace)
+    text = (ROOT / "README.md").read_text().replace("downpour-dev", cluster.namespace)
     for section in text.split("\n## ")[1:]:
         title, started = section.partition("\n")[0], time.monotonic()
         log(f"README: {title}")
@@ -260,19 +271,66 @@ def check_scale_is_kept(cluster, _):
     expect(cluster.get("statefulset", "downpour-ps")["spec"]["replicas"] == 4, "`kubectl apply` undid `psctl scale`")
 
 
-def run_upgrades(cluster, restarts, next_image):
-    """Restarts and upgrades the cluster under load, and returns the figures."""
-    log("starting a cluster, the workers and `psctl verify`")
+def start_cluster(cluster):
+    log("starting a cluster")
     run(cluster.directory / "deploy/k8s/setup.sh", cluster.overlay)
     cluster.kubectl("apply", "--kustomize", cluster.overlay)
     cluster.wait_for_rollout()
     # Removes the fourth server of the README's cluster, which the coordinators still remember.
     cluster.psctl("scale", "ps", str(cluster.get("statefulset", "downpour-ps")["spec"]["replicas"]), "--yes")
+
+
+def run_rust_workers(cluster, restarts, next_image):
     replace(cluster.training / "worker.toml", r"epochs = \d+", "epochs = 100000")
     cluster.kubectl("create", "--kustomize", cluster.training)
+    return run_upgrades(cluster, restarts, next_image)
+
+
+def run_python_workers(cluster, restarts, next_image):
+    """Runs the overlay as it is. Then upgrades everything while the pods of counting.py run."""
+    log("training the example of the overlay")
+    cluster.kubectl("create", "--kustomize", cluster.python)
+
+    def has_succeeded():
+        phases = list(worker_pods(cluster).values())
+        expect("Failed" not in phases, "a Python worker failed")
+        return phases == 2 * ["Succeeded"]
+
+    wait_for("the example has ended", has_succeeded)
+    auc = re.search(r"DCN-v2: +test AUC ([\d.]+)", cluster.kubectl("logs", WORKERS, "--tail=-1"))
+    expect(auc and float(auc[1]) > 0.94, f"the example did not reach an AUC of 0.94: {auc}")
+    cluster.kubectl("delete", "--kustomize", cluster.python, "--cascade=foreground")
+    cluster.psctl("job", "delete", "census", "--yes")
+
+    log("starting the workers, the model servers and their client")
+    script = Path(__file__).with_name("counting.py").read_text()
+    objects = Objects(render(cluster.python))
+    template = objects.get("Job", "downpour-worker")["spec"]["template"]
+    template["spec"]["containers"][0] |= {"command": ["python", "-c", script, "train"], "args": []}
+    cluster.kubectl("create", "--filename=-", input=yaml.safe_dump_all(objects.documents))
+    cluster.kubectl("label", "namespace", cluster.namespace, "downpour/calls-models=true")
+    client = {"metadata": {}, "spec": template["spec"] | {"automountServiceAccountToken": True}}
+    start_pod(cluster, "client", client, "python", "-c", script, "ask")
+    replace(cluster.directory / "deploy/k8s/serving/serve.yaml", 'cpu: "1"', "cpu: 100m")
+
+    def roll_out_model_servers():
+        cluster.kubectl("apply", "--kustomize", cluster.serving)
+        cluster.kubectl("rollout", "status", "deployment/downpour-serve")
+
+    roll_out_model_servers()
+    figures = run_upgrades(cluster, restarts, next_image)
+    log(f"changing the image of the model servers to {next_image}")
+    cluster.set_image(cluster.serving, next_image)
+    roll_out_model_servers()
+    return {"example_auc": float(auc[1])} | figures | stop_pod(cluster, "client")
+
+
+def run_upgrades(cluster, restarts, next_image):
+    """Restarts and upgrades the cluster while its two workers train, and returns the figures."""
     start_verify(cluster)
     workers = wait_for("both workers have joined", lambda: len(found := worker_steps(cluster)) == 2 and found)
     pods = worker_pods(cluster)
+    expect("Failed" not in pods.values(), f"a worker has failed: {pods}")
     # A worker opens its session before it restores the job.
     wait_for("both workers have finished a step", lambda: all(worker_steps(cluster).values()))
     if (cluster.directory / "results").exists():
@@ -325,15 +383,32 @@ def worker_steps(cluster):
     return {worker["name"]: worker["clock"] for worker in cluster.psctl("worker", "list") if worker["job"] == "clicks"}
 
 
+def start_pod(cluster, name, template, *command):
+    """Starts a pod whose command prints a JSON report after SIGINT."""
+    template["metadata"]["name"] = name
+    template["spec"]["restartPolicy"] = "Never"
+    template["spec"]["containers"][0]["command"] = ["sh", "-c", 'exec "$@" > /dev/termination-log', "sh", *command]
+    cluster.kubectl("create", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "Pod", **template}))
+
+
+def stop_pod(cluster, name):
+    """Stops a pod of `start_pod`, and returns its report."""
+
+    def exit_state():
+        return cluster.get("pod", name)["status"]["containerStatuses"][0]["state"].get("terminated")
+
+    expect(not exit_state(), f"pod {name} ended early: {exit_state()}\n{cluster.kubectl('logs', name)}")
+    cluster.kubectl("exec", name, "--", "sh", "-c", "kill -INT 1")
+    state = wait_for(f"pod {name} exits", exit_state)
+    expect(state["exitCode"] == 0, f"pod {name} failed: {state}\n{cluster.kubectl('logs', name)}")
+    return json.loads(state["message"])
+
+
 def start_verify(cluster):
     """Starts `psctl verify` in a copy of the psctl pod, because a new image replaces the original."""
     template = cluster.get("statefulset", "downpour-psctl")["spec"]["template"]
     del template["spec"]["initContainers"]
-    template["spec"]["restartPolicy"] = "Never"
-    verify = "exec psctl verify --seconds=86400 --timeout=60s -ojson > /dev/termination-log"
-    template["spec"]["containers"][0]["command"] = ["sh", "-c", verify]
-    template["metadata"]["name"] = "verify"
-    cluster.kubectl("create", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "Pod", **template}))
+    start_pod(cluster, "verify", template, "psctl", "verify", "--seconds=86400", "--timeout=60s", "-ojson")
 
     def is_pushing():
         expect(cluster.get("pod", "verify")["status"]["phase"] != "Failed", "`psctl verify` failed to start")
@@ -344,15 +419,7 @@ def start_verify(cluster):
 
 def stop_verify(cluster):
     """Makes `psctl verify` read back its pushes, and returns its counts."""
-
-    def exit_state():
-        return cluster.get("pod", "verify")["status"]["containerStatuses"][0]["state"].get("terminated")
-
-    expect(not exit_state(), f"`psctl verify` ended early: {exit_state()}")
-    cluster.kubectl("exec", "verify", "--", "sh", "-c", "kill -INT 1")
-    state = wait_for("`psctl verify` exits", exit_state)
-    expect(state["exitCode"] == 0, f"`psctl verify` failed: {state}")
-    verdict = json.loads(state["message"])
+    verdict = stop_pod(cluster, "verify")
     expect(
         verdict["pushes_acked"] and not verdict["lost"] and not verdict["duplicated"], f"unexpected counts: {verdict}"
     )

@@ -38,7 +38,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: worker
-          image: downpour
+          image: downpour-worker
           command: [downpour-worker]
           args:
             - train

@@ -49,7 +49,15 @@ spec:
           volumeMounts:
             - name: tmp
               mountPath: /tmp
+            - name: checkpoints
+              mountPath: /checkpoints
+              readOnly: true
       volumes:
+        # `job.export` reads the checkpoint that the servers write for it. Without an export,
+        # remove this volume, which lets the script read the checkpoints of every job.
+        - name: checkpoints
+          persistentVolumeClaim:
+            claimName: downpour-checkpoints
         # PyTorch creates a cache directory when the first optimizer is built.
         - name: tmp
           emptyDir:

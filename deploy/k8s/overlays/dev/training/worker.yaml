@@ -8,7 +8,7 @@ spec:
     spec:
       initContainers:
         - name: data
-          image: downpour
+          image: downpour-worker
           command: [downpour-gen]
           args: [clicks, --rows=50000, --test-rows=1000, --ids-per-field=1000, --out=/data, --force]
           resources:

@@ -8,8 +8,8 @@ resources:
   - ../../../training
 
 images:
-  - name: downpour
-    newName: downpour
+  - name: downpour-worker
+    newName: downpour-worker
     newTag: "0.1.0"
 
 configMapGenerator:
