@@ -35,7 +35,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 from support import PROGRAMS, in_two_workers, psctl
 
 import downpour
-from downpour.errors import DataError, UsageError
+from downpour.errors import DataError, DownpourError, UsageError
 
 CLICKS = SCHEMA | {"label": [{"column": "click", "objective": "binary"}]}
 
@@ -236,6 +236,31 @@ def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
         cluster.psctl("job", "pause", JOB)
         cluster.restore(location, name)
         assert cluster.describe()["paused"]
+
+
+def test_start_at_the_end_is_saved_even_if_the_first_worker_fails(tmp_path, folder):
+    folder.add(key=KEYS[:4], age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        counter = Counter(job)
+        count(job, counter, {"key": [99]})
+        job.save()
+        location.rename(tmp_path / "away")
+        location.touch()
+        with pytest.raises(DownpourError):
+            count(job, counter, folder.new(start="latest"))
+        assert cluster.describe()["stream"]
+        location.unlink()
+        (tmp_path / "away").rename(location)
+        folder.add(key=KEYS[4:], age_s=60)
+        with doomed(job.loader(folder.new(start="latest"), SCHEMA, 4)) as batches:
+            counter.push(next(batches)["key"])
+            cluster.restore(location, current(location))
+        cluster.leave()
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+        assert counts(job) == [0] * 4 + [1] * 12
 
 
 @pytest.mark.parametrize(("copies", "min_auc"), [(0, 0.6), (2500, None)])

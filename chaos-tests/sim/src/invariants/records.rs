@@ -39,7 +39,8 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
     }
     let coordinators = cluster::coordinators();
     let mut rng = Rng::new(shared.seed, 900);
-    let data = Data::new(rng.below(3) > 0);
+    let kind = rng.below(3);
+    let data = Data::new(kind > 0, kind == 2);
     let min_in_sync = shared.settings.min_in_sync;
     let replicas = min_in_sync.max(rng.choose(&[1, 2, 2]));
     let spec = JobSpec { min_in_sync, ..downpour_probe::job(JOB, SHARDS, replicas) };

@@ -54,9 +54,11 @@ impl TrainBuilder {
                 Setting::StreamStart
             );
         }
-        // After a restore to a checkpoint without the cursor, the end would be a later one.
-        let is_new_start =
-            opened.latest.is_some() && queue.plan.is_none_or(|plan| plan.data != opened.id());
+        // After a restore to a checkpoint without the cursor, the end would be a later one. The
+        // worker that set the cursor may have died before it saved, but it then cut no task.
+        let has_tasks = queue.plan.is_some_and(|plan| plan.data == opened.id())
+            && [queue.done, queue.leased, queue.pending] != [0; 3];
+        let is_new_start = opened.latest.is_some() && !has_tasks;
         Ok(is_trained && (is_new_limit || is_new_start))
     }
 

@@ -29,18 +29,25 @@ const TASKS_PER_FAILURE: u64 = 5;
 /// The records, which are numbered from 0. There are more of them until [`Data::end`] is called.
 pub(super) struct Data {
     plan: Plan,
+    /// Whether workers ask to start near the end of the stream, which only the first may do.
+    starts_at_end: bool,
     /// The end of the furthest proposal or epoch that any worker has reached.
     records: Cell<u64>,
     has_ended: Cell<bool>,
 }
 
 impl Data {
-    pub(super) fn new(is_stream: bool) -> Self {
+    pub(super) fn new(is_stream: bool, starts_at_end: bool) -> Self {
         let mut plan = Plan::stream("simulated".into(), BATCH_SIZE);
         if !is_stream {
             plan = Plan { tasks: EPOCH_TASKS, epochs: EPOCHS_MAX, window_tasks: 2, ..plan };
         }
-        Self { plan, records: Cell::new(EPOCH_RECORDS), has_ended: Cell::new(false) }
+        Self { plan, starts_at_end, records: Cell::new(EPOCH_RECORDS), has_ended: Cell::new(false) }
+    }
+
+    /// Returns a cursor that is 0 at first, and moves as the stream grows.
+    fn first_cursor(&self) -> Option<String> {
+        self.starts_at_end.then(|| (self.records.get() - EPOCH_RECORDS).to_string())
     }
 
     pub(super) fn end(&self) {
@@ -117,7 +124,7 @@ impl<'a> Worker<'a> {
             None => session.define(&[table]).await?[0].variable.id,
         };
         let view = coordinators
-            .define_task_queue(session.job(), session.id(), &data.plan, None, None)
+            .define_task_queue(session.job(), session.id(), &data.plan, None, data.first_cursor())
             .await?;
         Ok(Self { coordinators, data, session, variable, salt, view, sequence: 0 })
     }
