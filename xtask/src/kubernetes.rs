@@ -85,4 +85,15 @@ mod tests {
     fn kubectl_is_pinned_by_version_and_checksum() {
         wheels::tests::assert_pinned(&KUBECTL);
     }
+
+    #[test]
+    fn images_have_the_libraries_that_the_tests_use() {
+        let pin = |text: &'static str, prefix: &str| {
+            text.split_whitespace().find(|word| word.starts_with(prefix)).expect("a pinned version")
+        };
+        for prefix in ["confluent-kafka==", "onnxruntime=="] {
+            let tested = pin(include_str!("../requirements/full.txt"), prefix);
+            assert_eq!(pin(include_str!("../../deploy/k8s/Dockerfile"), prefix), tested);
+        }
+    }
 }
