@@ -263,6 +263,35 @@ def test_start_at_the_end_is_saved_even_if_the_first_worker_fails(tmp_path, fold
         assert counts(job) == [0] * 4 + [1] * 12
 
 
+@pytest.mark.parametrize(("is_warm", "min_auc"), [(False, None), (True, 0.6)])
+def test_a_new_job_saves_its_start_at_the_end(tmp_path, folder, is_warm, min_auc):
+    folder.add(key=KEYS[:4], age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        with cluster.connection.job("earlier", shards=2) as earlier:
+            Counter(earlier).push([99])
+        job = cluster.job(location, warm_start="earlier" if is_warm else None)
+        count(job, Counter(job), folder.new(start="latest", min_auc=min_auc))
+        folder.add(key=KEYS[4:], age_s=60)
+        cluster.restore(location, current(location))
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+        assert counts(job) == [0] * 4 + [1] * 12
+
+
+def test_a_restore_to_before_the_stream_warns_of_its_new_end(tmp_path, folder, caplog):
+    folder.add(key=KEYS, age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Counter(job).push()
+        job.save()
+        cluster.restore(location, current(location))
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+    assert "starts at its present end" in caplog.text
+
+
 @pytest.mark.parametrize(("copies", "min_auc"), [(0, 0.6), (2500, None)])
 def test_start_at_the_end_survives_an_early_failure(tmp_path, folder, copies, min_auc):
     folder.add(key=KEYS[:4], age_s=9)

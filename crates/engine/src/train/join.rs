@@ -32,21 +32,20 @@ impl TrainBuilder {
         Err(Error::usage(format!("{}: {problem}", stream.path)))
     }
 
-    /// Returns true if the model was trained before it came to the stream's end or to its limit.
+    /// Returns true if a checkpoint must record the stream's start, or the model before its limit.
     fn begin_stream(&self, stream: &StreamSource) -> Result<bool> {
         let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else {
             return Ok(false);
         };
         let opened = stream.open(&layout.schema)?;
-        let queue = self.job.status()?.task_queue.unwrap_or_default();
+        let status = self.job.status()?;
+        let queue = status.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
         // The first window may fail, and the operator then needs this model to return to.
         let is_new_limit = stream.options.has_limit() && !is_gated;
-        let is_trained = queue.clock.max(self.job.progress().clock) > 0;
-        if queue.clock == 0
-            && stream.options.source.start == Start::Earliest
-            && self.job.labels().get(WARM_START)?.is_some()
-        {
+        let is_warm = self.job.labels().get(WARM_START)?.is_some();
+        let is_trained = is_warm || queue.clock.max(self.job.progress().clock) > 0;
+        if is_warm && queue.clock == 0 && stream.options.source.start == Start::Earliest {
             tracing::warn!(
                 "a warm start copies no position, so all of {} is trained; use {} to leave out \
                  the records that the model has seen",
@@ -54,12 +53,23 @@ impl TrainBuilder {
                 Setting::StreamStart
             );
         }
+        let is_current = queue.plan.is_some_and(|plan| plan.data == opened.id());
+        let restore = status.view.and_then(|view| view.restore);
+        if let Some(restore) = restore.filter(|_| opened.latest.is_some() && !is_current) {
+            tracing::warn!(
+                "the job was restored from checkpoint {}; if that has never read {}, training \
+                 starts at its present end. To include earlier records, give {} a time",
+                restore.checkpoint,
+                stream.path,
+                Setting::StreamStart
+            );
+        }
         // After a restore to a checkpoint without the cursor, the end would be a later one. The
         // worker that set the cursor may have died before it saved, but it then cut no task.
-        let has_tasks = queue.plan.is_some_and(|plan| plan.data == opened.id())
-            && [queue.done, queue.leased, queue.pending] != [0; 3];
+        let has_tasks = is_current && [queue.done, queue.leased, queue.pending] != [0; 3];
         let is_new_start = opened.latest.is_some() && !has_tasks;
-        Ok(is_trained && (is_new_limit || is_new_start))
+        // A new limit approves the checkpoint, and must not let an untrained model be served.
+        Ok(if is_new_limit { is_trained } else { is_new_start })
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
