@@ -26,15 +26,21 @@ fn find_library() -> PathBuf {
     if let Some(path) = std::env::var_os("ORT_DYLIB_PATH").filter(|path| !path.is_empty()) {
         return std::path::absolute(&path).unwrap_or_else(|_| path.into());
     }
-    let beside = std::env::current_exe().ok().map(|program| program.with_file_name(LIBRARY));
-    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.cache/onnxruntime");
+    let program = std::env::current_exe().ok();
+    let beside = program.as_ref().map(|program| program.with_file_name(LIBRARY));
+    // A wheel is built in a temporary folder, which any user could create on another machine.
+    let is_own = |checkout: &&Path| {
+        cfg!(debug_assertions) || program.is_some_and(|program| program.starts_with(checkout))
+    };
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).filter(is_own);
+    let cached = checkout.map(|checkout| checkout.join(".cache/onnxruntime").join(LIBRARY));
     let in_python = std::iter::once_with(|| {
         // Without `-P`, which old versions lack, Python would import from the working directory.
         let mut python = Command::new("python3");
         let output = python.args(["-c", FIND_IN_PYTHON]).current_dir("/").output().ok()?;
         Some(PathBuf::from(String::from_utf8(output.stdout).ok()?.trim()))
     });
-    let mut paths = [beside, Some(checkout.join(LIBRARY))].into_iter().chain(in_python).flatten();
+    let mut paths = [beside, cached].into_iter().chain(in_python).flatten();
     // A bare name leaves the search to the system's loader.
     paths.find(|path| path.is_file()).unwrap_or_else(|| LIBRARY.into())
 }
