@@ -230,3 +230,11 @@ def server(cluster: downpour.Cluster) -> tuple[int, list[str]]:
         process for process in processes(cluster.address).items() if "downpour-ps" in process[1]
     ]
     return found
+
+
+def fnv1a_mixed(text, z=0xCBF29CE484222325):
+    for byte in text.encode():
+        z = (z ^ byte) * 0x100000001B3 % 2**64
+    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+    z = (z ^ z >> 27) * 0x94D049BB133111EB % 2**64
+    return z ^ z >> 31

@@ -3,16 +3,22 @@
 As a program, this file writes the fixtures of the installed version. Never change older ones.
 """
 
+import itertools
+import json
 import os
 import shutil
 import tempfile
+import zlib
+from contextlib import closing
 from pathlib import Path
 
+import exactly_once
 import numpy as np
 import pandas as pd
 import pytest
 import torch
-from clusters import run_psctl
+from clusters import Counter, counts, run_psctl
+from support import fnv1a_mixed
 
 import downpour
 
@@ -24,6 +30,9 @@ SCHEMA = {
     "number": [{"column": "price", "transform": "log"}],
     "label": [{"column": "click"}],
 }
+#: The keys of the unfinished runs, one for each row.
+KEYS = np.arange(2000)
+UNFINISHED = {"epoch": "keys", "stream": downpour.Stream("keys", follow=False)}
 
 
 def train(cluster, directory, epochs):
@@ -33,6 +42,16 @@ def train(cluster, directory, epochs):
     # One batch of the whole file makes the result independent of the order of the rows.
     job.fit(model, directory / "clicks.parquet", batch_size=64, epochs=epochs, progress=False)
     return job
+
+
+def count(cluster, name, steps=None):
+    """Continues a run in the working directory, and returns the number of updates of each key."""
+    with cluster.job(name, shards=1, checkpoints="unfinished") as job:
+        counter = Counter(job)
+        with closing(iter(job.loader(UNFINISHED[name], exactly_once.SCHEMA, 64))) as batches:
+            for batch in itertools.islice(batches, steps):
+                counter.push(batch["key"])
+        return counts(job, KEYS)
 
 
 def scores(export, directory):
@@ -70,6 +89,32 @@ def test_an_old_checkpoint_resumes_with_its_optimizer_state(cluster, release):
     assert_scores(release / "new", release, "resumed")
 
 
+def move_stream(release):
+    """Points the checkpoint at this copy of its stream, which it knows by a hash of the path."""
+    [path] = release.glob("unfinished/stream/*/manifest.json")
+    manifest = json.loads(path.read_text())["manifest"]
+    manifest["task_queue"]["plan"]["data"] = f"stream-{fnv1a_mixed(str(release / 'keys')):016x}"
+    text = json.dumps(manifest).encode()
+    path.write_bytes(b'{"crc32":"%08x","manifest":%s}' % (zlib.crc32(text), text))
+
+
+@pytest.mark.parametrize("name", UNFINISHED)
+def test_an_unfinished_run_trains_only_the_remaining_rows(cluster, release, monkeypatch, name):
+    monkeypatch.chdir(release)
+    move_stream(release)
+    assert 0 < sum(count(cluster, name, steps=0)) < len(KEYS)
+    assert count(cluster, name) == [1] * len(KEYS)
+    cluster.delete_job(name)
+
+
+def write_unfinished_runs(cluster):
+    Path("keys").mkdir()
+    for number, keys in enumerate(np.split(KEYS, 8)):
+        pd.DataFrame({"key": keys}).to_parquet(f"keys/{number}.parquet")
+    for name in UNFINISHED:
+        count(cluster, name, steps=11)
+
+
 def write_fixtures():
     target = FIXTURES.absolute() / downpour.__version__.rpartition(".")[0]
     torch.manual_seed(0)
@@ -86,6 +131,7 @@ def write_fixtures():
         for epochs in (1, 2):
             with train(cluster, directory, epochs) as job:
                 job.export("export") if epochs == 2 else job.save()
+        write_unfinished_runs(cluster)
         shutil.copytree(directory, target)
         with train(cluster, directory, epochs=3) as job:
             job.export("resumed")

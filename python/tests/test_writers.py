@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
-from support import DIM, Net, samples, start_spark, stored, train
+from support import DIM, Net, fnv1a_mixed, samples, start_spark, stored, train
 
 from downpour.errors import DataError
 from downpour.optim import SGD
@@ -26,7 +26,6 @@ LINE_BREAKS = ["\n", "\r\n", "\n\n", '"\n', "\n1,2\n"]
 SITES = ["plain", "a b", "x/y", "50%", "%41", "k=v", "a+b", "t:1#?", "[*]", "007", "NULL", None]
 START = datetime(2026, 1, 1, tzinfo=UTC)
 BOUNDARIES = [0.1, 0.3, 0.7]
-MASK = (1 << 64) - 1
 
 
 def integer(bits, signed=True):
@@ -104,14 +103,6 @@ def spell(value):
     if isinstance(value, bool):
         return str(value).lower()
     return str(int(value) if isinstance(value, Decimal) else value)
-
-
-def fnv1a_mixed(text, z=0xCBF29CE484222325):
-    for byte in text.encode():
-        z = (z ^ byte) * 0x100000001B3 & MASK
-    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 & MASK
-    z = (z ^ z >> 27) * 0x94D049BB133111EB & MASK
-    return z ^ z >> 31
 
 
 def keys(table, values):
