@@ -1,5 +1,5 @@
-//! Tests workers that join and leave during an epoch. Every sample is trained, and exactly once
-//! unless a worker was lost before finishing its task (docs/internals/protocol.md 7.7).
+//! Tests workers that join and leave during an epoch. Every sample is trained exactly once, even if
+//! a worker was lost before finishing its task (docs/internals/protocol.md 7.7 and 7.13).
 //!
 //! Each sample has a row that counts how often it was trained. The row starts at zero and uses SGD
 //! with learning rate 1 and a constant gradient of 1.
@@ -135,12 +135,6 @@ impl TestCluster {
     fn wait_for_tasks(&self, done: u64) {
         wait_until(&format!("{done} tasks are done"), || self.tasks_done() >= done);
     }
-
-    /// Returns the largest number of tasks that any worker has started and not finished.
-    fn max_started(&self) -> u64 {
-        let leased = self.status().sessions.iter().map(|one| one.tasks_started).max();
-        leased.unwrap_or(0).into()
-    }
 }
 
 fn cluster() -> TestCluster {
@@ -155,13 +149,9 @@ fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
     let mut workers: Vec<Worker> = (0..6).map(|_| start()).collect();
     let draw = |i: u64, below: u64| mix64(seed * 100 + i) % below;
     let all = u64::from(data.files) * epochs;
-    let mut leased = 0;
     for death in 0..3 {
         cluster.wait_for_tasks(all * (death + 1) / 5 + draw(death, all / 10));
-        let before = cluster.max_started();
         workers.remove(draw(death + 3, workers.len() as u64) as usize).kill();
-        // The killed worker leased at most about as many tasks as the busiest one.
-        leased += before.max(cluster.max_started()) + 4;
         assert!(cluster.tasks_done() < all, "killed too late");
         if death < 2 {
             workers.push(start());
@@ -170,15 +160,9 @@ fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
     workers.iter_mut().for_each(Worker::wait_success);
     assert_eq!(cluster.tasks_done(), all, "every task of every epoch is completed exactly once");
     let (job, table) = join(&cluster.cluster, JOB);
-    let counts = data.counts(&job, &table);
-    let fewest = counts.iter().flatten().min().unwrap();
-    assert!(u64::from(*fewest) >= epochs, "a sample was trained {fewest} times in {epochs} epochs");
-    let more = |task: &&Vec<u32>| task.iter().any(|count| u64::from(*count) > epochs);
-    let again = counts.iter().filter(more).count() as u64;
-    assert!(
-        again <= leased,
-        "{again} tasks were retrained, but the killed workers leased at most {leased}"
-    );
+    for (task, counts) in data.counts(&job, &table).iter().enumerate() {
+        assert!(counts.iter().all(|&count| u64::from(count) == epochs), "task {task}: {counts:?}");
+    }
     job.finish().unwrap();
 }
 
@@ -192,7 +176,7 @@ fn every_sample_is_trained_despite_worker_churn() {
 #[ignore = "slow"]
 fn every_sample_is_trained_despite_churn_in_long_epochs() {
     for seed in 0..10 {
-        killed_and_joined(Data { files: 600, rows_per_file: 200 }, 3, seed);
+        killed_and_joined(Data { files: 600, rows_per_file: 24 }, 3, seed);
     }
 }
 
@@ -262,7 +246,7 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
 
 #[test]
 #[ignore = "slow"]
-fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
+fn repeated_cluster_loss_applies_each_sample_once() {
     let data = Data { files: 300, rows_per_file: 40 };
     let mut cluster = cluster();
     let files = data.write(&cluster);
@@ -271,7 +255,6 @@ fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
     // Keep the directories of killed clusters. The first one holds the data and checkpoints.
     let mut dirs = Vec::new();
     let start = |cluster: &TestCluster| [0, 1].map(|_| Worker::start(cluster, JOB, &files, 1));
-    let mut in_flight = 0;
     for death in 0..3 {
         let before = cluster.tasks_done();
         let mut workers = start(&cluster);
@@ -280,11 +263,7 @@ fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
         let id = JobId(cluster.status().view.unwrap().job);
         let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
         assert_eq!(ended.error, "");
-        // Count the tasks that may be in the checkpoint's rows without being recorded as done.
-        let task_queue = cluster.status().task_queue.unwrap();
-        in_flight +=
-            task_queue.done + task_queue.leased - manifest(&checkpoints).task_queue.unwrap().done();
-        cluster.wait_for_tasks(u64::from(task_queue.done) + mix64(death + 3) % 20);
+        cluster.wait_for_tasks(cluster.tasks_done() + mix64(death + 3) % 20);
         assert!(cluster.tasks_done() < u64::from(data.files), "killed too late");
         workers.iter_mut().for_each(Worker::kill);
         cluster.processes.processes().for_each(|process| process.kill().unwrap());
@@ -296,9 +275,7 @@ fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
     assert_eq!(cluster.tasks_done(), u64::from(data.files));
     let (job, table) = join(&cluster.cluster, JOB);
     let counts = data.counts(&job, &table);
-    assert!(counts.iter().flatten().all(|&count| count >= 1), "a sample was not trained");
-    let again = counts.iter().filter(|task| task.iter().any(|&count| count > 1)).count();
-    assert!(again <= in_flight as usize, "{again} tasks, and {in_flight} were in flight");
+    assert!(counts.iter().flatten().all(|&count| count == 1), "{counts:?}");
     job.finish().unwrap();
 }
 

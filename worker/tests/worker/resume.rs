@@ -218,11 +218,10 @@ fn same_command_resumes_from_latest_checkpoint() {
     // are exact.
     assert!(auc(&report) > undisturbed - 0.02, "{report}, not {undisturbed}");
 
-    // The final checkpoint has every task of every epoch done, and in-flight work was pushed again.
+    // The final checkpoint has every task of every epoch done, and each step exactly once.
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
     assert!(last.task_queue.as_ref().unwrap().is_finished());
-    let again = workspace.pushes(&last) - workspace.pushes(&saved);
-    assert!(again * BATCH >= ALL - at, "{again} steps for {} rows", ALL - at);
+    assert_eq!(workspace.pushes(&last) * BATCH, ALL);
     // Run again with nothing left to train.
     let (log, again) = ended(workspace.train(&cluster, "again", &saving));
     assert!(first_line(&log).contains("are already trained"), "{log}");
@@ -284,7 +283,7 @@ fn two_workers_resume_after_servers_restart_empty() {
     });
     assert!(resumed.contains(&true), "at least one worker must resume");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(workspace.pushes(&last) * BATCH >= ALL);
+    assert_eq!(workspace.pushes(&last) * BATCH, ALL);
 }
 
 #[test]
@@ -306,7 +305,7 @@ fn running_worker_resumes_after_job_is_rolled_back() {
     // The restored job trains every lost push again, so none is left to report.
     assert!(reports.count() == 1 && log.contains("rolled_back_pushes=0"), "{log}");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(workspace.pushes(&last) * BATCH >= ALL);
+    assert_eq!(workspace.pushes(&last) * BATCH, ALL);
 }
 
 #[test]
@@ -335,7 +334,7 @@ fn running_worker_resumes_when_another_restores_the_job() {
     let after = cluster.status().view.unwrap();
     assert!(after.job > before && after.rollbacks.is_empty(), "{after:?}");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(workspace.pushes(&last) * BATCH >= ALL);
+    assert_eq!(workspace.pushes(&last) * BATCH, ALL);
 }
 
 #[test]
