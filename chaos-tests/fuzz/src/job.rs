@@ -134,7 +134,10 @@ pub fn training(model: usize) -> Vec<v1::PushRequest> {
         variables.iter().map(|variable| gradient(variable, &raw_keys([3, 9]))).collect(),
         vec![update(1, assignment(4, 4)), update(3, assignment(1, 8))],
     ];
-    (1..).zip(updates).map(|(sequence, updates)| push(1, sequence, updates)).collect()
+    let mut pushes =
+        Vec::from_iter((1..).zip(updates).map(|(sequence, updates)| push(1, sequence, updates)));
+    pushes[1].step = Some(v1::TaskStep { run: 1, task: 2, rows: 4, floor: 1 });
+    pushes
 }
 
 /// Applies a push to a shard, as the server does. New rows may use `headroom` bytes.
@@ -150,7 +153,7 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             clock: request.clock,
             rejection: None,
             updates: part.updates.into_iter().map(update).collect(),
-            step: None,
+            step: request.step.map(Into::into),
         };
         let context = PushContext {
             epoch: shard.epoch(),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, VariableId};
 use downpour_core::model::spec::{Shape, Variable};
-use downpour_core::protocol::task_queue::{Advance, TaskQueue};
+use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
 use downpour_fuzz::job::{self, Replicas};
 use downpour_fuzz::{mutate, write_seeds};
 use downpour_proto::convert::clock;
@@ -218,6 +218,7 @@ fn seeds() -> Vec<Vec<u8>> {
         Script { steps, model: model as u32, headroom }.encode_to_vec()
     };
     let mut seeds = vec![script(0, 0, coordinator_requests()), script(2, 0, growth())];
+    seeds.push(script(0, 0, stream_requests()));
     for model in 0..job::MODELS {
         let [replicate, snapshot] = peer_requests(model);
         let headroom = [0, 100][model % 2];
@@ -310,6 +311,7 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
     }
     let then_serve = |job, first| {
         let mut push = v1::PushRequest { job, ..job::training(model).remove(1) };
+        push.step = push.step.map(|step| v1::TaskStep { rows: 8, ..step });
         (push.parts[0].epoch, push.parts[0].sequence) = (2, 6);
         let push = encoded(&push);
         let pull = pull(job, 2, job::raw_keys([3]));
@@ -354,6 +356,38 @@ fn coordinator_requests() -> Vec<Request> {
             started,
             ahead,
             validation,
+            ..Default::default()
+        }));
+    }
+    requests
+}
+
+/// Cuts and completes the tasks of a stream, and then ends it.
+fn stream_requests() -> Vec<Request> {
+    let queue = TaskQueue::new(Plan::stream("s".into(), 4), 1);
+    let mut requests = vec![Request::Queue((&queue).into())];
+    for revision in 0..4_u32 {
+        let position = revision.saturating_sub(1);
+        let proposal = v1::Proposal {
+            tasks: vec!["task".into()],
+            cursor: Some(revision.to_string()),
+            records: 4,
+            backlog: 1,
+            is_last: revision == 2,
+        };
+        let stream = v1::StreamRequest {
+            revision: Some(revision.into()),
+            clock_ms: 2,
+            proposal: Some(proposal),
+            reports: vec![v1::TaskReport { position, written_ms: 1, ..Default::default() }],
+            breach: None,
+        };
+        requests.push(Request::Tasks(v1::AdvanceTaskQueueRequest {
+            session: 1,
+            sequence: u64::from(revision) + 1,
+            done: vec![v1::TaskProgress { position, clock: 1, rows: 4 }],
+            started: 1,
+            stream: Some(Box::new(stream)),
             ..Default::default()
         }));
     }
