@@ -7,7 +7,7 @@ import signal
 import sys
 from typing import NoReturn
 
-from downpour import _native
+from downpour import _malloc, _native
 
 # The child must load this very copy of the package, wherever it is installed.
 _START = "import sys; sys.path[0] = sys.argv.pop(1); from downpour._programs import main; main()"
@@ -38,6 +38,9 @@ def _run(name: str, args: list[str]) -> NoReturn:
     # Python's handler would only set a flag that native code never reads.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # A model server loads each version on another thread, and would slowly fill all arenas.
+    if name == "downpour-serve":
+        _malloc.limit_arenas()
     # The program's threads may still be running, so the interpreter must not shut down under them.
     os._exit(_native.run_program(LAUNCHER, [name, *args]))
 

@@ -17,6 +17,10 @@ use crate::{listen, telemetry, trace};
 /// Time allowed for blocking threads to finish after all tasks have finished or timed out.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long an idle thread waits for more blocking work. Tokio wakes such threads in turn, so with
+/// its default of 10 s, frequent checkpoints keep all of them and their heaps alive.
+const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(50);
+
 /// The process-wide handles passed to a binary's own code.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
@@ -50,6 +54,7 @@ where
 {
     raise_open_file_limit();
     let ended = tokio::runtime::Builder::new_multi_thread()
+        .thread_keep_alive(BLOCKING_KEEP_ALIVE)
         .enable_all()
         .build()
         .context("cannot start the runtime")

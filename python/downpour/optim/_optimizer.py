@@ -1,8 +1,6 @@
 """The optimizer that pushes gradients to the servers."""
 
-import ctypes
 import logging
-import os
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,6 +15,7 @@ from torch.profiler import record_function
 from downpour import _check
 from downpour._device import Floats, download
 from downpour._environment import group_size
+from downpour._malloc import keep_freed_memory
 from downpour._model import AttachedModel, Definition, Variable
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
@@ -79,19 +78,6 @@ class _Group:
 
 # Options that would have no effect in a group whose rule lacks them.
 _OPTIONS = {"amsgrad", "betas", "clip_row_norm", "lr_decay", "maximize", "momentum", "weight_decay"}
-
-
-def _keep_freed_memory() -> None:
-    """Makes glibc reuse the memory of large tensors, unless the user has configured it.
-
-    By default it returns that memory after every step, and the kernel must zero it again.
-    """
-    is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
-    if not is_configured and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
-        trim_threshold = -1
-        mmap_threshold = -3
-        mallopt(trim_threshold, 256 << 20)
-        mallopt(mmap_threshold, 32 << 20)
 
 
 def _rule(argument: str, rule: object) -> Rule:
@@ -194,7 +180,7 @@ class Optimizer(torch.optim.Optimizer):
         self._is_built = False
         super().__init__([group.entry for group in self._groups], defaults)
         self._is_built = True
-        _keep_freed_memory()
+        keep_freed_memory()
         model.reattach = partial(self._attach, skip_nonfinite)
         model.reattach()
 
