@@ -29,6 +29,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const LINGER: Duration = Duration::from_secs(1);
 /// Size of the buffer below rustls, which would otherwise read 4 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
+/// The most data that rustls encrypts before it writes. Each write wakes the peer.
+const WRITE_BYTES: usize = 16 * tls::RECORD_BYTES;
 /// The first byte of a TLS handshake.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The reason that a client without TLS is given.
@@ -64,6 +66,14 @@ pub struct Secured {
 }
 
 impl Secured {
+    fn into_stream(mut self) -> Stream {
+        match &mut self.io {
+            TlsStream::Client(io) => io.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
+            TlsStream::Server(io) => io.get_mut().1.set_buffer_limit(Some(WRITE_BYTES)),
+        }
+        Stream::Tls(Box::new(self))
+    }
+
     /// Fails once the peer's certificate has expired or its CA is no longer trusted, so that a
     /// connection does not outlive either. The client then connects with its new certificate.
     fn check_peer(&mut self) -> io::Result<()> {
@@ -184,7 +194,7 @@ async fn connect(
     if peer.role != role {
         return Err(Refusal(format!("the peer is {peer}, not a {role}; check the address")).into());
     }
-    Ok(Stream::Tls(Box::new(Secured { io, credentials, verifier: current.verifier.clone(), peer })))
+    Ok(Secured { io, credentials, verifier: current.verifier.clone(), peer }.into_stream())
 }
 
 async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Result<Stream> {
@@ -211,7 +221,7 @@ async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Res
             return Err(Refusal(tls::untrusted(&problem)).into());
         }
     };
-    Ok(Stream::Tls(Box::new(Secured { io, credentials, verifier: current.verifier.clone(), peer })))
+    Ok(Secured { io, credentials, verifier: current.verifier.clone(), peer }.into_stream())
 }
 
 /// Fails if the peer disconnects first, as a health probe does that only checks the port.

@@ -41,6 +41,11 @@ pub(super) const GRPC: &[u8] = b"h2";
 /// The ALPN name of framed TCP.
 pub(super) const FRAMES: &[u8] = b"downpour";
 
+/// The most data in a record. With the default of 16 KiB, all records of a message would be copied
+/// to the same offset in a page, and AMD's Zen 3 is several times slower for some offsets.
+pub(super) const RECORD_BYTES: usize = (16 << 10) - 64;
+const RECORD_HEADER_BYTES: usize = 5;
+
 /// Interval between checks for new files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -267,6 +272,8 @@ impl Loaded {
             rustls::Error::InconsistentKeys(_) => invalid(2, "it is not the key of tls.crt".into()),
             other => invalid(2, other.to_string()),
         })?;
+        client.max_fragment_size = Some(RECORD_HEADER_BYTES + RECORD_BYTES);
+        server.max_fragment_size = client.max_fragment_size;
         client.resumption = Resumption::disabled();
         server.send_tls13_tickets = 0;
         server.alpn_protocols = vec![GRPC.into(), FRAMES.into()];
