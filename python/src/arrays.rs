@@ -1,5 +1,6 @@
 //! Conversions between one-dimensional NumPy arrays and vectors.
 
+use downpour_engine::batch::{to_signed, to_unsigned};
 use numpy::{Element, PyArray1, PyReadonlyArray1};
 use pyo3::prelude::*;
 
@@ -13,7 +14,7 @@ pub(crate) fn to_vec<T: Element + Copy>(array: &PyReadonlyArray1<'_, T>) -> Vec<
 }
 
 pub(crate) fn to_keys(array: &KeysIn<'_>) -> Vec<u64> {
-    to_vec(array).into_iter().map(i64::cast_unsigned).collect()
+    to_unsigned(to_vec(array))
 }
 
 /// Moves a vector into an array without copying it.
@@ -22,5 +23,5 @@ pub(crate) fn array<T: Element>(py: Python<'_>, values: Vec<T>) -> Array<'_, T> 
 }
 
 pub(crate) fn key_array(py: Python<'_>, keys: Vec<u64>) -> Array<'_, i64> {
-    array(py, keys.into_iter().map(u64::cast_signed).collect())
+    array(py, to_signed(keys))
 }

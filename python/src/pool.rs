@@ -1,7 +1,9 @@
 //! Sums of rows on the CPU, and their gradient. PyTorch's own backward pass sorts the indices
 //! first, which takes several times as long.
 
-use downpour_engine::batch::{Gather, JaggedIndices, Spacing, scatter_rows, select_rows};
+use downpour_engine::batch::{
+    Gather, JaggedIndices, Spacing, are_within, scatter_rows, select_rows,
+};
 use numpy::PyReadonlyArray1;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -44,20 +46,15 @@ impl Pooling {
         let (rows, dim) = shape;
         let is_selection = starts.is_none() && weights.is_none();
         let mut bags = JaggedIndices::single(to_vec(&positions));
-        require(
-            bags.positions
-                .iter()
-                .copied()
-                .reduce(u32::max)
-                .is_none_or(|last| (last as usize) < rows),
-        )?;
+        require(are_within(&bags.positions, rows))?;
         let count = bags.positions.len();
         if let Some(starts) = starts {
             bags.offsets = indices(&starts, count + 1)?;
             bags.offsets.push(u32::try_from(count)?);
+            require(bags.offsets.is_sorted())?;
         }
         bags.coefficients = weights.as_ref().map(to_vec).unwrap_or_default();
-        require(bags.offsets.is_sorted() && [0, count].contains(&bags.coefficients.len()))?;
+        require([0, count].contains(&bags.coefficients.len()))?;
         Ok(Self { gather: Gather { bags, width: None }, is_selection, rows, dim })
     }
 

@@ -27,6 +27,18 @@ pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Ve
     (keys, positions)
 }
 
+/// Reinterprets keys as the signed integers of a tensor, in place.
+#[must_use]
+pub fn to_signed(keys: Vec<u64>) -> Vec<i64> {
+    keys.into_iter().map(u64::cast_signed).collect()
+}
+
+/// Reverses [`to_signed`].
+#[must_use]
+pub fn to_unsigned(keys: Vec<i64>) -> Vec<u64> {
+    keys.into_iter().map(i64::cast_unsigned).collect()
+}
+
 /// Returns the positions in `unique` and in `others` of each key that both have.
 pub(super) fn common(unique: &[u64], others: &[u64]) -> Vec<(u32, u32)> {
     let mut set = KeySet::new(2 * unique.len());

@@ -40,6 +40,12 @@ macro_rules! specialized {
     };
 }
 
+/// Returns true if all `positions` are below `rows`. Has no early exit, so the loop vectorizes.
+#[must_use]
+pub fn are_within(positions: &[u32], rows: usize) -> bool {
+    positions.iter().copied().reduce(u32::max).is_none_or(|last| (last as usize) < rows)
+}
+
 /// Returns the rows at `positions`. Each has `dim` floats.
 ///
 /// # Panics
