@@ -14,8 +14,8 @@ pub(super) const STEPS_MAX: usize = 12;
 const SAMPLE_STEPS: usize = 4;
 /// The number of steps after which the latency is measured again.
 const PROBE_STEPS: usize = 2000;
-/// The first measurement is repeated after this step. Early steps create rows and fault in memory,
-/// so any overlap would seem to pay, and to need more depth than it does.
+/// The measurement that starts an overlap is repeated after this many steps. If it was slow, as
+/// early steps are, any overlap would seem to pay, and to need more depth than it does.
 const WARM_UP_STEPS: usize = 32;
 /// Headroom for round trips that are slower than the median.
 const MARGIN: f64 = 1.15;
@@ -100,6 +100,8 @@ pub(super) struct Overlap {
     steps: usize,
     /// The step after which the latency is measured again.
     next_probe: usize,
+    /// The step at which the last pause ended, or 0.
+    resumed: usize,
     /// The length of the last pause, in steps. It fades while overlap pays.
     pause_steps: usize,
     /// The number of other workers, estimated as their pushes during one step of this worker.
@@ -140,6 +142,7 @@ impl Overlap {
         self.set_depth(1);
         self.pause_steps = (4 * self.pause_steps).clamp(SAMPLE_STEPS, PROBE_STEPS);
         self.ignored_steps = self.ignored_steps.max(self.pause_steps);
+        self.resumed = self.steps + self.ignored_steps;
     }
 
     /// Returns `None` if overlap has gained nothing, as when all cores are busy.
@@ -153,10 +156,10 @@ impl Overlap {
             |period: Duration, serial: Timing| period < serial.total().mul_f64(1.0 - GAIN_MIN);
         let period = if self.depth() == 1 {
             self.serial = median;
-            let is_warm = self.steps > WARM_UP_STEPS;
-            self.next_probe = if is_warm { self.steps + PROBE_STEPS } else { WARM_UP_STEPS };
+            let warm = self.resumed + WARM_UP_STEPS;
+            self.next_probe = if self.steps > warm { self.steps + PROBE_STEPS } else { warm };
             median.computing + median.reading
-        } else if pays(median.total(), self.serial) {
+        } else if pays(median.total() + self.cost_to_others(median), self.serial) {
             self.pause_steps /= 2;
             // Steps arrive in bursts, so their median would look better than they are.
             let total: Duration = self.samples.iter().map(|step| step.total()).sum();
@@ -171,6 +174,14 @@ impl Overlap {
         let depth = (MARGIN * cycle.div_duration_f64(period)).ceil() as usize;
         // One slow step must not empty the pipeline.
         Some(depth.max(self.depth() - 1).max(2))
+    }
+
+    /// Returns the time that an overlapped `step` takes from other workers. Work in the background
+    /// that slows this worker's computation shares its cores, and is assumed to slow them as much.
+    /// Without this, each would overlap to get more of the CPU, and all would be slower.
+    fn cost_to_others(&self, step: Timing) -> Duration {
+        let slowdown = step.computing.saturating_sub(self.serial.computing);
+        if self.others.round() > 0.0 { slowdown } else { Duration::ZERO }
     }
 
     fn median(&self, time: impl Fn(&Timing) -> Duration) -> Duration {
@@ -230,6 +241,22 @@ mod tests {
             let overlap = &mut Overlap::default();
             (0..20).for_each(|_| overlap.observe_staleness(others));
             assert_eq!(run(overlap, 900, 0), depth);
+        }
+    }
+
+    #[test]
+    fn worker_does_not_overlap_at_the_cost_of_others() {
+        for (others, latency_ms, overlaps) in [(0.0, 10, true), (1.0, 10, false), (1.0, 50, true)] {
+            let overlap = &mut Overlap::default();
+            (0..20).for_each(|_| overlap.observe_staleness(others));
+            let mut overlapped_steps = 0;
+            for _ in 0..500 {
+                let times = if overlap.depth() == 1 { [0, latency_ms, 20] } else { [0, 0, 26] };
+                let [reading, waiting, computing] = times.map(Duration::from_millis);
+                overlap.observe(Timing { reading, waiting, computing }, STEPS_MAX);
+                overlapped_steps += usize::from(overlap.depth() > 1);
+            }
+            assert_eq!(overlapped_steps > 250, overlaps, "{others} others, {latency_ms} ms");
         }
     }
 
