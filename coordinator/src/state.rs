@@ -308,8 +308,7 @@ impl State {
             Command::PauseJob(job, paused) => self.pause_job(job, paused),
             Command::EvictSession(job, session, reason) => self.evict_session(job, session, reason),
             Command::DefineTaskQueue(job, session, plan, settings) => {
-                let defined = self.define_task_queue(job, session, plan);
-                defined.inspect(|_| self.join_stream(job, session, settings))
+                self.join_task_queue(job, session, plan, settings)
             }
             Command::AcceptQuality(job) => self.accept_quality(job),
             Command::AdvanceTaskQueue(job, session, generation, advance) => {

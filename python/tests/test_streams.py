@@ -27,6 +27,7 @@ from clusters import (
     counts,
     current,
     doomed,
+    listed,
     new_address,
     wait_until,
 )
@@ -263,7 +264,7 @@ def test_start_at_the_end_is_saved_even_if_the_first_worker_fails(tmp_path, fold
         assert counts(job) == [0] * 4 + [1] * 12
 
 
-@pytest.mark.parametrize(("is_warm", "min_auc"), [(False, None), (True, 0.6)])
+@pytest.mark.parametrize(("is_warm", "min_auc"), [(False, None), (False, 0.6), (True, 0.6)])
 def test_a_new_job_saves_its_start_at_the_end(tmp_path, folder, is_warm, min_auc):
     folder.add(key=KEYS[:4], age_s=9)
     location = tmp_path / "checkpoints"
@@ -272,11 +273,45 @@ def test_a_new_job_saves_its_start_at_the_end(tmp_path, folder, is_warm, min_auc
             Counter(earlier).push([99])
         job = cluster.job(location, warm_start="earlier" if is_warm else None)
         count(job, Counter(job), folder.new(start="latest", min_auc=min_auc))
+        # No window has vouched for this model, so model servers must not get it.
+        assert not cluster.describe()["stream"].get("approved")
+        if min_auc:
+            restore = ["checkpoint", "restore", location, JOB, "--replace", "--skip-until=now"]
+            assert "no checkpoint has passed" in cluster.psctl(*restore, check=False).stderr
         folder.add(key=KEYS[4:], age_s=60)
         cluster.restore(location, current(location))
         job = cluster.job(location)
         count(job, Counter(job), folder.new(start="latest"))
         assert counts(job) == [0] * 4 + [1] * 12
+
+
+def test_start_at_the_end_is_saved_where_the_operator_says(tmp_path, folder):
+    folder.add(key=KEYS[:4], age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job()
+        counter = Counter(job)
+        count(job, counter, {"key": [99]})
+        cluster.psctl("checkpoint", "schedule", JOB, "--to", location, "--every=1h")
+        wait_until(lambda: location.exists() and listed(location))
+        count(job, counter, folder.new(start="latest"))
+        folder.add(key=KEYS[4:], age_s=60)
+        cluster.restore(location, current(location))
+        job = cluster.job()
+        count(job, Counter(job), folder.new(start="latest"))
+        assert counts(job) == [0] * 4 + [1] * 12
+
+
+def test_later_workers_do_not_save_the_start_again(tmp_path, folder):
+    folder.add(key=KEYS, age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        for worker in range(3):
+            job = cluster.job(location, worker=worker, keep_checkpoints=9)
+            count(job, Counter(job), folder.new(start="latest"))
+            if worker == 0:
+                first = listed(location)
+        assert listed(location) == first
 
 
 def test_a_restore_to_before_the_stream_warns_of_its_new_end(tmp_path, folder, caplog):

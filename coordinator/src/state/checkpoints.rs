@@ -347,6 +347,7 @@ impl Job {
             digest: digest(&open, open.saved.iter().map(|saved| saved.lsn)),
             unchanged_ms: 0,
             canceled: ended_ms.is_none(),
+            run: open.task_queue.as_ref().map_or(0, |task_queue| task_queue.run),
             tasks_done: open.task_queue.map_or(0, |task_queue| task_queue.tasks_done),
         };
         let location = self.location_mut(&ended.uri);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::quality::{Candidate, Quality};
 use downpour_core::protocol::task_queue::{
-    DEFINITIONS_BYTES_MAX, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
+    DEFINITIONS_BYTES_MAX, Plan, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
 };
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1;
@@ -61,20 +61,29 @@ impl State {
         Arc::make_mut(self.cluster.task_queues.get_mut(&id)?).quality_mut()
     }
 
-    /// Lets a worker continue the job's stream with its `settings`.
-    pub(super) fn join_stream(&mut self, id: JobId, session: SessionId, settings: StreamSettings) {
-        let StreamSettings { limits, first_cursor } = settings;
+    /// Defines the job's task queue, and lets a worker continue a stream with its `settings`.
+    pub(super) fn join_task_queue(
+        &mut self,
+        id: JobId,
+        session: SessionId,
+        plan: Plan,
+        StreamSettings { limits, first_cursor }: StreamSettings,
+    ) -> Outcome {
+        let run_before = self.cluster.task_queues.get(&id).map(|task_queue| task_queue.run());
+        let reply = self.define_task_queue(id, session, plan)?;
+        let task_queue = &self.cluster.task_queues[&id];
         let Some(Quality { limits: before, breach, .. }) =
-            self.cluster.stream(id).map(|stream| &stream.quality)
+            task_queue.stream().map(|stream| &stream.quality)
         else {
-            return;
+            return Ok(reply);
         };
         let mut limits = limits.unwrap_or(*before);
+        // A worker that has trained without a queue sets its limits after it has joined.
+        let is_untrained = run_before != Some(task_queue.run()) && task_queue.totals().clock == 0;
         // Model servers have been using everything so far, and need a version to start with.
-        if limits.is_set() && !before.is_set() && breach.is_none() {
+        if limits.is_set() && !before.is_set() && breach.is_none() && !is_untrained {
             self.approve_all(id);
         } else if before.is_set() && !limits.is_set() {
-            let task_queue = &self.cluster.task_queues[&id];
             // A notebook or an old pod must not open the gate for the workers that rely on it.
             if task_queue.worker_count() > task_queue.leases(session).iter().len() {
                 limits = *before;
@@ -94,6 +103,7 @@ impl State {
         if let Some(quality) = self.quality_mut(id) {
             quality.limits = limits;
         }
+        Ok(reply)
     }
 
     fn approve_all(&mut self, id: JobId) {

@@ -49,6 +49,7 @@ pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
 pub use feed::Feed;
+use join::FirstSave;
 use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
@@ -236,7 +237,7 @@ impl TrainBuilder {
     /// [checks](TrainBuilder::checks), if the data differs from that of the job's other workers, or
     /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
-        let saves_start = self.prepare_stream()?;
+        let first_save = self.prepare_stream()?;
         // The files of a stream are only a sample.
         let finished_paths = self.source.paths().filter(|paths| paths.stream.is_none());
         let validation = self.validation_plan()?;
@@ -248,11 +249,11 @@ impl TrainBuilder {
             };
         let optimizers = self.job.optimizers().clone();
         let restart_schedule = self.restart_schedule;
-        let joined = match self.join(validation, saves_start) {
+        let joined = match self.join(validation, first_save) {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_data().unwrap_or(false) => {
                 (_, data) = self.check_data()?;
-                self.join(validation, saves_start)?
+                self.join(validation, first_save)?
             }
             joined => joined?,
         };
@@ -298,9 +299,11 @@ impl TrainBuilder {
             if layout.checked && !start_position.done {
                 self.job.record_data(finished_paths);
             }
-            if saves_start && let Some(tasks) = &tasks {
-                self.job.save()?;
-                tasks.set_limits(&self.job)?;
+            if let Some((tasks, reason)) = tasks.as_ref().zip(first_save) {
+                self.job.save_run()?;
+                if reason == FirstSave::Approved {
+                    tasks.set_limits(&self.job)?;
+                }
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop

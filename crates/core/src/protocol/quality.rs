@@ -209,8 +209,9 @@ pub struct Quality {
     pub windows: VecDeque<Window>,
     /// The first breach of a limit that the operator has not accepted.
     pub breach: Option<String>,
-    /// A model that has only the tasks before this one may be served.
-    pub tasks_approved: u32,
+    /// A model that has only the tasks before this one may be served. If `None`, not even the
+    /// model from before the stream may.
+    pub tasks_approved: Option<u32>,
     /// The newest checkpoint that may be served. Retention keeps it.
     pub approved: Option<Candidate>,
     /// At most four checkpoints that may be approved next, oldest first. Retention keeps them.
@@ -221,7 +222,7 @@ impl Quality {
     /// Returns true if a checkpoint with updates of the first `tasks` tasks must not be served.
     #[must_use]
     pub fn withholds(&self, tasks: u32) -> bool {
-        (self.limits.is_set() || self.breach.is_some()) && tasks > self.tasks_approved
+        (self.limits.is_set() || self.breach.is_some()) && Some(tasks) > self.tasks_approved
     }
 
     /// Adds scores to the open window.
@@ -263,8 +264,11 @@ impl Quality {
         if self.breach.is_some() {
             return;
         }
-        self.tasks_approved = self.tasks_approved.max(tasks);
-        let count = self.candidates_up_to(self.tasks_approved);
+        // An untrained model can learn fast enough to pass its first window.
+        if tasks > 0 {
+            self.tasks_approved = self.tasks_approved.max(Some(tasks));
+        }
+        let count = self.tasks_approved.map_or(0, |tasks| self.candidates_up_to(tasks));
         if let Some(newest) = self.candidates.drain(..count).next_back() {
             self.approved = Some(newest);
         }
@@ -279,7 +283,8 @@ impl Quality {
         // Approving the same training again would make an idle job save again and again.
         let newest = self.candidates.last().or(self.approved.as_ref());
         let is_newer = newest.is_none_or(|newest| newest.tasks < candidate.tasks);
-        if !is_newer || !self.limits.is_set() || self.breach.is_some() {
+        let is_untrained = candidate.tasks == 0 && self.withholds(0);
+        if !is_newer || is_untrained || !self.limits.is_set() || self.breach.is_some() {
             return;
         }
         self.candidates.push(candidate);
@@ -304,7 +309,7 @@ impl Quality {
         self.scores = Scores::default();
         self.candidates.clear();
         self.tasks_before = tasks;
-        self.tasks_approved = tasks;
+        self.tasks_approved = Some(tasks);
         self.approved = checkpoint.map(|name| Candidate { checkpoint: name.into(), tasks: 0 });
     }
 }
@@ -367,6 +372,19 @@ mod tests {
         quality.accept(103, Some("99"));
         train(&mut quality, 100..130, false);
         assert!(quality.approved.unwrap().tasks > 110);
+    }
+
+    #[test]
+    fn no_window_approves_the_model_from_before_the_stream() {
+        let mut quality = gated();
+        quality.add_candidate(Candidate { checkpoint: "start".into(), tasks: 0 }, 0);
+        quality.close_if_due(Times::default(), 0, true);
+        for done in 1..=2 {
+            assert!(quality.withholds(0));
+            quality.add(&scores(false), Times::default());
+            quality.close_if_due(Times { clock_ms: 9, written_ms: 0 }, done, false);
+        }
+        assert!(!quality.withholds(1) && quality.approved.is_none());
     }
 
     #[test]

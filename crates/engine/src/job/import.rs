@@ -293,12 +293,10 @@ impl Import {
     /// # Errors
     /// Fails as [`Job::save`] does.
     pub fn save(&self) -> Result<Option<String>> {
-        let periodic =
-            self.job.schedule()?.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
-        let Some(schedule) = periodic else { return Ok(None) };
+        let Some(uri) = self.job.periodic_location()? else { return Ok(None) };
         let cluster = self.job.cluster();
         let job = self.job.session().job();
-        Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &schedule.uri))??))
+        Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &uri))??))
     }
 
     /// Writes the vectors to the table and resets the optimizer state of their rows. `progress`

@@ -12,7 +12,7 @@ use downpour_model::labels::STARTED_OVER;
 use downpour_proto::v1;
 use tokio::time::sleep;
 
-use super::Every;
+use super::{Every, Job, best, temporary};
 
 /// The checkpoint location, schedule and retention of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -464,6 +464,41 @@ pub(super) async fn save_once(
 ) -> Result<(), Error> {
     let name = coordinators.create_checkpoint(job, uri, true).await?.checkpoint;
     completed(coordinators.wait_for_checkpoint(job, &name, SAVE_TIMEOUT, |_| ()).await?).map(drop)
+}
+
+impl Job {
+    /// Returns the location of the job's periodic checkpoints, which an operator may have set.
+    pub(super) fn periodic_location(&self) -> crate::Result<Option<String>> {
+        let schedule = self.schedule()?;
+        let periodic = schedule.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
+        Ok(periodic.map(|schedule| schedule.uri))
+    }
+
+    /// Ensures that a checkpoint has the current run and its tasks so far, if the job has a
+    /// location. Workers that start together share one, because more would displace older ones.
+    pub(crate) fn save_run(&self) -> crate::Result<()> {
+        let own = self.inner.checkpoints.as_ref().map(|checkpoints| checkpoints.to.clone());
+        let Some(uri) = own.or(self.periodic_location()?) else { return Ok(()) };
+        let location = temporary::parse_location(&uri)?;
+        self.wait_for_pushes()?;
+        let queue = self.status()?.task_queue.unwrap_or_default();
+        let coordinators = self.cluster().coordinators();
+        let job = self.session().job();
+        loop {
+            let (checkpoints, _) = self.cluster().block_on(coordinators.checkpoints(job))??;
+            let last = checkpoints.location(location.uri()).and_then(|own| own.complete.as_ref());
+            if last.is_some_and(|last| last.run == queue.run && last.tasks_done >= queue.tasks_done)
+            {
+                return Ok(());
+            }
+            match self.cluster().block_on(save_once(coordinators, job, location.uri()))? {
+                Err(Error::Rejected { code: RejectionKind::Conflict, .. }) => {
+                    self.pause_polling()?;
+                }
+                saved => return Ok(saved?),
+            }
+        }
+    }
 }
 
 fn completed(ended: v1::EndedCheckpoint) -> Result<String, Error> {

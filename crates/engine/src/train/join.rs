@@ -11,16 +11,25 @@ use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
 use crate::spec::StreamSource;
 use crate::{Error, Result};
 
+/// Why a job is saved once a loop has joined its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FirstSave {
+    /// After a restore to a checkpoint without the cursor, the stream's end would be a later one.
+    Cursor,
+    /// A trained model gets a limit. Its first window may fail, and the operator then needs this
+    /// model to return to. The limit applies after the save, and so approves it.
+    Approved,
+}
+
 impl TrainBuilder {
     /// Returns the stream that the loop reads, if its data is one.
     pub(super) fn stream(&self) -> Option<Arc<StreamSource>> {
         self.source.paths()?.stream
     }
 
-    /// Adapts the options to a stream, and refuses those that need data with an end. Returns true
-    /// if the job must be saved once the loop has joined its queue, and before its limits apply.
-    pub(super) fn prepare_stream(&mut self) -> Result<bool> {
-        let Some(stream) = self.stream() else { return Ok(false) };
+    /// Adapts the options to a stream, and refuses those that need data with an end.
+    pub(super) fn prepare_stream(&mut self) -> Result<Option<FirstSave>> {
+        let Some(stream) = self.stream() else { return Ok(None) };
         self.dynamic_sharding = true;
         let problem = if self.read_options.epochs != 1 {
             "each record of a stream is trained once; leave the number of epochs at 1"
@@ -32,19 +41,16 @@ impl TrainBuilder {
         Err(Error::usage(format!("{}: {problem}", stream.path)))
     }
 
-    /// Returns true if a checkpoint must record the stream's start, or the model before its limit.
-    fn begin_stream(&self, stream: &StreamSource) -> Result<bool> {
+    /// Warns of a start that the user may not expect, and decides whether the job must be saved.
+    fn begin_stream(&self, stream: &StreamSource) -> Result<Option<FirstSave>> {
         let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) else {
-            return Ok(false);
+            return Ok(None);
         };
         let opened = stream.open(&layout.schema)?;
         let status = self.job.status()?;
         let queue = status.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
-        // The first window may fail, and the operator then needs this model to return to.
-        let is_new_limit = stream.options.has_limit() && !is_gated;
         let is_warm = self.job.labels().get(WARM_START)?.is_some();
-        let is_trained = is_warm || queue.clock.max(self.job.progress().clock) > 0;
         if is_warm && queue.clock == 0 && stream.options.source.start == Start::Earliest {
             tracing::warn!(
                 "a warm start copies no position, so all of {} is trained; use {} to leave out \
@@ -64,12 +70,14 @@ impl TrainBuilder {
                 Setting::StreamStart
             );
         }
-        // After a restore to a checkpoint without the cursor, the end would be a later one. The
-        // worker that set the cursor may have died before it saved, but it then cut no task.
+        // A warm start does not count, because it may leave a part of the model random.
+        let is_trained = queue.clock.max(self.job.progress().clock) > 0;
+        if stream.options.has_limit() && !is_gated && is_trained {
+            return Ok(Some(FirstSave::Approved));
+        }
+        // The worker that set the cursor may have died before it saved, but it then cut no task.
         let has_tasks = is_current && [queue.done, queue.leased, queue.pending] != [0; 3];
-        let is_new_start = opened.latest.is_some() && !has_tasks;
-        // A new limit approves the checkpoint, and must not let an untrained model be served.
-        Ok(if is_new_limit { is_trained } else { is_new_start })
+        Ok((opened.latest.is_some() && !has_tasks).then_some(FirstSave::Cursor))
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
@@ -90,7 +98,7 @@ impl TrainBuilder {
     pub(super) fn join(
         &self,
         validation: Option<ValidationPlan>,
-        defers_limits: bool,
+        first_save: Option<FirstSave>,
     ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
         let (Ok((layout, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
             return Ok(None);
@@ -102,7 +110,7 @@ impl TrainBuilder {
             Some(stream) => TaskSource::Stream {
                 opened: stream.open(&layout.schema)?,
                 options: &stream.options,
-                defers_limits,
+                defers_limits: first_save == Some(FirstSave::Approved),
             },
             None => TaskSource::Dataset(dataset.as_ref()),
         };
