@@ -311,7 +311,27 @@ def test_later_workers_do_not_save_the_start_again(tmp_path, folder):
             count(job, Counter(job), folder.new(start="latest"))
             if worker == 0:
                 first = listed(location)
+            folder.add(key=KEYS, age_s=60)
+        assert counts(job) == [2] * len(KEYS)
         assert listed(location) == first
+
+
+def test_start_at_the_end_is_saved_after_a_worker_without_a_location(tmp_path, folder):
+    folder.add(key=KEYS[:4], age_s=9)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        early = cluster.job(worker=1)
+        counter = Counter(early)
+        count(early, counter, folder.new(start="latest"))
+        folder.add(key=KEYS[4:8], age_s=60)
+        count(early, counter, folder.new(start="latest"))
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+        folder.add(key=KEYS[8:], age_s=60)
+        cluster.restore(location, current(location))
+        job = cluster.job(location)
+        count(job, Counter(job), folder.new(start="latest"))
+        assert counts(job) == [0] * 4 + [1] * 12
 
 
 def test_a_restore_to_before_the_stream_warns_of_its_new_end(tmp_path, folder, caplog):

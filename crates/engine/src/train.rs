@@ -49,7 +49,6 @@ pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
 pub use feed::Feed;
-use join::FirstSave;
 use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
@@ -300,10 +299,7 @@ impl TrainBuilder {
                 self.job.record_data(finished_paths);
             }
             if let Some((tasks, reason)) = tasks.as_ref().zip(first_save) {
-                self.job.save_run()?;
-                if reason == FirstSave::Approved {
-                    tasks.set_limits(&self.job)?;
-                }
+                self.save_start(tasks, reason)?;
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop

@@ -474,11 +474,14 @@ impl Job {
         Ok(periodic.map(|schedule| schedule.uri))
     }
 
-    /// Ensures that a checkpoint has the current run and its tasks so far, if the job has a
-    /// location. Workers that start together share one, because more would displace older ones.
-    pub(crate) fn save_run(&self) -> crate::Result<()> {
-        let own = self.inner.checkpoints.as_ref().map(|checkpoints| checkpoints.to.clone());
-        let Some(uri) = own.or(self.periodic_location()?) else { return Ok(()) };
+    /// Ensures that a checkpoint has the current run with at least `tasks_done` tasks, if the job
+    /// has a location. Workers share one, because more would displace older ones.
+    pub(crate) fn save_run(&self, tasks_done: u64) -> crate::Result<()> {
+        let uri = match &self.inner.checkpoints {
+            Some(checkpoints) => Some(checkpoints.to.clone()),
+            None => self.periodic_location()?,
+        };
+        let Some(uri) = uri else { return Ok(()) };
         let location = temporary::parse_location(&uri)?;
         self.wait_for_pushes()?;
         let queue = self.status()?.task_queue.unwrap_or_default();
@@ -487,8 +490,7 @@ impl Job {
         loop {
             let (checkpoints, _) = self.cluster().block_on(coordinators.checkpoints(job))??;
             let last = checkpoints.location(location.uri()).and_then(|own| own.complete.as_ref());
-            if last.is_some_and(|last| last.run == queue.run && last.tasks_done >= queue.tasks_done)
-            {
+            if last.is_some_and(|last| last.run == queue.run && last.tasks_done >= tasks_done) {
                 return Ok(());
             }
             match self.cluster().block_on(save_once(coordinators, job, location.uri()))? {

@@ -75,9 +75,19 @@ impl TrainBuilder {
         if stream.options.has_limit() && !is_gated && is_trained {
             return Ok(Some(FirstSave::Approved));
         }
-        // The worker that set the cursor may have died before it saved, but it then cut no task.
-        let has_tasks = is_current && [queue.done, queue.leased, queue.pending] != [0; 3];
-        Ok((opened.latest.is_some() && !has_tasks).then_some(FirstSave::Cursor))
+        // The worker that set the cursor may have died before it saved, or had no location.
+        Ok(opened.latest.is_some().then_some(FirstSave::Cursor))
+    }
+
+    /// Ensures that a checkpoint holds what `reason` names.
+    pub(super) fn save_start(&self, tasks: &Tasks, reason: FirstSave) -> Result<()> {
+        if reason == FirstSave::Cursor {
+            return self.job.save_run(0);
+        }
+        self.job.wait_for_pushes()?;
+        let queue = self.job.status()?.task_queue.unwrap_or_default();
+        self.job.save_run(queue.tasks_done)?;
+        tasks.set_limits(&self.job)
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
