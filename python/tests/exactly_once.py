@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -80,19 +81,32 @@ class Run(ExitStack):
         data = json.loads(described.stdout or "{}").get("data")
         return data["samples"] / self._records if data else 0
 
+    def _wait_while_training(self, is_done: Callable[[float], bool]) -> None:
+        """Fails only if the job stalls, because unoptimized servers on busy cores are very slow."""
+        share = 0.0
+
+        def has_advanced() -> bool:
+            nonlocal share
+            before = share
+            share = self._share_done()
+            return share > before or is_done(share)
+
+        while not is_done(share):
+            wait_until(has_advanced, 300)
+
     def train(self, share: float = 0.05) -> None:
         """Lets the workers train a share of the data. They crawl at all other times."""
         allowance = self.location.with_name("allowance")
         target = self._share_done() + share
         assert target < 1, "the data has ended before the last fault"
         allowance.touch()
-        wait_until(lambda: self._share_done() >= target, 300)
+        self._wait_while_training(lambda done: done >= target)
         allowance.unlink()
 
     def finish(self) -> None:
         self.location.with_name("allowance").touch()
-        wait_until(
-            lambda: self._share_done() and all(worker.poll() == 0 for worker in self.workers), 600
+        self._wait_while_training(
+            lambda done: done > 0 and all(worker.poll() == 0 for worker in self.workers)
         )
 
     def kill_leader(self) -> None:
