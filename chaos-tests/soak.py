@@ -239,6 +239,9 @@ class Soak(ExitStack):
         faults = 4 * [*victims, None]
         for number, name in enumerate(faults):
             self.watch((number + 0.5) / len(faults) * seconds, seconds)
+            if name == "the broker":
+                # The restarted server is empty, so its next restart would otherwise test nothing.
+                self.cluster.psctl("shard", "rebalance", "--all", "--yes")
             action = f"restarting {name}" if name else "pausing the leader"
             print(f"{time.monotonic() - self.started:.0f} s: {action}", file=sys.stderr)
             if name:
