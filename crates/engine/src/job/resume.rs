@@ -474,9 +474,9 @@ impl Job {
         Ok(periodic.map(|schedule| schedule.uri))
     }
 
-    /// Ensures that a checkpoint has the current run with at least `tasks_done` tasks, if the job
+    /// Ensures that a checkpoint has the current run, and `with_tasks` its tasks so far, if the job
     /// has a location. Workers share one, because more would displace older ones.
-    pub(crate) fn save_run(&self, tasks_done: u64) -> crate::Result<()> {
+    pub(crate) fn save_run(&self, with_tasks: bool) -> crate::Result<()> {
         let uri = match &self.inner.checkpoints {
             Some(checkpoints) => Some(checkpoints.to.clone()),
             None => self.periodic_location()?,
@@ -485,6 +485,7 @@ impl Job {
         let location = temporary::parse_location(&uri)?;
         self.wait_for_pushes()?;
         let queue = self.status()?.task_queue.unwrap_or_default();
+        let tasks_done = if with_tasks { queue.tasks_done } else { 0 };
         let coordinators = self.cluster().coordinators();
         let job = self.session().job();
         loop {

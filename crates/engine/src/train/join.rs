@@ -81,13 +81,12 @@ impl TrainBuilder {
 
     /// Ensures that a checkpoint holds what `reason` names.
     pub(super) fn save_start(&self, tasks: &Tasks, reason: FirstSave) -> Result<()> {
-        if reason == FirstSave::Cursor {
-            return self.job.save_run(0);
+        let approves = reason == FirstSave::Approved;
+        self.job.save_run(approves)?;
+        if approves {
+            tasks.set_limits(&self.job)?;
         }
-        self.job.wait_for_pushes()?;
-        let queue = self.job.status()?.task_queue.unwrap_or_default();
-        self.job.save_run(queue.tasks_done)?;
-        tasks.set_limits(&self.job)
+        Ok(())
     }
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
