@@ -98,6 +98,17 @@ class Cluster:
         with running(*command) as worker:
             yield worker
 
+    @contextmanager
+    def streaming(self) -> Iterator[subprocess.Popen]:
+        data = ROOT / "data/datasets/adult"
+        folder = self.directory / "stream"
+        folder.mkdir()
+        shutil.copy(data / "test.parquet", folder)
+        command = [PROGRAMS / "downpour-worker", "train", self.flag, "--job=team/stream"]
+        command += ["--model=lr", f"--schema={data}.toml", f"--train={folder}", "--stream=follow"]
+        with running(*command, "--window=1s") as worker:
+            yield worker
+
     def job(self) -> dict[str, Any]:
         return next(iter(call(f"{self.dashboard}api/state")["jobs"]), {})
 
@@ -280,10 +291,18 @@ def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path
         return any(one["value"][1] != "NaN" for one in call(url)["data"]["result"])
 
     def rules() -> list[dict[str, Any]]:
-        return call(f"http://{address}/api/v1/rules")["data"]["groups"][0]["rules"]
+        groups = call(f"http://{address}/api/v1/rules")["data"]["groups"]
+        return [rule for group in groups for rule in group["rules"]]
 
     def active() -> set[str]:
         return {rule["name"] for rule in rules() if rule["alerts"]}
+
+    def has_failed_a_checkpoint() -> bool:
+        # The worker may have been saving its best model, which would make the request fail early.
+        local.psctl("checkpoint", "cancel", "team/adult")
+        options = ["--barrier", "--within=2s", f"--to=file://{tmp_path}/other"]
+        assert local.psctl("checkpoint", "create", "team/adult", *options)
+        return has_data("downpour_coordinator_checkpoint_failed_timestamp_seconds")
 
     panels = json.loads((ROOT / "deploy/grafana/cluster.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
@@ -297,19 +316,12 @@ def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path
         wait_for("a validation", lambda: local.job().get("validation"))
         wait_for("a checkpoint", lambda: local.job()["checkpoints"])
         assert local.psctl("checkpoint", "schedule", "team/adult", "--off") == 0
-        wait_for("its end", lambda: all(one["ended_ms"] for one in local.job()["checkpoints"]))
         # One metric exists only after a checkpoint has failed.
         with frozen(worker.pid):
-            assert local.psctl(
-                "checkpoint",
-                "create",
-                "team/adult",
-                "--barrier",
-                "--within=2s",
-                f"--to=file://{tmp_path}/other",
-            )
-        for query in queries:
-            wait_for(f"data from {query}", lambda query=query: has_data(query))
+            wait_for("a failed checkpoint", has_failed_a_checkpoint)
+        with local.streaming():
+            for query in queries:
+                wait_for(f"data from {query}", lambda query=query: has_data(query))
         with frozen(*(server["pid"] for server in local.servers)):
             expected = {"DownpourShardsLost", "DownpourServerDead", "DownpourUnderReplicated"}
             wait_for("the alerts", lambda: expected <= active())

@@ -24,7 +24,7 @@ ENVIRONMENT = ROOT / ".cache" / "torchrec"
 INSTALLS = [
     "torch==2.14.1 fbgemm-gpu-cpu==1.9.0 numpy==2.4.6 tqdm==4.70.2 tensordict==0.16.1 "
     "torchmetrics==1.0.3 pyre-extensions==0.0.32 iopath==0.1.10 setuptools==80.9.0 "
-    "pytest==9.2.0 pytest-timeout==2.4.0",
+    "pyarrow==27.0.0 pytest==9.2.0 pytest-timeout==2.4.0",
     # TorchRec depends on the CUDA build of FBGEMM.
     "--no-deps torchrec==1.9.2",
 ]
@@ -38,8 +38,10 @@ def install() -> Path:
     with open(ENVIRONMENT.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (python.exists() and stamp.exists() and stamp.read_text() == wanted):
-            subprocess.run([sys.executable, "-m", "venv", "--clear", ENVIRONMENT], check=True)
-            pip = [python, "-m", "pip", "install", "--quiet", "--no-compile", "--no-cache-dir"]
+            # uv shares PyTorch's gigabytes with the other environments of the tests.
+            create = ["uv", "venv", "--clear", f"--python={sys.executable}", ENVIRONMENT]
+            subprocess.run(create, check=True)
+            pip = ["uv", "pip", "install", "--quiet", f"--python={python}"]
             for packages in INSTALLS:
                 subprocess.run([*pip, *packages.split()], check=True)
             stamp.write_text(wanted)
