@@ -16,7 +16,7 @@ use downpour_local::Interrupt;
 use serde::Serialize;
 
 /// Each push makes many small allocations, several per shard, which mimalloc makes much cheaper
-/// (docs/benchmarks.md).
+/// (docs/internals/optimizations.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 /// A push makes many small allocations per shard at once, which are much cheaper with mimalloc
-/// (docs/benchmarks.md).
+/// (docs/internals/optimizations.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

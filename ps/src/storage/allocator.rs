@@ -2,10 +2,10 @@
 //!
 //! A push makes several small allocations per shard, many at once, and frees them when the backups
 //! have the records. The system allocator caches only seven blocks per size and takes a slow path
-//! for the rest, which costs a fifth of the CPU time of pushes that touch few rows on many shards
-//! (docs/benchmarks.md). mimalloc avoids that, but retains freed multi-megabyte buffers for a
-//! while, and they count toward the memory limit. Small allocations therefore use mimalloc, and
-//! large ones use the system allocator.
+//! for the rest, which costs a fifth of the CPU time of pushes that touch few rows on many shards.
+//! mimalloc avoids that, but retains freed multi-megabyte buffers for a while, and they count
+//! toward the memory limit. Small allocations therefore use mimalloc, and large ones use the system
+//! allocator.
 
 #![allow(unsafe_code)]
 

@@ -2,8 +2,8 @@
 //! one huge page each.
 //!
 //! A shard's table is often smaller than a huge page (2 MiB) and would not get one by itself. A
-//! shared pool gives huge pages to all tables (see docs/benchmarks.md). A dropped slab returns to
-//! its chunk, and an empty chunk returns to the OS.
+//! shared pool gives huge pages to all tables. A dropped slab returns to its chunk, and an empty
+//! chunk returns to the OS.
 //!
 //! The `unsafe` code relies on a [`Slab`] being the unique owner of its words, which are always
 //! initialized.

@@ -6,7 +6,7 @@
 //!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
-//! overlaps the memory latencies, which accounts for most of the throughput (docs/benchmarks.md).
+//! overlaps the memory latencies, which accounts for most of the throughput.
 //!
 //! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.

@@ -6,8 +6,7 @@ use downpour_proto::v1;
 const IDLE_TRANSFER_RATE: u64 = 512 << 20;
 const BUSY_TRANSFER_RATE: u64 = 64 << 20;
 /// Push rate during a transfer, as a fraction of the rate before it. Transfers use CPU, which slows
-/// pushes down. Without this factor, plans overestimated the bytes moved by 7 to 10 % (see
-/// docs/benchmarks.md).
+/// pushes down. Without this factor, plans overestimated the bytes moved by 7 to 10 %.
 const PUSH_RATE_FACTOR: f64 = 0.85;
 
 /// The estimated cost of one snapshot transfer.

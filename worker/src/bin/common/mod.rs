@@ -7,7 +7,7 @@ use downpour::{EngineError, Error};
 use tracing_subscriber::EnvFilter;
 
 /// Each push makes many small allocations per shard, which are much cheaper with mimalloc
-/// (docs/benchmarks.md).
+/// (docs/internals/optimizations.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
