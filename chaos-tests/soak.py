@@ -24,6 +24,7 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -142,15 +143,9 @@ class Soak(ExitStack):
         self.tls.check_hostname = False
         wait_until(self.is_serving, 300)
         self.started = time.monotonic()
-        self.threads = [threading.Thread(target=task) for task in (self.produce, self.ask)]
-        self.callback(self.stop_load)
-        for thread in self.threads:
-            thread.start()
-
-    def stop_load(self):
-        self.is_over.set()
-        for thread in self.threads:
-            thread.join()
+        threads = self.enter_context(ThreadPoolExecutor(2))
+        self.callback(self.is_over.set)
+        self.loads = [threads.submit(task) for task in (self.produce, self.ask)]
 
     def connect(self):
         return http.client.HTTPSConnection(self.follower.address, timeout=30, context=self.tls)
@@ -163,11 +158,15 @@ class Soak(ExitStack):
         text = response.read()
         if response.status != 200:
             raise OSError(f"status {response.status}: {text.decode()}")
-        return json.loads(text)["outputs"][0]["data"]
+        scores = np.array(json.loads(text)["outputs"][0]["data"], float)
+        if scores.shape != keys.shape or not np.isfinite(scores).all():
+            raise OSError(f"{len(keys)} keys got the scores {scores}")
+        return scores
 
     def is_serving(self):
         with suppress(OSError):
-            return self.scores(self.connect(), np.arange(1))
+            self.scores(self.connect(), np.arange(1))
+            return True
 
     def produce(self):
         # Records wait in the producer while the broker is down.
@@ -206,6 +205,11 @@ class Soak(ExitStack):
         yield "model server", self.follower, self.follower.scratch
 
     def sample(self):
+        """Measures every process. Raises an error if a process or a load has stopped."""
+        # Without its load, the cluster would lose nothing and never grow.
+        for load in self.loads:
+            if load.done():
+                load.result()
         for name, process, directory in self.processes():
             measured = psutil.Process(process.child.pid)
             if measured.status() == psutil.STATUS_ZOMBIE:
@@ -253,12 +257,13 @@ class Soak(ExitStack):
 
     def watch(self, until, seconds):
         while (left := self.started + until - time.monotonic()) > 0:
-            self.sample()
             time.sleep(min(left, seconds / 500))
+            self.sample()
 
     def count(self):
         """Lets the job catch up, and compares its rows and the served scores with the records."""
-        self.stop_load()
+        self.is_over.set()
+        wait(self.loads)
         expected = np.bincount(np.arange(self.produced) % KEYS, minlength=KEYS)
         keys = np.arange(KEYS)
 
@@ -273,6 +278,7 @@ class Soak(ExitStack):
             self.problems.append("the served scores differ from the numbers of records")
         with self.cluster.connection.open(JOB) as job:
             surplus = np.array(clusters.counts(job, keys)) - expected
+        self.sample()
         counts = {"lost": -surplus[surplus < 0].sum(), "repeated": surplus[surplus > 0].sum()}
         self.problems += [f"{count:.0f} records {name}" for name, count in counts.items() if count]
         return {name: int(count) for name, count in counts.items()}
