@@ -24,8 +24,8 @@ use crate::id::{JobId, NodeId, ServerRef, ShardId};
 use crate::routing::Move;
 
 /// The fixed cost of a row, in equivalent bytes. Pulling and pushing a million rows takes a server
-/// 0.118 s of CPU time with 64-byte rows and 0.238 s with 256-byte rows, as measured with
-/// `psctl bench sparse`: 0.039 us per row and 0.31 ns per byte.
+/// 0.118 s of CPU time with 64-byte rows and 0.238 s with 256-byte rows: 0.039 us
+/// per row and 0.31 ns per byte.
 const ROW_BYTES: f64 = 128.0;
 /// A backup's work as a fraction of its primary's push work. It applies the same records but serves
 /// no clients.
