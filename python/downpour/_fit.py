@@ -123,11 +123,14 @@ class Run:
     def train(
         self, loader: Loader, optimizer: Optimizer, loss_of: Callable[[Batch], Tensor]
     ) -> dict[str, Any]:
+        batch_size: int = loader._options["batch_size"]
         with torch.enable_grad(), closing(iter(loader)) as batches:
             for batch in batches:
                 optimizer.zero_grad()
                 loss = loss_of(batch)
-                loss.backward()
+                # The loss is a mean, so a few leftover samples would otherwise count as a whole
+                # batch. A quiet stream consists of such batches.
+                (loss * (len(batch) / batch_size)).backward()
                 optimizer.step(loss=loss)
                 # The step has copied the loss to the host, together with the gradients.
                 self._record(batch, loader._job._last_loss)

@@ -218,7 +218,8 @@ class Job:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
 
         Every worker makes the same call, and a restarted program resumes. To choose the update
-        rules, call `optimizer` with the model first. Otherwise its defaults apply.
+        rules, call `optimizer` with the model first. Otherwise its defaults apply. The gradient of
+        a short batch is multiplied by `len(batch) / batch_size`, so every sample counts the same.
 
         Args:
             model: A module that takes a `Batch`, such as those of `downpour.models`. If it has a

@@ -87,6 +87,25 @@ def test_fit_equals_the_plain_loop(job, clicks, variant):
     assert difference(job, model, reference) < 1e-5
 
 
+def test_sample_in_a_short_batch_counts_as_much_as_any_other(job, clicks):
+    model = Net()
+    job.optimizer(model, SGD(0.5), SGD(0.5))
+    reference = twin(job, model)
+    history = job.fit(model, clicks, SCHEMA, batch_size=133, shuffle=False)
+
+    optimizer = torch.optim.SGD(reference.parameters(), 0.5)
+    total = 0.0
+    for batch in downpour.Dataset(clicks, SCHEMA, 133):
+        summed = loss_of(reference, batch) * len(batch)
+        optimizer.zero_grad()
+        (summed / 133).backward()
+        optimizer.step()
+        total += summed.item()
+    assert len(batch) == 1
+    assert difference(job, model, reference) < 1e-5
+    assert history["train"][0]["loss"] == pytest.approx(total / 400)
+
+
 def test_fit_stops_early_and_keeps_the_best_model(job, clicks, tmp_path):
     # The best model is the one with the highest loss, which is the first.
     validation = downpour.Validation(

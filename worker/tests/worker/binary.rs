@@ -116,6 +116,23 @@ fn l2_penalty_applies_to_unpooled_rows() {
 }
 
 #[test]
+fn sample_in_a_short_batch_counts_as_much_as_any_other() {
+    let cluster = TestCluster::start();
+    cluster.file("schema.toml", "dim = 1\n[[key]]\ncolumn = \"id\"\n[[label]]\ncolumn = \"y\"\n");
+    cluster.file("train.csv", "id,y\na,1\nb,0\nc,1\nd,0\ne,1\n");
+    let common = "--coordinators @cluster --job short --model lr --schema @schema.toml";
+    let trained = cluster.worker(&format!(
+        "train {common} --train @train.csv --batch-size 4 --shuffle false --shards 4 \
+         --init-std 0 --optimizer-table sgd --lr-table 1 --lr-dense 1e-9"
+    ));
+    assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+    let scores = cluster.scores(&format!("{common} --data @train.csv"));
+    // Each key has one sample, whose gradient is 0.5 divided by the batch size.
+    assert!(scores.iter().all(|logit| (logit.abs() - 0.125).abs() < 1e-5), "{scores:?}");
+    assert_eq!(scores.len(), 5);
+}
+
+#[test]
 #[ignore = "slow"]
 fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
     let cluster = TestCluster::with_clicks();

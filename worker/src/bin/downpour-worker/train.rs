@@ -110,7 +110,7 @@ fn train_on(
         .job
         .train(train.clone(), setup.features())
         .checks(training_checks(setup.kind, options))
-        .batch_size(options.batch_size.unwrap_or(1024))
+        .batch_size(batch_size(options))
         .epochs(options.epochs.map_or(1, NonZeroU64::get))
         .shuffle(options.shuffle.unwrap_or(true))
         .seed(options.seed())
@@ -153,6 +153,10 @@ fn train_on(
     trained.map(|()| steps)
 }
 
+fn batch_size(options: &Options) -> usize {
+    options.batch_size.unwrap_or(1024)
+}
+
 fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Result<()> {
     let l2 = options.l2.unwrap_or(0.0);
     while let Some(event) = steps.next_event()? {
@@ -162,7 +166,12 @@ fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Res
             continue;
         };
         let loss = loss(setup, steps, &step, l2)?;
+        let batch_share = step.len() as f64 / batch_size(options) as f64;
         let mut grads = step.backward(&loss)?;
+        // The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
+        if batch_share < 1.0 {
+            grads.scale(batch_share);
+        }
         if let Some(norm) = options.clip_norm {
             grads.clip_norm(norm);
         }

@@ -11,7 +11,7 @@ const FLAGS: &str = "--job early-stop --shards 4 --schema schema.toml --model de
     test.csv --patience 5 --train day1.csv --test test.csv";
 const LOCAL: &str = "psctl local --coordinators 1 --servers 1 --replicas 1";
 /// The AUC after 13 steps. Other processors may round differently.
-const BEST_AUC: f64 = 0.750_203_998_368_013_1;
+const BEST_AUC: f64 = 0.751_019_991_840_065_3;
 
 #[track_caller]
 fn assert_best(auc: &Value) {
@@ -42,7 +42,7 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
     let second = case.ok(TRAIN);
     assert_best(&second.json()["auc"]);
     assert_contains(&second.stderr, "samples=0");
-    assert_contains(&second.stderr, "stopped early; best auc 0.75020 at step 13");
+    assert_contains(&second.stderr, "stopped early; best auc 0.75102 at step 13");
     assert_best(
         &case.ok("downpour-worker evaluate --config run.toml --data test.csv").json()["auc"],
     );
@@ -75,7 +75,7 @@ fn early_stop_ends_every_worker() {
     assert_eq!(report["samples"], 2400);
     assert_eq!(report["validations"].as_array().unwrap().len(), 6);
     assert_eq!(report["saved"], Value::Null);
-    assert_contains(&run.stderr, "validation 1  step 13  epoch 1  auc 0.75020");
+    assert_contains(&run.stderr, "validation 1  step 13  epoch 1  auc 0.75102");
 }
 
 #[test]

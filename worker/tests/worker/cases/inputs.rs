@@ -12,7 +12,7 @@ fn delimiter_may_have_several_characters() {
     let single = case.ok(&format!("{train} --job single --schema workaround.toml")).json();
     assert_eq!(report["rmse"], single["rmse"]);
     // Other processors may round differently.
-    assert!((report["rmse"].as_f64().unwrap() - 2.686_147_1).abs() < 1e-5, "{report}");
+    assert!((report["rmse"].as_f64().unwrap() - 2.705_149_5).abs() < 1e-5, "{report}");
 }
 
 /// The label follows from the newest item of a history, which is the last one.
