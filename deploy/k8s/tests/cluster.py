@@ -80,6 +80,7 @@ def main():
                 start_cluster(cluster)
                 scenario = run_python_workers if overlay == "python" else run_rust_workers
                 figures[overlay] |= scenario(cluster, arguments.restarts, arguments.next_image)
+                cluster.stop_training()
             except BaseException:
                 cluster.print_diagnostics()
                 if not arguments.keep:
@@ -205,6 +206,12 @@ class Cluster:
         for arguments in ("get pods,pvc", "events --types=Warning", "logs -l app.kubernetes.io/name --prefix"):
             command = ["kubectl", "--namespace", self.namespace, *arguments.split()]
             subprocess.run(command, check=False, stdout=sys.stderr)
+
+    def stop_training(self):
+        """Deletes all jobs. Otherwise, the last server tries to save them until `save_timeout_ms` has passed."""
+        self.kubectl("delete", "jobs", "--all", "--cascade=foreground")
+        for job in self.psctl("job", "list"):
+            self.psctl("job", "delete", job["name"], "--yes")
 
     def delete(self):
         log(f"deleting namespace {self.namespace}")
