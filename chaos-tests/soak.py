@@ -5,7 +5,8 @@
 Two Python workers train through 3 servers and 3 coordinators, with mutual TLS, two replicas, a
 table that evicts rows, and a checkpoint every 2 seconds. A model server follows the job under load.
 Each quarter of the run has the same five faults. They kill only the last process of each kind,
-because a restart would hide a leak in the others.
+because a restart would hide a leak in the others. Between two faults, each coordinator leads
+briefly, and then the first one leads again.
 
 Exits with 1 if a record was lost or trained twice, a request failed, a process exited by itself, or
 a process used over 10% more memory, threads, open files or disk in the last quarter than in the
@@ -225,10 +226,23 @@ class Soak(ExitStack):
                 }
             )
 
-    def pause_leader(self):
+    def leader(self):
         members = json.loads(self.cluster.psctl("coordinator", "list", "-o", "json").stdout)
         [leader] = [member["id"] for member in members if member["leader"]]
-        child = self.cluster.coordinators[leader - 1].child
+        return leader
+
+    def rotate_leader(self):
+        """Gives each coordinator the same role and clients in every quarter, whoever won elections.
+
+        A client connects to a coordinator when that one leads, and then keeps the connection.
+        """
+        for number in (3, 2, 1):
+            if self.leader() != number:
+                self.cluster.psctl("coordinator", "transfer-leader", number, "--yes")
+            time.sleep(2)
+
+    def pause_leader(self):
+        child = self.cluster.coordinators[self.leader() - 1].child
         child.send_signal(signal.SIGSTOP)
         time.sleep(3)
         child.send_signal(signal.SIGCONT)
@@ -242,6 +256,8 @@ class Soak(ExitStack):
         }
         faults = 4 * [*victims, None]
         for number, name in enumerate(faults):
+            self.watch(number / len(faults) * seconds, seconds)
+            self.rotate_leader()
             self.watch((number + 0.5) / len(faults) * seconds, seconds)
             if name == "the broker":
                 # The restarted server is empty, so its next restart would otherwise test nothing.
