@@ -226,23 +226,18 @@ class Soak(ExitStack):
                 }
             )
 
-    def leader(self):
-        members = json.loads(self.cluster.psctl("coordinator", "list", "-o", "json").stdout)
-        [leader] = [member["id"] for member in members if member["leader"]]
-        return leader
-
     def rotate_leader(self):
         """Gives each coordinator the same role and clients in every quarter, whoever won elections.
 
         A client connects to a coordinator when that one leads, and then keeps the connection.
         """
         for number in (3, 2, 1):
-            if self.leader() != number:
+            if self.cluster.leader() is not self.cluster.coordinators[number - 1]:
                 self.cluster.psctl("coordinator", "transfer-leader", number, "--yes")
             time.sleep(2)
 
     def pause_leader(self):
-        child = self.cluster.coordinators[self.leader() - 1].child
+        child = self.cluster.leader().child
         child.send_signal(signal.SIGSTOP)
         time.sleep(3)
         child.send_signal(signal.SIGCONT)

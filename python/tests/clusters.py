@@ -137,6 +137,12 @@ class Cluster(ExitStack):
     def psctl(self, *arguments: Any, check: bool = True) -> subprocess.CompletedProcess[str]:
         return run_psctl(*arguments, "--coordinators", self.address, check=check)
 
+    def leader(self) -> Process:
+        """Returns the coordinator that leads."""
+        members = json.loads(self.psctl("coordinator", "list", "-o", "json").stdout)
+        [leader] = [member["id"] for member in members if member["leader"]]
+        return self.coordinators[leader - 1]
+
     def restore(self, location: Any, name: str) -> None:
         self.leave()
         self.psctl("checkpoint", "restore", location, JOB, "--checkpoint", name, "--replace", "-y")

@@ -110,9 +110,7 @@ class Run(ExitStack):
         )
 
     def kill_leader(self) -> None:
-        members = json.loads(self.cluster.psctl("coordinator", "list", "-o", "json").stdout)
-        [leader] = [member["id"] for member in members if member["leader"]]
-        self.restart(self.cluster.coordinators[leader - 1])
+        self.restart(self.cluster.leader())
 
     def restart(self, process: Any) -> None:
         process.kill()
