@@ -16,6 +16,7 @@ use downpour_psctl::output::Format;
 mod baseline;
 mod commands;
 mod coordinator;
+mod huge_pages;
 mod table;
 
 /// The allocator of `psctl`, so that benchmark workers perform the same under both programs.

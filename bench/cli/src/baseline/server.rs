@@ -10,6 +10,7 @@ use downpour_bench::workload::LEARNING_RATE;
 
 use super::table::{QUAD, Table};
 use super::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
+use crate::huge_pages;
 
 /// Number of dense gradient floats read from the socket at a time.
 const CHUNK_FLOATS: usize = 65_536;
@@ -25,7 +26,7 @@ struct Parameters {
 pub(crate) fn serve(config: BaselineConfig, inbox: &mut Inbox) -> anyhow::Result<()> {
     let parameters = Arc::new(Parameters {
         table: Table::new(config.rows, config.dim),
-        dense: RwLock::new(vec![0.0; config.dense_floats]),
+        dense: RwLock::new(huge_pages::filled(0.0, config.dense_floats)),
         backup: config.backup,
     });
     let listener =

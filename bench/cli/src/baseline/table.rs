@@ -4,6 +4,8 @@ use std::sync::atomic::AtomicU64;
 
 use downpour_bench::workload::{LEARNING_RATE, Optimizer};
 
+use crate::huge_pages;
+
 /// Prefetch distance, in rows.
 const PREFETCH_DISTANCE: usize = 16;
 /// Quads per cache line.
@@ -86,7 +88,7 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn new(rows: u32, dim: u32) -> Self {
         let row_quads = dim as usize / QUAD;
-        let mut quads = Vec::with_capacity(rows as usize * row_quads);
+        let mut quads = huge_pages::with_capacity(rows as usize * row_quads);
         for id in 0..rows {
             let value = Optimizer::Sgd.initial_value(id);
             quads.extend((0..row_quads).map(|_| Quad::new([value; QUAD])));

@@ -3,11 +3,13 @@
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::simd::prefetch::prefetch;
 
+use crate::huge_pages;
+
 /// Prefetch distance, in rows.
 const PREFETCH_ROWS: usize = 16;
 const LINE_FLOATS: usize = 16;
 
-/// Contiguous rows of `dim` floats, allocated by the global allocator.
+/// Contiguous rows of `dim` floats.
 pub(super) struct Baseline {
     dim: usize,
     rows: Vec<f32>,
@@ -16,7 +18,7 @@ pub(super) struct Baseline {
 impl Baseline {
     pub(super) fn new(rows: usize, dim: usize) -> Self {
         // Fill with a nonzero value so that every page is resident.
-        Baseline { dim, rows: vec![1.0; rows * dim] }
+        Baseline { dim, rows: huge_pages::filled(1.0, rows * dim) }
     }
 
     /// Copies the rows at `indices` into `out`.
