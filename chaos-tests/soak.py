@@ -9,8 +9,8 @@ because a restart would hide a leak in the others. Between two faults, each coor
 briefly, and then the first one leads again.
 
 Exits with 1 if a record was lost or trained twice, a request failed, a process exited by itself, or
-a process used over 10% more memory, threads, open files or disk in the last quarter than in the
-second, by the median. Short runs can fail that check, because the table is still filling.
+a process used over 10% more anonymous memory, threads, open files or disk in the last quarter than
+in the second, by the median. Short runs can fail that check, because the table is still filling.
 """
 
 import argparse
@@ -215,11 +215,13 @@ class Soak(ExitStack):
             measured = psutil.Process(process.child.pid)
             if measured.status() == psutil.STATUS_ZOMBIE:
                 raise RuntimeError(f"{name} has exited by itself")
+            memory = measured.memory_info()
             self.samples.append(
                 {
                     "process": name,
                     "seconds": time.monotonic() - self.started,
-                    "memory": measured.memory_info().rss / 1e6,
+                    # The kernel can drop the pages of files, which would hide a leak.
+                    "memory": (memory.rss - memory.shared) / 1e6,
                     "threads": measured.num_threads(),
                     "files": measured.num_fds(),
                     "disk": megabytes(directory) if directory else 0,
