@@ -25,7 +25,8 @@ const EPOCHS: u64 = 6;
 const ALL: u64 = ROWS * EPOCHS;
 /// Number of files, and of tasks.
 const PARTS: u64 = 30;
-const DEADLINE: Duration = Duration::from_secs(90);
+/// Only ends a run that hangs. On two busy cores, a run can take 90 s.
+const DEADLINE: Duration = Duration::from_secs(300);
 
 /// A directory for data and checkpoints that outlives clusters.
 struct Workspace(tempfile::TempDir);
