@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use downpour_client::Coordinators;
+use downpour_core::cluster::view::Admission;
+use downpour_core::id::NodeId;
 use downpour_local::testing::{self, run, wait_until};
 use downpour_probe::Probe;
 use downpour_proto::v1;
@@ -323,6 +325,39 @@ fn partial_drain_moves_what_it_can_and_hands_over_the_rest() {
         serde_json::from_slice(&local.run("-o json shard list").stdout).expect("JSON");
     let primaries = shards.as_array().expect("a list").iter().map(|shard| &shard["primary"]);
     assert_eq!(Vec::from_iter(primaries), ["ps-0"; 6]);
+}
+
+#[test]
+fn partial_drain_retries_if_shards_move_during_the_handover() {
+    let root = tempfile::tempdir().expect("directory");
+    let local = Local::start(3, &root.path().join("cluster"));
+    let coordinators = local.coordinators();
+    let runtime = runtime();
+    assert!(local.run("node cordon ps-2").status.success());
+    // Promotions are committed in spaced batches, so the handover of many shards takes a while.
+    let job = downpour_probe::job("stuck", 256, 2);
+    runtime.block_on(coordinators.create_job(&job)).expect("created");
+    let cluster = || runtime.block_on(coordinators.cluster()).expect("answered");
+    let node = |name: &str| {
+        let nodes = cluster().nodes;
+        nodes.iter().find(|node| node.name == name).expect("registered").node
+    };
+    let drained = node("ps-1");
+    let spare = NodeId(node("ps-2"));
+    let primaries = || {
+        let routes = cluster().jobs.remove(0).view.expect("a view").shards;
+        let primaries = routes.iter().filter_map(|route| route.primary);
+        primaries.filter(|primary| primary.node == drained).count()
+    };
+    let before = primaries();
+    let output = thread::scope(|scope| {
+        let drain = scope.spawn(|| local.run("node drain ps-1 --yes --partial"));
+        wait_until("the handover starts", || primaries() < before);
+        runtime.block_on(coordinators.admit_node(spare, Admission::Open)).expect("uncordoned");
+        drain.join().expect("no panic")
+    });
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(primaries(), 0);
 }
 
 #[test]

@@ -96,33 +96,53 @@ async fn wait_partial(
     format: Format,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + args.options.wait();
+    while let Some(handover) = plan_handover(coordinators, node, args, deadline, format).await? {
+        // A handover fails if the shards change meanwhile, as they do once they have a destination.
+        if let Err(error) = handover.execute(coordinators, &args.options, format).await {
+            print_status!("{} still has primaries ({error:#}); retrying", args.name);
+            sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        let stuck = plural(count(handover.stuck.into()), "replica");
+        print_status!("{} is drained except for {stuck} without a destination", args.name);
+        return Ok(());
+    }
+    // Whole seconds, because the error message shows this time.
+    let left = Duration::from_secs(deadline.saturating_duration_since(Instant::now()).as_secs());
+    plan::wait_drained(coordinators, &args.name, left, format).await
+}
+
+/// Waits until the server has only replicas without a destination, and plans new primaries for
+/// them. Returns `None` if the server is empty or `deadline` has passed.
+async fn plan_handover(
+    coordinators: &Coordinators,
+    node: NodeId,
+    args: &Args,
+    deadline: Instant,
+    format: Format,
+) -> anyhow::Result<Option<Plan>> {
     let progress = Progress::new(format);
     while Instant::now() < deadline {
-        let planned = coordinators.plan_drain(&[node]).await?;
+        // The routes are read first, so that a promotion is skipped if they change after the plan.
         let cluster = coordinators.cluster().await?;
+        let planned = coordinators.plan_drain(&[node]).await?;
         let view = cluster.clone().into();
         let hosted = plan::hosted(&view, &args.name);
         if hosted.is_empty() {
             break;
         }
-        let is_moving = hosted.iter().any(|shard| shard.moving.is_some());
-        if planned.stuck > 0 && planned.placements.is_empty() && !is_moving {
-            drop(progress);
-            let stuck = plural(count(planned.stuck.into()), "replica");
+        // A learner counts too: it may be copying the shard's only replica.
+        let is_copying =
+            hosted.iter().any(|shard| shard.moving.is_some() || shard.learner.is_some());
+        if planned.stuck > 0 && planned.placements.is_empty() && !is_copying {
             let placements = promotions(&cluster, node);
-            let handover =
-                Plan::new(&cluster, v1::PlanPlacementResponse { placements, ..planned }, &[]);
-            handover.execute(coordinators, &args.options, format).await?;
-            print_status!("{} is drained except for {stuck} without a destination", args.name);
-            return Ok(());
+            let handover = v1::PlanPlacementResponse { placements, ..planned };
+            return Ok(Some(Plan::new(&cluster, handover, &[])));
         }
         plan::show_drain(&progress, &hosted, &args.name);
         sleep(POLL_INTERVAL).await;
     }
-    drop(progress);
-    // Whole seconds, because the error message shows this time.
-    let left = Duration::from_secs(deadline.saturating_duration_since(Instant::now()).as_secs());
-    plan::wait_drained(coordinators, &args.name, left, format).await
+    Ok(None)
 }
 
 /// Returns the job, the index and the route of each shard that has an in-sync replica on `node`.
