@@ -214,6 +214,8 @@ class AttachedModel:
         self.tables: dict[str, TableRows] = {}
         #: The table of each embedding module's parameter, by the parameter's `id`.
         self.table_of: dict[int, TableRows] = {}
+        #: Those parameters. `attach` replaces some, and other tensors must not reuse their IDs.
+        self._table_parameters: list[nn.Parameter] = []
         self.parameters: list[Variable] = []
         self.buffers: list[Variable] = []
         self.exact_buffers: list[ExactBuffer] = []
@@ -273,6 +275,7 @@ class AttachedModel:
                         "embedding_dim, init or requires_grad; make them equal or rename one"
                     )
                 self.table_of[id(own)] = rows
+                self._table_parameters.append(own)
 
     def _find_dense(self) -> None:
         seen = set(self.table_of)

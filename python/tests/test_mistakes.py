@@ -25,6 +25,15 @@ def test_another_optimizer_cannot_step_the_model(job):
             train(model, torch.optim.SGD(part.parameters()), batches(1))
 
 
+def test_unrelated_optimizer_steps_beside_modules_that_share_a_table(job):
+    job.optimizer(nn.ModuleList(downpour.nn.Embedding("items", 4) for _ in range(50)))
+    # Some of these get the `id` of any parameter that the attachment has freed.
+    others = [nn.Parameter(torch.zeros(())) for _ in range(5000)]
+    torch.stack(others).sum().backward()
+    torch.optim.SGD(others, lr=1).step()
+    assert torch.stack(others).eq(-1).all()
+
+
 def test_classes_of_torch_optim_are_rules(job):
     model = Net()
     rule = partial(torch.optim.Adagrad, lr=0.2)
