@@ -10,7 +10,7 @@ briefly, and then the first one leads again.
 
 Exits with 1 if a record was lost or trained twice, a request failed, a process exited by itself, or
 a process used over 10% more anonymous memory, threads, open files or disk in the last quarter than
-in the second, by the median. Short runs can fail that check, because the table is still filling.
+in the second, on average. Short runs can fail that check, because the table is still filling.
 """
 
 import argparse
@@ -298,11 +298,12 @@ class Soak(ExitStack):
 
 
 def growth(samples, seconds):
-    """Returns the last quarter's medians divided by the second's, for each process and measure."""
+    """Returns the last quarter's averages divided by the second's, for each process and measure."""
+    # The median of a few threads can only move by a whole thread, which alone exceeds the limit.
+    averages = dict.fromkeys(MEASURES, "median") | {"threads": "mean"}
     quarters = (4 * samples["seconds"] // seconds).clip(upper=3)
     second, last = (
-        samples[quarters == quarter].groupby("process")[list(MEASURES)].median()
-        for quarter in (1, 3)
+        samples[quarters == quarter].groupby("process").agg(averages) for quarter in (1, 3)
     )
     return (last / second).fillna(1.0)
 
