@@ -150,7 +150,10 @@ async fn member_with_lost_disk_rejoins_and_votes_once_ready() {
     group.stop(victim).await.unwrap();
     std::fs::remove_dir_all(group.data_dir(victim)).unwrap();
     group.restart(victim).await;
-    group.ready(victim).await;
+    // The next election needs both followers, and a founder also votes only once it is ready.
+    for id in group.ids() {
+        group.ready(id).await;
+    }
     let leader = group.leader().await;
     group.stop(leader).await.unwrap();
     let rest: Vec<u64> = group.ids().into_iter().filter(|&id| id != leader).collect();
