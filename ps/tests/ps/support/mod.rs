@@ -330,6 +330,8 @@ impl Server {
         let client = ShardClient::new(channel(&address, Role::Server).expect("host and port"))
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         wait_for("registration", || script.server(name)).await;
+        // The server rejects requests for its incarnation until it has read the response.
+        wait_for("readiness", || node.readiness.reasons().is_empty().then_some(())).await;
         Server { name: name.into(), node, running, client }
     }
 
