@@ -26,12 +26,12 @@
 #![warn(missing_docs)]
 
 // The simulation replaces the sockets that this module binds.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 pub mod cli;
 pub mod config;
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 mod dashboard;
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub mod inspect;
 pub mod leader;
 pub mod metrics;

@@ -51,7 +51,7 @@ pub async fn run_on<D: Disk>(
     node: Node,
 ) -> anyhow::Result<()> {
     let stop = node.shutdown.token();
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     let dashboard = crate::dashboard::Dashboard::bind(&config, listener.local_addr()?).await?;
     let opening = open_log(open, &config, &listener);
     let Some(opened) = stop.run_until_cancelled(opening).await else { return Ok(()) };
@@ -106,7 +106,7 @@ pub async fn run_on<D: Disk>(
         node.shutdown.spawn("traces", traces.clone().run(stop.clone()));
     }
 
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     if let Some(dashboard) = dashboard {
         dashboard.start(handle.clone(), group.clone(), &node.shutdown);
     }

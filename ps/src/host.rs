@@ -6,7 +6,7 @@ pub(crate) mod eviction;
 mod final_save;
 pub(crate) mod for_job;
 pub(crate) mod hosted;
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub mod inspect;
 pub(crate) mod lease;
 pub(crate) mod membership;

@@ -26,7 +26,7 @@
 #![warn(missing_docs)]
 
 // The simulation replaces the sockets that this module binds.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 pub mod cli;
 mod config;
 #[cfg(fuzzing)]

@@ -89,7 +89,7 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
         token.run_until_cancelled(watched.memory.watch()).await;
     });
     let current: Current = Arc::new(ArcSwapOption::empty());
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     crate::host::inspect::register(&process.config.name, &current);
 
     let seen = Arc::clone(&current);

@@ -56,7 +56,7 @@ fn run(command: Command) -> Result<()> {
         Command::Bench(bench) => cluster::bench(root, &bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {
-            process::exec(process::command(root, sim::build(root)?).args(args))?;
+            process::exec(process::command(root, sim::build(root, steps::Tier::Full)?).args(args))?;
         }
         Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),

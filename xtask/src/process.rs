@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use crate::{Result, libtorch};
 
@@ -20,6 +20,10 @@ pub(crate) fn linting_cargo(root: &Path) -> Command {
     let mut cargo = cargo(root);
     cargo.envs([CLIPPY_WRAPPER]);
     cargo
+}
+
+pub(crate) fn has_clippy(root: &Path) -> bool {
+    output(command(root, CLIPPY_WRAPPER.1).arg("--version")).is_ok_and(|run| run.status.success())
 }
 
 /// Runs a `cargo build` command again and fails on any warning. Cargo replays cached warnings when
@@ -85,32 +89,6 @@ pub(crate) fn exec(command: &mut Command) -> Result<()> {
     use std::os::unix::process::CommandExt;
     let error = command.exec();
     Err(format!("cannot run `{}`: {error}", command_line(command)))
-}
-
-/// A silent process that uses only idle CPU time. Dropping it kills the process.
-pub(crate) struct Background(Child);
-
-impl Background {
-    pub(crate) fn start(command: &Command) -> Result<Self> {
-        let mut nice = Command::new("nice");
-        nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args());
-        nice.current_dir(command.get_current_dir().unwrap_or_else(|| Path::new(".")));
-        for (name, value) in command.get_envs() {
-            match value {
-                Some(value) => nice.env(name, value),
-                None => nice.env_remove(name),
-            };
-        }
-        let child = nice.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        child.map(Self).map_err(|error| format!("cannot run `{}`: {error}", command_line(&nice)))
-    }
-}
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
 }
 
 /// Returns the output directory of `cargo build --profile <profile>`. It is derived from the path

@@ -38,7 +38,8 @@ const PIP_SETTINGS: [(&str, &str); 7] = [
 /// The variables that replace uv's default index.
 const INDEX_VARIABLES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
 
-const DEMO_PACKAGES: &str = "maturin==1.17.0 pyarrow";
+const MATURIN: &str = "maturin==1.17.0";
+const DEMO_PACKAGES: &str = "numpy pyarrow tqdm";
 /// The demo prefers the PyTorch of the tests, so that it is downloaded only once.
 const DEMO_TORCH: [&str; 2] = ["torch", "torch==2.11.0; python_version < '3.15'"];
 
@@ -129,16 +130,22 @@ impl<'a> Environment<'a> {
     fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
         eprintln!("Updating .cache/venv/{name} (each version of PyTorch downloads 2.6 GB, once).");
         let environment = Self::pinned(root, name)?;
-        let sources = root.join("python").display().to_string();
-        wheels::write(&environment.site_packages()?.join("downpour.pth"), &sources)?;
+        environment.link_sources()?;
+        Ok(environment)
+    }
+
+    /// Makes the package and its programs run from the source tree.
+    fn link_sources(&self) -> Result<()> {
+        let sources = self.root.join("python").display().to_string();
+        wheels::write(&self.site_packages()?.join("downpour.pth"), &sources)?;
         for (program, module, function) in scripts(include_str!("../../pyproject.toml")) {
-            let path = environment.directory.join("bin").join(program);
+            let path = self.directory.join("bin").join(program);
             let code = format!("from {module} import {function}; {function}()");
             let script = format!("#!/bin/sh\nexec \"${{0%/*}}/python\" -I -c '{code}' \"$@\"\n");
             wheels::write(&path, &script)?;
             wheels::make_executable(&path)?;
         }
-        Ok(environment)
+        Ok(())
     }
 
     /// Creates an environment with a wheel of the Cargo profile `profile`, and of that name.
@@ -152,7 +159,7 @@ impl<'a> Environment<'a> {
              profile; 1 min to download at 50 MB/s"
         );
         let environment = Self::create(root, profile)?;
-        environment.install(DEMO_PACKAGES)?;
+        environment.install(MATURIN)?;
         environment.provide_torch()?;
         // An installer would hide cargo's progress, so maturin is run directly.
         let out = environment.directory.join("wheel");
@@ -267,6 +274,10 @@ fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
 /// Builds the workspace, and puts its native module into the package.
 fn build_module(root: &Path) -> Result<()> {
     steps::build(root)?;
+    copy_module(root)
+}
+
+fn copy_module(root: &Path) -> Result<()> {
     let library = format!("libdownpour_native{}", env::consts::DLL_SUFFIX);
     let library = process::binaries("debug")?.join(library);
     // Overwriting the module in place would crash the processes that have loaded it.
@@ -363,9 +374,29 @@ pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
     Ok(environment.command("python"))
 }
 
+/// Runs the README's example on the build of the tests, so that they need not compile it again.
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
-    let mut python = Environment::with_wheel(root, "demo")?.command("python");
-    eprintln!("Training the README's example on the bundled Census-Income dataset");
+    eprintln!(
+        "This demo builds the Python package without optimization. The first run takes:\n\
+         \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
+         \x20 disk      up to 9 GB in .cache/ and target/\n\
+         \x20 time      on 2 cores, 4 to 10 min to compile; 1 min to download at 50 MB/s"
+    );
+    let environment = Environment::create(root, "demo")?;
+    environment.install(DEMO_PACKAGES)?;
+    environment.provide_torch()?;
+    environment.link_sources()?;
+    let mut cargo =
+        if process::has_clippy(root) { process::linting_cargo(root) } else { process::cargo(root) };
+    // `--all-targets` adds the features of the dev-dependencies, which the tests have too.
+    process::run(cargo.args(["build", "--locked", "--package=downpour-python", "--all-targets"]))?;
+    copy_module(root)?;
+
+    eprintln!(
+        "Training the README's example on the bundled Census-Income dataset. This build is slow; \
+         `pip install .` makes an optimized one."
+    );
+    let mut python = environment.command("python");
     // The demo must not create a job on a cluster that the user happens to have configured.
     python.arg("python/examples/quickstart.py").env_remove("DOWNPOUR_COORDINATORS");
     if output == Output::Text {

@@ -1,5 +1,5 @@
-//! Builds and runs the simulator. It replaces clocks, networks and disks at compile time, so it is
-//! built separately from everything else.
+//! Builds and runs the simulator. Its `sim` feature replaces clocks, networks and disks in
+//! Downpour's crates. All other libraries are those of the tests.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -8,9 +8,6 @@ use std::thread;
 use crate::steps::Tier;
 use crate::{Result, process};
 
-/// `tokio_unstable` makes the runtime's random choices seedable.
-const FLAGS: &str = "--cfg downpour_sim --cfg tokio_unstable";
-const PROFILE: &str = "sim";
 const DEFAULT_SEEDS: &str = "1..5";
 const FULL_SEEDS: &str = "1..21";
 /// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
@@ -53,25 +50,29 @@ const SEARCH_SEEDS: &str = "1..101";
 /// invariant violations.
 const PROCESS_FAILURE: &str = "the process ";
 
-/// Builds the simulator and returns its path.
-pub(crate) fn build(root: &Path) -> Result<PathBuf> {
+/// Builds the simulator and returns its path. Optimizing it pays only for the many runs of the full
+/// tier.
+pub(crate) fn build(root: &Path, tier: Tier) -> Result<PathBuf> {
     eprintln!("Building downpour-sim");
-    process::run(&mut build_command(root)?)?;
-    Ok(process::binaries("sim")?.join(PROFILE).join("downpour-sim"))
+    process::run(&mut build_command(root, tier))?;
+    let directory = if tier == Tier::Full { "sim" } else { "debug" };
+    Ok(process::binaries(directory)?.join("downpour-sim"))
 }
 
-pub(crate) fn build_command(root: &Path) -> Result<Command> {
+fn build_command(root: &Path, tier: Tier) -> Command {
     let mut cargo = process::linting_cargo(root);
-    cargo.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
-    // A separate target directory keeps these flags from invalidating the regular build.
-    cargo.env("RUSTFLAGS", FLAGS).arg("--target-dir").arg(process::binaries("sim")?);
-    Ok(cargo)
+    cargo.args(["build", "--locked", "--bin=downpour-sim", "--features=downpour-sim/sim"]);
+    match tier {
+        Tier::Default => cargo.arg("--workspace"),
+        Tier::Full => cargo.args(["--package=downpour-sim", "--profile=sim"]),
+    };
+    cargo
 }
 
 /// Runs the `sim` step of `cargo xtask test`.
 pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
-    let program = build(root)?;
-    process::deny_warnings(&mut build_command(root)?)?;
+    let program = build(root, tier)?;
+    process::deny_warnings(&mut build_command(root, tier))?;
     let sim = || process::command(root, &program);
     let seeds = if tier == Tier::Full { FULL_SEEDS } else { DEFAULT_SEEDS };
     process::run(sim().args(["--seeds", seeds]))?;

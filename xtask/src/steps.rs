@@ -132,12 +132,7 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()
     }
     let started = Instant::now();
     let mut times = Vec::new();
-    let mut _simulator_build = None;
     for (index, step) in steps.iter().enumerate() {
-        // The tests spend much of their time waiting, which is enough to compile the simulator.
-        if step.name == "test" && steps[index..].iter().any(|later| later.name == "sim") {
-            _simulator_build = Some(process::Background::start(&sim::build_command(root)?)?);
-        }
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
         (step.run)(root, tier).map_err(|error| {

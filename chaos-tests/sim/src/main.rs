@@ -8,44 +8,26 @@
 //! counted, `zombie` pushes on closed sessions, and `monitor` watches the committed state. Each
 //! file in `invariants` checks one invariant. `many` runs seeds in parallel, one process each.
 //!
-//! The binary does nothing unless it is built with `--cfg downpour_sim`, as `cargo xtask sim` does.
+//! The binary requires the `sim` feature. `cargo xtask sim` builds and runs it.
 
-#[cfg(downpour_sim)]
 mod clients;
-#[cfg(downpour_sim)]
 mod cluster;
-#[cfg(downpour_sim)]
 mod convergence;
-#[cfg(downpour_sim)]
 mod crash;
-#[cfg(downpour_sim)]
 mod faults;
-#[cfg(downpour_sim)]
 mod inject;
-#[cfg(downpour_sim)]
 mod invariants;
-#[cfg(downpour_sim)]
 mod many;
-#[cfg(downpour_sim)]
 mod monitor;
-#[cfg(downpour_sim)]
 mod options;
-#[cfg(downpour_sim)]
 mod report;
-#[cfg(downpour_sim)]
 mod rng;
-#[cfg(downpour_sim)]
 mod run;
-#[cfg(downpour_sim)]
 mod shared;
-#[cfg(downpour_sim)]
 mod system;
-#[cfg(downpour_sim)]
 mod tuner;
-#[cfg(downpour_sim)]
 mod zombie;
 
-#[cfg(downpour_sim)]
 fn main() -> std::process::ExitCode {
     let options = <options::Options as clap::Parser>::parse();
     if options.bugs {
@@ -56,13 +38,4 @@ fn main() -> std::process::ExitCode {
         [run] if options.seed.is_some() => run::one(*run, options.output),
         runs => many::run(runs, &options),
     }
-}
-
-#[cfg(not(downpour_sim))]
-fn main() -> std::process::ExitCode {
-    eprintln!(
-        "downpour-sim: built without `--cfg downpour_sim`; use `cargo xtask sim` to build and \
-         run it"
-    );
-    std::process::ExitCode::from(2)
 }

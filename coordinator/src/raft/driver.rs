@@ -170,7 +170,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             ..Config::default()
         };
-        #[cfg(downpour_sim)]
+        #[cfg(feature = "sim")]
         let config = with_fixed_election_timeout(config);
         let node = RawNode::new(&config, log, &tracing_drain::logger())?;
         let (input, inputs) = mpsc::channel(INPUTS_MAX);
@@ -565,7 +565,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         }
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
-            #[cfg(downpour_sim)]
+            #[cfg(feature = "sim")]
             crate::inspect::record_state(self.options.id, self.applied, &self.state);
             let unreadable = |problem: String| {
                 let what = format!("entry {}", entry.index);
@@ -678,7 +678,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
 
 /// Fixes the election timeout for simulation, which cannot seed Raft's own random source. The
 /// offset by member ID gives members different timeouts.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 fn with_fixed_election_timeout(config: Config) -> Config {
     use std::hash::{BuildHasher as _, RandomState};
     let drawn = RandomState::new().hash_one(config.id) as usize % (config.election_tick / 4);

@@ -94,7 +94,7 @@ impl Store {
     }
 
     fn open_bucket(uri: &str, path: BucketPath<'_>) -> Result<Store, Error> {
-        if cfg!(downpour_sim) {
+        if cfg!(feature = "sim") {
             // The simulation has one bucket, which outlives the simulated processes.
             static OBJECTS: LazyLock<Arc<InMemory>> = LazyLock::new(Arc::default);
             return Ok(Self::in_memory(uri, Arc::clone(&OBJECTS)));

@@ -109,25 +109,25 @@ impl Bug {
 }
 
 /// Returns true if the bug is enabled, which it never is outside the simulation.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 #[must_use]
 #[inline(always)]
 pub const fn planted(_: Bug) -> bool {
     false
 }
 
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 static PLANTED: std::sync::OnceLock<Bug> = std::sync::OnceLock::new();
 
 /// Returns true if `bug` is enabled.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 #[must_use]
 pub fn planted(bug: Bug) -> bool {
     PLANTED.get() == Some(&bug)
 }
 
 /// Enables `bug` for the rest of the process. Only the first call has an effect.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub fn plant(bug: Bug) {
     PLANTED.get_or_init(|| bug);
 }

@@ -3,14 +3,14 @@
 
 /// Marks that execution has reached `point`. If a simulation has armed this point, the task pauses
 /// here until the crash has been injected.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 #[inline(always)]
 pub async fn pass(_point: &'static str) {}
 
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub use simulated::{arm, disarm, pass, reached};
 
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 #[allow(missing_docs)]
 mod simulated {
     use std::sync::{Mutex, PoisonError};

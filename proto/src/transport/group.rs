@@ -180,7 +180,7 @@ pub fn channel(address: &str) -> Result<Channel, Invalid> {
 /// Takes up to a second.
 pub async fn tls_refusal(address: &str, status: &Status) -> Option<tls::Refusal> {
     // Only the errors of the transport have a source, and the simulation has no TLS.
-    std::error::Error::source(status).filter(|_| !cfg!(downpour_sim))?;
+    std::error::Error::source(status).filter(|_| !cfg!(feature = "sim"))?;
     Box::pin(stream::diagnose(address, Role::Coordinator, tls::installed())).await
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::stream::{StreamExt as _, unfold};
 use hyper_util::rt::TokioIo;
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 use socket2::{SockRef, TcpKeepalive};
 use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::util::{Identity, Stack};
@@ -56,7 +56,7 @@ pub fn server_builder() -> Server<Stack<Authorize, Identity>> {
 ///
 /// # Errors
 /// Fails if the OS rejects a socket option.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -69,7 +69,7 @@ pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
 ///
 /// # Errors
 /// Never fails.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub(super) fn tune(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! TCP from tokio, or an in-memory network under `--cfg downpour_sim`
+//! TCP from tokio, or an in-memory network under the `sim` feature
 //! (docs/internals/simulation.md).
 //!
 //! All listeners and connections use this module, so the simulation runs the production code.
 
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 mod real;
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 mod simulated;
 
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 pub use real::*;
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 pub use simulated::*;

@@ -1,4 +1,4 @@
-//! Helpers that move work to other threads. Under `--cfg downpour_sim`
+//! Helpers that move work to other threads. Under the `sim` feature
 //! (docs/internals/simulation.md) there is only one thread, so the work runs as an ordinary task.
 // tidy: not simulated: the simulation replaces these functions.
 
@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 
 /// Runs CPU-heavy or disk-bound work on the blocking thread pool.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     let handle = tokio::task::spawn_blocking(work);
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     let handle = tokio::spawn(async {
         // Sleep long enough for other events to interleave.
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -23,19 +23,19 @@ pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 
 /// Sends a value from [`blocking`] work. Returns false if the receiver is gone.
 pub fn send<T>(queue: &Sender<T>, value: T) -> bool {
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     let sent = queue.blocking_send(value).is_ok();
     // Simulated data always fits in the queue. Blocking on the only thread would deadlock.
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     let sent = queue.try_send(value).is_ok();
     sent
 }
 
 /// Receives a value in [`blocking`] work. Returns `None` once all senders are gone.
 pub fn receive<T>(queue: &mut Receiver<T>) -> Option<T> {
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     let received = queue.blocking_recv();
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     let received = queue.try_recv().ok();
     received
 }
@@ -53,12 +53,12 @@ pub fn dedicated<T: Send + 'static>(
         // The receiver is gone if the process is shutting down.
         _ = end.send(future.await);
     };
-    #[cfg(not(downpour_sim))]
+    #[cfg(not(feature = "sim"))]
     {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         std::thread::Builder::new().name(name.into()).spawn(move || runtime.block_on(run))?;
     }
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     {
         _ = (name, tokio::spawn(run));
     }

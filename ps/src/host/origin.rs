@@ -10,7 +10,7 @@ pub(crate) fn of(bound: SocketAddr) -> String {
     system().map_or_else(String::new, |system| format!("{system}/{bound}"))
 }
 
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 fn system() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let network = std::fs::read_link("/proc/self/ns/net").ok()?;
@@ -18,7 +18,7 @@ fn system() -> Option<String> {
 }
 
 /// Each simulated host has its own address, so the address alone identifies it.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 fn system() -> Option<String> {
     Some("simulated".into())
 }

@@ -143,7 +143,7 @@ impl DataThreads {
     }
 }
 
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot create the runtime of a data thread")?;
@@ -165,7 +165,7 @@ fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Re
 ///
 /// A client on the same machine sends to several threads in a row. With preemption, the first
 /// thread would serve its entire part before the next got its request, while other cores sit idle.
-#[cfg(not(downpour_sim))]
+#[cfg(not(feature = "sim"))]
 #[allow(unsafe_code)]
 fn use_batch_scheduling() {
     let parameters = libc::sched_param { sched_priority: 0 };
@@ -178,7 +178,7 @@ fn use_batch_scheduling() {
 }
 
 /// Returns the current runtime, because a simulation has only one thread.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 fn start_one(_: usize, _: &Shutdown, _: Duration) -> anyhow::Result<Handle> {
     Handle::try_current().context("cannot get the simulation's runtime")
 }

@@ -21,7 +21,7 @@ use downpour_proto::v1;
 
 pub(crate) const ENTRY_BYTES: usize = size_of::<u32>();
 /// Size of the first generation, and the lowest limit, in entries.
-const ENTRIES_MIN: usize = if cfg!(downpour_sim) { 16 } else { 1024 };
+const ENTRIES_MIN: usize = if cfg!(feature = "sim") { 16 } else { 1024 };
 /// Maximum size of a generation, in entries.
 const ENTRIES_MAX: usize = 1 << 28;
 /// Below this many entries, a new generation triples the total. Above, it adds half.

@@ -30,7 +30,7 @@ use crate::storage::rounds::{self, Contributions};
 
 /// Maximum number of session states per chunk. Each has at most
 /// [`downpour_core::protocol::dedup::OUTCOME_WINDOW`] rejections.
-const SESSIONS_PER_CHUNK_MAX: usize = if cfg!(downpour_sim) { 2 } else { 256 };
+const SESSIONS_PER_CHUNK_MAX: usize = if cfg!(feature = "sim") { 2 } else { 256 };
 /// Maximum number of rows that one read scans.
 const ROWS_SCAN_MAX: usize = 1 << 14;
 

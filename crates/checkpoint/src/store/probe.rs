@@ -46,7 +46,7 @@ impl Store {
         let store = Store::open_async(uri, access).await?;
         let key = (store.uri.clone(), access);
         // The simulated store always works, and its processes would share the cache.
-        if cfg!(downpour_sim) || PROBED.lock().contains(&key) {
+        if cfg!(feature = "sim") || PROBED.lock().contains(&key) {
             return Ok(store);
         }
         store.check_bucket().await?;

@@ -177,7 +177,7 @@ impl Upload {
         let failed = |source| store.map_error(object, source);
         match &mut self.target {
             Target::Memory(content) => {
-                #[cfg(downpour_sim)]
+                #[cfg(feature = "sim")]
                 simulated_wait().await;
                 let stale = planted(Bug::StaleCheckpoint);
                 let mode = if stale { PutMode::Overwrite } else { PutMode::Create };
@@ -362,7 +362,7 @@ fn part_bytes(bytes: u64) -> u64 {
 }
 
 /// Simulates the latency of an object store.
-#[cfg(downpour_sim)]
+#[cfg(feature = "sim")]
 async fn simulated_wait() {
     let jitter = RandomState::new().hash_one("wait") % 300;
     tokio::time::sleep(std::time::Duration::from_millis(10 + jitter)).await;

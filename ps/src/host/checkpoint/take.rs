@@ -46,9 +46,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed save.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
-const CHUNK_BYTES: usize = if cfg!(downpour_sim) { 256 } else { 256 << 10 };
+const CHUNK_BYTES: usize = if cfg!(feature = "sim") { 256 } else { 256 << 10 };
 /// Number of chunks that are handed to the store at once.
-const BATCH_CHUNKS: usize = if cfg!(downpour_sim) { 1 } else { 8 };
+const BATCH_CHUNKS: usize = if cfg!(feature = "sim") { 1 } else { 8 };
 /// Number of shards of a job that are saved concurrently, so that some are read while others wait
 /// for the store.
 const CONCURRENCY: usize = 4;
@@ -250,7 +250,7 @@ async fn store(
     let name = CheckpointName::new(spec.checkpoint.as_str())?;
     let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
     let owner = ShardIdentity { job: job.name.clone(), shard, shards: job.shards, seed: job.seed };
-    #[cfg(downpour_sim)]
+    #[cfg(feature = "sim")]
     crate::host::inspect::before_save(&job.name, shard).await;
     crate::host::eviction::finish(server, hosted).await;
     let read_span = span.child("read snapshot");

@@ -27,7 +27,7 @@ use crate::pacing::Work;
 use crate::shard::{Shard, SnapshotTransfer};
 
 /// Approximate chunk size, in bytes. The shard is locked while one chunk is read.
-const CHUNK_BYTES: usize = if cfg!(downpour_sim) { 512 } else { 256 << 10 };
+const CHUNK_BYTES: usize = if cfg!(feature = "sim") { 512 } else { 256 << 10 };
 /// Maximum number of chunks queued for the connection.
 const QUEUED_CHUNKS_MAX: usize = 2;
 /// The cost of a chunk as a multiple of the time to read it. Encoding and sending it take about as

@@ -25,7 +25,7 @@ use crate::storage::index::{BATCH, NONE};
 use crate::storage::snapshot::row_lsn;
 
 /// Maximum number of rows in a page. Requests to the shard wait while a page is processed.
-const PAGE_ROWS_MAX: u64 = if cfg!(downpour_sim) { 32 } else { 1 << 14 };
+const PAGE_ROWS_MAX: u64 = if cfg!(feature = "sim") { 32 } else { 1 << 14 };
 /// Minimum number of rows from which a row is selected, unless the table is smaller.
 const PAGE_ROWS_MIN: u64 = PAGE_ROWS_MAX / 32;
 /// Number of rows that are examined for each evicted one.
@@ -41,7 +41,7 @@ const MARKS: u64 = 64;
 /// A table remembers one removed key for this many rows, and at least `REMOVALS_MIN`. After more
 /// removals, the shard's next checkpoint file is full instead of incremental.
 const ROWS_PER_REMOVAL: usize = 4;
-const REMOVALS_MIN: usize = if cfg!(downpour_sim) { 64 } else { 256 };
+const REMOVALS_MIN: usize = if cfg!(feature = "sim") { 64 } else { 256 };
 
 /// The state of a table that concerns admission and eviction.
 #[derive(Debug, Default)]
