@@ -1,5 +1,125 @@
-"""Runs workers on Ray (docs/guides/launchers.md)."""
+"""Runs workers under Ray actors (docs/guides/launchers.md)."""
 
-from downpour.integrations.ray import run
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from downpour import _check, _launch
+from downpour.errors import UsageError
 
 __all__ = ["run"]
+
+__all__ = ["run"]
+
+_PLACEMENT_TIMEOUT_S = 60
+
+
+def run(
+    function: Callable[..., Any],
+    args: Sequence[Any] = (),
+    *,
+    workers: int,
+    coordinators: str | Sequence[str] | None = None,
+    threads: int | None = None,
+    restarts: int = 3,
+    gpus: float = 0,
+) -> list[Any]:
+    """Calls `function(*args)` once per worker on Ray's nodes, and returns the results.
+
+    It calls `ray.init()` unless that has been done. Each worker is a process of its own, in which
+    `downpour.connect()`, `worker_index()` and `worker_count()` need no arguments. The function
+    cannot use Ray's objects or actors. The driver does not import PyTorch.
+
+    Args:
+        function: The training function. It is pickled with `args`, and so is its result.
+        args: The positional arguments of the function.
+        workers: The number of workers.
+        coordinators: The cluster's address. Default: `DOWNPOUR_COORDINATORS`, and without it a
+            local cluster that ends with this call, which requires Ray to have only this node.
+        threads: PyTorch's threads per worker, and the CPUs that Ray reserves for it. Default: 1.
+        restarts: How often each worker is restarted after a signal has killed it, and how often
+            its actor is restarted, for example after the loss of a node.
+        gpus: The GPUs that Ray reserves for each worker.
+
+    Returns:
+        The results in the order of the workers, with `None` for a worker that was evicted.
+
+    Raises:
+        UsageError: Ray has too few resources, or `coordinators` is required.
+        DownpourError: A worker exited or was killed too often.
+        Exception: The first exception of a worker, with that worker's traceback as its cause. The
+            other workers are stopped.
+    """
+    import ray
+    from ray import cloudpickle
+    from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+    threads = 1 if threads is None else threads
+    call = _launch.Call(cloudpickle.dumps, function, args, workers, coordinators, threads, restarts)
+    gpus = _check.number("gpus", gpus, 0)
+    if not ray.is_initialized():
+        ray.init()
+    hosts = [node["NodeManagerHostname"] for node in ray.nodes() if node["Alive"]]
+    with call.cluster("Ray", is_local=hosts == [socket.gethostname()]), ExitStack() as cleanup:
+        group = _reserve(call.workers, {"CPU": call.threads, "GPU": gpus}, cleanup)
+        # The second thread of an actor serves `stop` during `run`.
+        supervisor = ray.remote(_launch.Supervisor).options(
+            num_cpus=call.threads,
+            num_gpus=gpus,
+            max_concurrency=2,
+            max_restarts=call.restarts,
+            max_task_retries=call.restarts,
+            scheduling_strategy=PlacementGroupSchedulingStrategy(group),
+        )
+        running: dict[Any, Any] = {}
+        cleanup.callback(_stop, running)
+        shared = ray.put(call)
+        for worker in range(call.workers):
+            actor: Any = supervisor.remote()
+            running[actor.run.remote(shared, worker, {})] = actor
+        outcomes = []
+        while running:
+            [done], _ = ray.wait(list(running))
+            outcome: _launch.Outcome = ray.get(done)
+            ray.kill(running.pop(done))
+            if outcome.kind == "failed":
+                outcome.raise_failure()
+            outcomes.append(outcome)
+    return _launch.results(sorted(outcomes))
+
+
+def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:
+    """Returns a placement group for all workers. Without one, actors would wait forever."""
+    import ray
+
+    needs = {name: amount for name, amount in needs.items() if amount}
+    total = ray.cluster_resources()
+    for name, amount in needs.items():
+        if workers * amount > total.get(name, 0):
+            raise UsageError(
+                f"workers is {workers} with {amount:g} {name}s each, but Ray has only "
+                f"{total.get(name, 0):g} {name}s; ask for fewer, or add nodes"
+            )
+    group = ray.util.placement_group([needs] * workers)
+    cleanup.callback(ray.util.remove_placement_group, group)
+    if not group.wait(_PLACEMENT_TIMEOUT_S):
+        raise UsageError(
+            f"Ray could not reserve {needs} for each of {workers} workers within "
+            f"{_PLACEMENT_TIMEOUT_S} s; `ray status` shows what is in use"
+        )
+    return group
+
+
+def _stop(running: dict[Any, Any]) -> None:
+    """Lets the workers hand their data back first, because `ray.kill` sends them no SIGTERM."""
+    import ray
+
+    try:
+        for actor in running.values():
+            actor.stop.remote()
+        if running:
+            ray.wait(list(running), num_returns=len(running), timeout=_launch.STOP_TIMEOUT_S + 5)
+    finally:
+        for actor in running.values():
+            ray.kill(actor)

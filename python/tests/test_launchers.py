@@ -11,7 +11,7 @@ import textwrap
 import pytest
 
 import downpour
-from downpour.integrations import _launch
+from downpour import _launch
 
 HEADER = """
 import json, os, signal, sys, time

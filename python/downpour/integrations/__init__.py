@@ -1,1 +1,0 @@
-"""Adapters to other systems, each imported from the top level, as in `downpour.spark`."""
