@@ -71,9 +71,9 @@ def _write(table: Any) -> tuple[int, bytes]:
             writer.write_table(group)
             for column in group.columns:
                 for part in _contents(column.combine_chunks()):
-                    digest.update(memoryview(part).nbytes.to_bytes(8))
+                    digest.update(memoryview(part).nbytes.to_bytes(8, "big"))
                     digest.update(part)
-    return int.from_bytes(digest.digest()[:8]), file.getvalue()
+    return int.from_bytes(digest.digest()[:8], "big"), file.getvalue()
 
 
 def _decoded(table: Any) -> Any:
