@@ -43,8 +43,6 @@ class Job:
         name: The job's name.
         worker: The index of this worker.
         checkpoints: The URI of the job's checkpoint location, if it has one.
-        encoding: The version of the rules by which values and strings become the job's keys
-            (docs/reference/schema.md).
 
     Examples:
         >>> job, model = cluster.job("clicks"), Net()
@@ -87,7 +85,6 @@ class Job:
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
                 self._key_kinds.add_hashed(feature.table)
-        self.encoding = _native.ENCODING
 
     @property
     def _native(self) -> _native.Job:

@@ -222,7 +222,6 @@ def test_everything_has_the_keys_of_encoding_2(job, tmp_path):
     path = write_parquet(tmp_path / "ids.parquet", t=["7.0"])
     schema, module = {"dim": DIM, "key": [{"column": "t"}]}, downpour.nn.Embedding("t", DIM)
     job.optimizer(module)
-    assert job.encoding == 2
     with pytest.raises(downpour.DownpourError, match="encoding 1 is not supported"):
         job.loader(path, {**schema, "encoding": 1})
     with pytest.raises(ValueError, match="encoding 1 is not supported"):
