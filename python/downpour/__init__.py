@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from downpour._predict import Model, Recommender, load
     from downpour._storage import Storage
     from downpour._table import Table
+    from downpour._trainer import TrainerSupport
     from downpour.data._batch import Batch
     from downpour.data._dataset import Dataset
     from downpour.data._keys import hash_ids
@@ -68,6 +69,7 @@ __all__ = [
     "Storage",
     "Stream",
     "Table",
+    "TrainerSupport",
     "UsageError",
     "Validation",
     "__version__",
@@ -102,6 +104,7 @@ _DEFINED_IN = {
     "Storage": "_storage",
     "Table": "_table",
     "Stream": "data._stream",
+    "TrainerSupport": "_trainer",
     "Validation": "data._loader",
     "connect": "_cluster",
     "convert": "_convert",

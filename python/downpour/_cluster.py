@@ -9,15 +9,30 @@ import traceback
 import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from typing import Any
 
 from downpour import _check, _environment, _native, _torchrun
-from downpour._job import Job, is_failure
+from downpour._job import Job
 from downpour._programs import LAUNCHER
+from downpour._session import Session
+from downpour._signals import is_failure
+from downpour._worker import Worker
 from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError, RolledBackError, UsageError
 
+
+@dataclass(eq=False)
+class _Handle:
+    """A job that a connection has opened."""
+
+    job: Job
+    worker: Worker
+    cluster: "Cluster"
+    is_cluster_local: bool
+
+
 # The jobs that this process has joined as a worker, on any connection, and their options.
-_workers: weakref.WeakKeyDictionary[Job, object] = weakref.WeakKeyDictionary()
+_workers: weakref.WeakKeyDictionary[_Handle, object] = weakref.WeakKeyDictionary()
 # The TLS directory of each open connection. They are all the same.
 _tls_dirs: list[str | None] = []
 _lock = threading.Lock()
@@ -123,7 +138,7 @@ class Cluster:
         self._is_local = is_local
         self._handle: _native.Cluster | None = native
         self._resources = resources
-        self._jobs: list[Job] = []
+        self._jobs: list[_Handle] = []
         #: The jobs that this connection has changed, with the index of the worker that did.
         self._trained: set[tuple[str, int]] = set()
         self._process = os.getpid()
@@ -221,33 +236,37 @@ class Cluster:
         # Earlier handles remain when a notebook cell runs again. The new one would wait for them.
         with _lock:
             earlier = [
-                handle for handle in _workers if (handle.name, handle.worker) == (name, worker)
+                handle
+                for handle in _workers
+                if (handle.job.name, handle.job.worker) == (name, worker)
             ]
-        earlier = [handle for handle in earlier if handle._is_usable()]
-        here = [handle for handle in earlier if handle._cluster.address == self.address]
+        earlier = [handle for handle in earlier if handle.worker.session.is_usable]
+        here = [handle for handle in earlier if handle.cluster.address == self.address]
         for old in earlier:
             if old in here and fresh:
-                old._abort()
-            elif old not in here and old._cluster._is_local and location == (old.checkpoints or ""):
+                old.worker.abort()
+            elif (
+                old not in here and old.is_cluster_local and location == (old.job.checkpoints or "")
+            ):
                 # Otherwise its next checkpoint would replace the newer ones of this cluster.
-                old.close()
-                old._cluster.delete_job(name)
+                old.job.close()
+                old.cluster.delete_job(name)
         same = [
             handle
             for handle in here
-            if handle._cluster is self and _workers[handle] == (options, timeout)
+            if handle.cluster is self and _workers[handle] == (options, timeout)
         ]
-        job = same[0] if same and not fresh else self._open(name, timeout, options, location)
+        new = same[0] if same and not fresh else self._open(name, timeout, options, location)
         for old in here:
-            if old is not job:
+            if old is not new:
                 # The new handle may have replaced an empty job by its checkpoint.
                 with suppress(RolledBackError):
-                    old.close()
+                    old.job.close()
         with _lock:
-            _workers[job] = (options, timeout)
+            _workers[new] = (options, timeout)
         if consistency is not None:
-            job.consistency = consistency
-        return job
+            new.job.consistency = consistency
+        return new.job
 
     def open(
         self, name: str, *, checkpoint: _check.Path | None = None, timeout: float = 30.0
@@ -265,9 +284,11 @@ class Cluster:
             NotFoundError: There is no such job.
         """
         source = None if checkpoint is None else _check.location("checkpoint", checkpoint).uri()
-        return self._open(name, timeout, {"evaluator": True, "from_checkpoint": source}, None)
+        return self._open(name, timeout, {"evaluator": True, "from_checkpoint": source}, None).job
 
-    def _open(self, name: str, timeout: float, given: dict[str, Any], location: str | None) -> Job:
+    def _open(
+        self, name: str, timeout: float, given: dict[str, Any], location: str | None
+    ) -> _Handle:
         unset = "shards replicas replicas_if_new seed checkpoints warm_start from_checkpoint"
         options = {
             **dict.fromkeys(unset.split()),
@@ -278,11 +299,20 @@ class Cluster:
             "evaluator": False,
             **given,
         }
-        job = Job(self._native.open(options), self, name, options["worker"], location)
-        job._is_worker = not options["evaluator"]
+        session = Session(
+            self._native.open(options),
+            name,
+            options["worker"],
+            location,
+            is_worker=not options["evaluator"],
+            is_on_this_machine=self._is_on_this_machine(),
+            trained=self._trained,
+        )
+        worker = Worker(session)
+        handle = _Handle(Job(worker), worker, self, self._is_local)
         with _lock:
-            self._jobs = [one for one in self._jobs if not one.closed] + [job]
-        return job
+            self._jobs = [other for other in self._jobs if not other.job.closed] + [handle]
+        return handle
 
     def jobs(self) -> list[str]:
         """Returns the names of all jobs on the cluster."""
@@ -295,9 +325,9 @@ class Cluster:
             NotFoundError: There is no such job.
         """
         _check.instance("name", name, str)
-        for job in list(self._jobs):
-            if job.name == name:
-                job._abort()
+        for handle in list(self._jobs):
+            if handle.job.name == name:
+                handle.worker.abort()
         self._native.delete_job(name)
 
     def close(self) -> None:
@@ -330,8 +360,8 @@ class Cluster:
             return
         self._handle = None
         atexit.unregister(self._close_at_exit)
-        for job in self._jobs:
-            self._resources.push(job)
+        for handle in self._jobs:
+            self._resources.push(handle.job)
         failure = error if is_failure(error) else None
         self._resources.__exit__(failure and type(failure), failure, None)  # type: ignore[arg-type]
 

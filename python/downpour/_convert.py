@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from downpour import _check, _model
 from downpour._job import Job
+from downpour._worker import Worker
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule
@@ -129,7 +130,7 @@ def _obstacle(module: _Plain, other_users: set[str]) -> str | None:
 
 def _table_names(chosen: dict[str, _Plain], modules: Iterable[nn.Module]) -> dict[Tensor, str]:
     present = [module for module in modules if isinstance(module, EmbeddingModule)]
-    taken = {table.name for module in present for table in module._tables.values()}
+    taken = {table.name for module in present for table in module.definitions.values()}
     names = {}
     for path, module in chosen.items():
         if module.weight not in names:
@@ -157,7 +158,7 @@ def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Mo
         new = kind.from_pretrained(name, weight, **_options(module))
     if isinstance(new, Embedding) and any(user.padding_idx != new.padding_idx for user in users):
         # Another module trains the row that this one takes for padding.
-        new._padding = None
+        new.padding_key = None
     new.num_embeddings = module.num_embeddings
     return cast(nn.Module, new.requires_grad_(weight.requires_grad).train(module.training))
 
@@ -192,27 +193,27 @@ def to_torch(model: _Model) -> _Model:
     copies: dict[int, Any] = {
         id(value): None for value in attributes if isinstance(value, Optimizer | Job)
     }
-    weights: dict[tuple[Job, str], nn.Parameter] = {}
+    weights: dict[tuple[Worker, str], nn.Parameter] = {}
     for module in model.modules():
         if not isinstance(module, EmbeddingModule):
             continue
         if not isinstance(module, Embedding | EmbeddingBag):
             raise UsageError(f"PyTorch has no module like {module}; use job.export() instead")
-        job = module._attached().job
-        if not any(job is known for known, _ in weights):
-            module._attached().refresh()
-        if (job, module.name) not in weights:
-            weights[job, module.name] = _weight(job, module)
-        copies[id(module)] = _plain(module, weights[job, module.name])
+        worker = module.require_attached().worker
+        if not any(worker is known for known, _ in weights):
+            module.require_attached().step.refresh()
+        if (worker, module.name) not in weights:
+            weights[worker, module.name] = _weight(worker, module)
+        copies[id(module)] = _plain(module, weights[worker, module.name])
     copied = copy.deepcopy(model, copies)
     for module in copied.modules():
-        _model.remove_hooks(module)
+        _model.remove_copied_hooks(module)
     return copied
 
 
-def _weight(job: Job, module: Embedding | EmbeddingBag) -> nn.Parameter:
-    table = job.table(module.name)
-    keys = np.append(table.to_numpy()[0], module._padding or 0)
+def _weight(worker: Worker, module: Embedding | EmbeddingBag) -> nn.Parameter:
+    table = worker.table(module.name)
+    keys = np.append(table.to_numpy()[0], module.padding_key or 0)
     if keys.min() < 0 or keys.max() >= _INDEX_MAX:
         raise UsageError(
             f"table {module.name!r} has hashed, negative or huge IDs, which cannot index a weight; "
@@ -221,18 +222,20 @@ def _weight(job: Job, module: Embedding | EmbeddingBag) -> nn.Parameter:
     size = max(getattr(module, "num_embeddings", 0), int(keys.max()) + 1)
     rows = module.get_parameter("rows")
     values = torch.from_numpy(table.read(np.arange(size))).to(rows)
-    if isinstance(module, Embedding) and module._padding is not None:
+    if isinstance(module, Embedding) and module.padding_key is not None:
         sharers = [
-            other for other in module._attached().embeddings if other._tables == module._tables
+            other
+            for other in module.require_attached().embeddings
+            if other.definitions == module.definitions
         ]
         if all(other.padding_idx == module.padding_idx for other in sharers):
-            values[module._padding] = 0
+            values[module.padding_key] = 0
     return nn.Parameter(values, rows.requires_grad)
 
 
 def _plain(module: Embedding | EmbeddingBag, weight: nn.Parameter) -> nn.Module:
     kind = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
-    if kind is nn.Embedding and module._padding is not None and weight[module._padding].any():
+    if kind is nn.Embedding and module.padding_key is not None and weight[module.padding_key].any():
         raise UsageError(
             f"{module} embeds its padding to zeros, but another module uses that row, which "
             "PyTorch cannot express; give all modules of the table the same padding_idx"

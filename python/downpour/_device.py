@@ -3,7 +3,7 @@
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -76,21 +76,39 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     return moved[0]
 
 
+class Download:
+    """Tensors that travel to the host together, so that each device is waited for once."""
+
+    def __init__(self) -> None:
+        self._groups: dict[torch.device, list[tuple[Tensor, dict[Any, Floats], object]]]
+        self._groups = defaultdict(list)
+
+    def add(self, tensors: Mapping[_Key, Tensor]) -> dict[_Key, Floats]:
+        """Returns a dictionary that has each tensor as a flat array after `receive`."""
+        arrays = {}
+        for key, tensor in tensors.items():
+            values = (tensor.to_dense() if tensor.is_sparse else tensor).detach().float()
+            if values.is_cpu:
+                arrays[key] = values.numpy().ravel()
+            else:
+                self._groups[values.device].append((values.flatten(), arrays, key))
+        return arrays
+
+    def receive(self) -> None:
+        while self._groups:
+            device, items = self._groups.popitem()
+            joined = torch.cat([values for values, _, _ in items])
+            host = _host_buffer(len(joined), joined.dtype, device).copy_(joined)
+            parts = host.split([len(values) for values, _, _ in items])
+            for part, (_, arrays, key) in zip(parts, items, strict=True):
+                arrays[key] = part.numpy()
+
+
 def download(tensors: Mapping[_Key, Tensor]) -> dict[_Key, Floats]:
-    """Returns the elements of each tensor as a flat array. Waits for each device once."""
-    arrays = {}
-    groups: dict[torch.device, dict[_Key, Tensor]] = defaultdict(dict)
-    for key, tensor in tensors.items():
-        values = (tensor.to_dense() if tensor.is_sparse else tensor).detach().float()
-        if values.is_cpu:
-            arrays[key] = values.numpy().ravel()
-        else:
-            groups[values.device][key] = values.flatten()
-    for device, group in groups.items():
-        joined = torch.cat(list(group.values()))
-        host = _host_buffer(len(joined), joined.dtype, device).copy_(joined)
-        parts = host.split([len(values) for values in group.values()])
-        arrays.update(zip(group, map(Tensor.numpy, parts), strict=True))
+    """Returns the elements of each tensor as a flat array, in a transfer of their own."""
+    transfer = Download()
+    arrays = transfer.add(tensors)
+    transfer.receive()
     return arrays
 
 

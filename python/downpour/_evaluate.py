@@ -13,7 +13,7 @@ from downpour import _check, _outputs, _retrieval, metrics
 from downpour._model import AttachedModel
 from downpour._outputs import Finding, Outputs
 from downpour.data._batch import Batch
-from downpour.data._loader import Loader
+from downpour.data._loader import ScoredLoader
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -24,7 +24,7 @@ _CUTOFF_DEFAULT = 10
 @torch.no_grad()
 def evaluate(
     model: AttachedModel,
-    loader: Loader,
+    loader: ScoredLoader,
     predict: Callable[[Batch], Any] | None,
     outputs: Outputs,
     k: int | Sequence[int] | None,
@@ -41,7 +41,6 @@ def evaluate(
     function = model.module if predict is None else predict
     scores = _LabelScores(loader, kinds, cutoffs)
     retrieval = None
-    loader._options["device"] = model.device
     with closing(iter(loader)) as batches:
         for index, batch in enumerate(map(model.as_input, batches)):
             with (
@@ -49,7 +48,7 @@ def evaluate(
             ):
                 results = function(batch)
             if index == 0 and _outputs.is_retrieval(results):
-                size = loader._options["batch_size"]
+                size = loader.options.batch_size
                 retrieval = _retrieval.Retrieval(model, loader.schema, function, options, size)
             if retrieval is not None:
                 retrieval.add(batch, results)
@@ -63,7 +62,7 @@ def evaluate(
     if retrieval is None:
         report = scores.report()
     else:
-        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], loader._report.get("warnings", ()))
+        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], loader.report.get("warnings", ()))
     # The engine has tracked the other metrics.
     if ranked := {name: value for name, value in report.items() if "@" in name}:
         model.native.log_evaluation(json.dumps(ranked))
@@ -73,7 +72,7 @@ def evaluate(
 class _LabelScores:
     """Passes the results for the labels to the engine, as logits or as probabilities."""
 
-    def __init__(self, loader: Loader, kinds: list[str | None], cutoffs: list[int]) -> None:
+    def __init__(self, loader: ScoredLoader, kinds: list[str | None], cutoffs: list[int]) -> None:
         self._loader = loader
         self._labels = loader.schema.labels
         self._kinds = [None if kind == "values" else kind for kind in kinds]
@@ -95,14 +94,14 @@ class _LabelScores:
         for index, name in enumerate(self._labels):
             if probabilities[index] and not _outputs.are_probabilities(results[:, index]):
                 self._out_of_range.add(name)
-        self._loader._score(results, probabilities)
+        self._loader.add_results(results, probabilities)
         if self._cutoffs:
             self._keep_for_ranking(batch, results)
 
     def _keep_for_ranking(self, batch: Batch, results: Tensor) -> None:
         if batch.users is None:
             raise UsageError("k ranks the rows of each user; set `user` in the schema")
-        if self._loader._options["sampled"]:
+        if self._loader.options.sampled:
             raise UsageError("k cannot rank the negatives that sampling removed; use complete data")
         labels = batch.labels.cpu().reshape(len(batch), -1)[:, 0]
         if batch.weights is not None:
@@ -110,7 +109,7 @@ class _LabelScores:
         self._ranked.append((results[:, 0].to("cpu", copy=True), labels, batch.users.cpu()))
 
     def report(self) -> dict[str, Any]:
-        report = self._loader._report
+        report = self._loader.report
         for name, finding in zip(self._labels, self._findings, strict=False):
             if report.get("labels", {}).get(name, report)["logloss"] is None:
                 # The results for a regression are used as they are.

@@ -15,9 +15,11 @@ from torch import Tensor
 
 from downpour import _outputs
 from downpour._model import AttachedModel
+from downpour._step import Step
+from downpour._worker import Worker
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
-from downpour.data._loader import Loader, Validation
+from downpour.data._loader import Loader, Validation, ValidationOptions
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
@@ -32,6 +34,7 @@ _log = logging.getLogger("downpour")
 
 def fit(
     job: "Job",
+    worker: Worker,
     module: Any,
     data: Data | Stream,
     schema: SchemaSource | None,
@@ -58,9 +61,9 @@ def fit(
     # Both are read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
     validation = list(validation) if isinstance(validation, Iterator) else validation
-    optimizer = _optimizer(job, module)
-    model = job._attached()
-    run = Run()
+    optimizer = _optimizer(job, worker.model, module)
+    model = worker.require_model()
+    run = Run(model.step)
     if validation is not None:
         if not isinstance(validation, Validation):
             every = "10m" if isinstance(data, Stream) else "1epoch"
@@ -84,16 +87,15 @@ def fit(
     return history
 
 
-def _optimizer(job: "Job", module: torch.nn.Module) -> Optimizer:
+def _optimizer(job: "Job", model: AttachedModel | None, module: torch.nn.Module) -> Optimizer:
     """Returns the optimizer that the user has made for the module, or else a default one."""
-    model = job._model
-    if job._optimizer is None or model is None or not model.trains:
+    if model is None or model.optimizer is None:
         return job.optimizer(module)
     if _uncompiled(model.module) is not _uncompiled(module):
         return job.optimizer(module)
     if not model.shares_dense:
         raise UsageError("job.fit cannot train the dense weights with dense=None; pass a rule")
-    return job._optimizer
+    return model.optimizer
 
 
 def _uncompiled(module: torch.nn.Module) -> object:
@@ -103,14 +105,15 @@ def _uncompiled(module: torch.nn.Module) -> object:
 class Run:
     """One call of `Job.fit`, which records this worker's losses and validations."""
 
-    def __init__(self) -> None:
+    def __init__(self, step: Step) -> None:
+        self._step = step
         self._epoch = 0
         self._epochs: dict[int, dict[str, float]] = {}
         self._validations: list[dict[str, Any]] = []
 
     def recording(self, validation: Validation) -> Validation:
         """Returns a validation like the given one, whose results are recorded."""
-        validation._options()
+        ValidationOptions.checked(validation)
 
         def evaluate() -> Mapping[str, Any]:
             metrics = validation.evaluate()
@@ -123,7 +126,7 @@ class Run:
     def train(
         self, loader: Loader, optimizer: Optimizer, loss_of: Callable[[Batch], Tensor]
     ) -> dict[str, Any]:
-        batch_size: int = loader._options["batch_size"]
+        batch_size = loader.options.batch_size
         with torch.enable_grad(), closing(iter(loader)) as batches:
             for batch in batches:
                 optimizer.zero_grad()
@@ -133,7 +136,7 @@ class Run:
                 (loss * (len(batch) / batch_size)).backward()
                 optimizer.step(loss=loss)
                 # The step has copied the loss to the host, together with the gradients.
-                self._record(batch, loader._job._last_loss)
+                self._record(batch, self._step.last_loss)
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
@@ -170,7 +173,7 @@ class SchemaLoss:
         self._schema = schema
         #: What the result for each label is. The first batch decides where it is `None`.
         self._kinds: list[str | None] = []
-        for name, spec in zip(schema.labels, schema._spec["label"], strict=True):
+        for name, spec in zip(schema.labels, schema.spec["label"], strict=True):
             if spec.get("objective") == "regression":
                 self._kinds.append("values")
             else:
@@ -217,7 +220,7 @@ class SchemaLoss:
 
     def _losses(self, index: int, results: Tensor, labels: Tensor) -> Tensor:
         """Returns the loss of each sample for one label, with its class and loss weights."""
-        spec = self._schema._spec["label"][index]
+        spec = self._schema.spec["label"][index]
         factor: float = spec.get("loss_weight", 1.0)
         if self._kinds[index] == "values":
             return factor * F.mse_loss(results, labels, reduction="none")

@@ -1,11 +1,9 @@
 """A job: one model on the cluster, and this process's part in training it."""
 
-import json
 import logging
-import os
-import signal
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Literal, SupportsFloat
 
 import torch
@@ -13,17 +11,18 @@ import torch
 from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs
+from downpour._signals import is_failure
 from downpour._stamp import Checkpoint
-from downpour._state_dict import StateDicts
 from downpour._table import Table
+from downpour._trainer import TrainerSupport
+from downpour._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._keys import KeyKinds
-from downpour.data._loader import Loader, Validation
-from downpour.data._prefetch import OwnBatch, Prefetched, ReadAhead
+from downpour.data._loader import Loader, LoaderOptions, ScoredLoader, Validation, ValidationOptions
+from downpour.data._prefetch import OwnBatch, Prefetched, Unfinished
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
-from downpour.errors import ClosedError, UsageError
+from downpour.errors import UsageError
 from downpour.optim import Adagrad, Adam
 from downpour.optim._optimizer import Optimizer, RuleSource
 
@@ -43,6 +42,7 @@ class Job:
         name: The job's name.
         worker: The index of this worker.
         checkpoints: The URI of the job's checkpoint location, if it has one.
+        trainer_support: The calls with which an adapter runs the job under a trainer.
 
     Examples:
         >>> job, model = cluster.job("clicks"), Net()
@@ -57,48 +57,29 @@ class Job:
         >>> job.close()
     """
 
-    def __init__(
-        self, native: _native.Job, cluster: Any, name: str, worker: int, checkpoints: str | None
-    ) -> None:
-        self._handle: _native.Job | None = native
-        self._cluster = cluster
-        self._process = os.getpid()
-        self.name, self.worker, self.checkpoints = name, worker, checkpoints
-        self._is_worker = True
-        #: Whether a trainer makes the workers wait for each other between their steps.
-        self._is_lockstep = False
-        self._state_dicts = StateDicts(self)
-        self._model: AttachedModel | None = None
-        self._optimizer: Optimizer | None = None
-        self._loop: _native.Loop | None = None
-        #: The last iterator that `prefetch` has not finished.
-        self._read_ahead: ReadAhead[Any] | None = None
-        #: Whether this process has changed the model since its last checkpoint, and whether the
-        #: worker that finished a loader's data will save those changes.
-        self._is_changed = self._saved_by_others = False
-        self._last_loss: float | None = None
-        #: The inputs to reuse while a loader validates.
-        self._validation_data: dict[tuple[str, ...], _native.Paths] | None = None
-        #: The data of the last training loader. This keeps a frame for exports and rankings.
-        self._training_source: Source | Stream | None = None
-        self._key_kinds = KeyKinds()
-        for feature in schema.features if (schema := self.schema) else ():
-            if feature.hashed:
-                self._key_kinds.add_hashed(feature.table)
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._session = worker.session
+        self._unfinished = Unfinished()
+        self.name = worker.session.name
+        self.worker = worker.session.index
+        self.checkpoints = worker.session.checkpoints
+        self.trainer_support = TrainerSupport(worker)
 
     @property
     def _native(self) -> _native.Job:
-        if self._handle is None:
-            raise ClosedError(
-                f"job {self.name!r} is closed; use its model inside the `with` block, or open the "
-                "job again and call job.attach(model)"
-            )
-        return self._handle
+        return self._session.native
+
+    @property
+    def model(self) -> torch.nn.Module | None:
+        """The module that `optimizer` or `attach` has attached, if any."""
+        attached = self._worker.model
+        return None if attached is None else attached.module
 
     @property
     def closed(self) -> bool:
         """Whether this process has left the job."""
-        return self._handle is None
+        return self._session.is_closed
 
     @property
     def is_chief(self) -> bool:
@@ -108,8 +89,7 @@ class Job:
     @property
     def schema(self) -> Schema | None:
         """The schema that the job was trained with, or `None` if no loader has trained it."""
-        native = self._native.schema()
-        return None if native is None else Schema(native)
+        return self._session.schema
 
     @property
     def warnings(self) -> list[str]:
@@ -179,27 +159,21 @@ class Job:
             UsageError: The job has a variable of the same name with another shape or initializer.
         """
         skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
-        attached = AttachedModel(self, model, trains=True, shares_dense=dense is not None)
-        self._close_loop()
-        self._store_buffers()
+        attached = AttachedModel(self._worker, model, trains=True, shares_dense=dense is not None)
+        self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
-        is_new = all(module._model is None for module in attached.embeddings) and (
-            self._model is None or self._model.module is not model
+        is_new = self.model is not model and not any(
+            module.attached_model for module in attached.embeddings
         )
-        if (
-            is_new
-            and not is_loaded
-            and (self.name, self.worker) in self._cluster._trained
-            and self._native.variables()
-        ):
+        if is_new and not is_loaded and self._session.has_trained and self._native.variables():
             # A notebook cell that runs again means to start over.
             _log.warning(
                 "this process has already trained job %r, so the new model continues with those "
                 "weights; to start over, pass fresh=True to cluster.job()",
                 self.name,
             )
-        self._optimizer = Optimizer(attached, sparse, dense, groups, skip)
-        return self._optimizer
+        attached.optimizer = Optimizer(attached, sparse, dense, groups, skip)
+        return attached.optimizer
 
     def fit(
         self,
@@ -246,7 +220,7 @@ class Job:
             >>> [(entry["epoch"], entry["samples"]) for entry in history["validation"]]
             [(1, 4), (2, 4)]
         """
-        return _fit.fit(self, model, data, schema, validation, loss, outputs, options)
+        return _fit.fit(self, self._worker, model, data, schema, validation, loss, outputs, options)
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
         """Attaches a model to a trained job for predictions, and loads its dense weights.
@@ -261,13 +235,12 @@ class Job:
         Raises:
             UsageError: The job lacks one of the model's tables or parameters.
         """
-        attached = AttachedModel(self, model, trains=False, shares_dense=dense)
+        attached = AttachedModel(self._worker, model, trains=False, shares_dense=dense)
         attached.apply_loaded_state()
         for name, rows in attached.tables.items():
             if (dim := self.table(name).dim) != rows.table.dim:
                 raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
-        self._close_loop()
-        self._store_buffers()
+        self._worker.end_training()
         attached.attach(None, False)
 
     def refresh(self) -> None:
@@ -276,9 +249,9 @@ class Job:
         `model.eval()` and the end of a loader do this too. Until its next step, other workers do
         not wait for this one. Do not call it between a forward pass and its backward pass.
         """
-        model = self._attached()
-        model.forget_rows()
-        model.refresh()
+        step = self._worker.require_model().step
+        step.forget_rows()
+        step.refresh()
 
     def loader(
         self,
@@ -348,8 +321,6 @@ class Job:
         resolved = self.schema if schema is None else Schema(schema)
         if resolved is None:
             raise ValueError(f"schema is required, because job {self.name!r} has none yet")
-        if validation is not None:
-            _check.instance("validation", validation, Validation, "a downpour.Validation")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
         data = as_stream(data) or data
@@ -357,27 +328,24 @@ class Job:
             raise ValueError("a stream can only be trained on; evaluate on finished data")
         if isinstance(data, Stream) and drop_last:
             raise ValueError("drop_last would skip every record of a quiet stream; leave it out")
-        options = {
-            "source": data if isinstance(data, Stream) else resolved._source(data, trains=train),
-            "train": bool(train),
-            "has_metrics": False,
-            "sampled": False,
-            "allow_unlearnable": bool(allow_unlearnable),
-            "drop_last": bool(drop_last),
-            "batch_size": _check.integer("batch_size", batch_size, 1),
-            "epochs": _check.integer("epochs", epochs, 1),
-            "shuffle": bool(shuffle),
-            "seed": _check.integer("seed", seed, 0, 2**64 - 1),
+        source = data if isinstance(data, Stream) else resolved.open(data, trains=train)
+        options = LoaderOptions(
+            train=bool(train),
+            batch_size=_check.integer("batch_size", batch_size, 1),
+            epochs=_check.integer("epochs", epochs, 1),
+            shuffle=bool(shuffle),
+            drop_last=bool(drop_last),
+            seed=_check.integer("seed", seed, 0, 2**64 - 1),
             # An empty tensor shows which GPU "cuda" stands for, and that it exists.
-            "device": None
-            if device is None
-            else torch.empty(0, device=_device.parse(device)).device,
-            "pipeline_depth": _checked_depth(pipeline_depth),
-            "check_schema": bool(check_schema),
-            "log_dir": None if log_dir is None else _check.path("log_dir", log_dir),
-            "validation": None if validation is None else validation._options(),
-        }
-        return Loader(self, resolved, options, validation, progress)
+            device=None if device is None else torch.empty(0, device=_device.parse(device)).device,
+            pipeline_depth=_checked_depth(pipeline_depth),
+            validation=None if validation is None else ValidationOptions.checked(validation),
+            check_schema=bool(check_schema),
+            allow_unlearnable=bool(allow_unlearnable),
+            log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
+            progress=progress,
+        )
+        return Loader(self._worker, source, resolved, options, validation)
 
     def prefetch(
         self,
@@ -410,14 +378,14 @@ class Job:
             ...     items(batch).square().sum().backward()
             ...     optimizer.step()
         """
-        model = self._attached()
+        model = self._worker.require_model()
         if not model.trains or not model.tables:
             raise UsageError("job.prefetch needs a model with tables; call job.optimizer() first")
         if not callable(ids):
             raise TypeError("ids must be a function that returns the IDs of a batch")
         if isinstance(batches, Loader):
             raise TypeError("batches is a job.loader, which prefetches already; iterate over it")
-        return Prefetched(model, batches, ids, _checked_depth(pipeline_depth))
+        return Prefetched(model, batches, ids, _checked_depth(pipeline_depth), self._unfinished)
 
     def evaluate(
         self,
@@ -466,14 +434,18 @@ class Job:
             labels, `labels` has the metrics of each. If the data or the loss has problems,
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """
-        module = self._attached().module
-        loader = self.loader(data, schema, batch_size, train=False, progress=progress)
-        loader._options |= {"has_metrics": True, "sampled": bool(sampled)}
+        model = self._worker.require_model()
+        module = model.module
+        plain = self.loader(data, schema, batch_size, train=False, progress=progress)
+        options = replace(
+            plain.options, device=model.device, has_metrics=True, sampled=bool(sampled)
+        )
+        loader = ScoredLoader(self._worker, plain.source, plain.schema, options)
         retrieval = _retrieval.Options(items, exclude, item_feature)
         modes = [(one, one.training) for one in module.modules()]
         module.eval()
         try:
-            return _evaluate.evaluate(self._attached(), loader, predict, outputs, k, retrieval)
+            return _evaluate.evaluate(model, loader, predict, outputs, k, retrieval)
         finally:
             for one, mode in modes:
                 one.training = mode
@@ -515,7 +487,7 @@ class Job:
         Raises:
             UsageError: The job has no such table. `optimizer` creates those of a model.
         """
-        return Table(self, _check.instance("name", name, str))
+        return self._worker.table(_check.instance("name", name, str))
 
     def save(self, location: _check.Path | None = None) -> str:
         """Takes a checkpoint, waits until it is complete, and returns its name.
@@ -529,10 +501,7 @@ class Job:
         if location is None and self.checkpoints is None:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
         uri = _check.location("location", location or self.checkpoints).uri()
-        self._store_buffers()
-        checkpoint = self._state_dicts.save(self._state_dicts.current_if_known(), uri)
-        self._is_changed &= uri != self.checkpoints
-        return checkpoint.name
+        return self._worker.save(uri).name
 
     def restore(self, name: str, location: _check.Path | None = None) -> None:
         """Returns the job to a checkpoint, and loads its dense weights into the attached model.
@@ -561,27 +530,13 @@ class Job:
             [[1.0]]
         """
         _check.instance("name", name, str)
-        if not self._is_worker:
+        if not self._session.is_worker:
             raise UsageError("a job from cluster.open() cannot be restored; use cluster.job()")
-        location = location or self._state_dicts.locations.get(name, self.checkpoints)
+        location = location or self._session.saves.location_of(name)
         if location is None:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
         uri = _check.location("location", location).uri()
-        self._restore(Checkpoint(uri, self.name, name), keeps_model=True)
-
-    def _restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:
-        self._close_loop()
-        consistency = self.consistency
-        self._native.restore(*checkpoint)
-        if self.consistency != consistency:
-            self.consistency = consistency
-        _log.info("job %r has returned to checkpoint %s", self.name, checkpoint.name)
-        self._is_changed = False
-        if (model := self._model) is not None:
-            model.detach()
-            if keeps_model:
-                model.module.zero_grad()
-                model.reattach()
+        self._worker.restore(Checkpoint(uri, self.name, name), keeps_model=True)
 
     def export(
         self,
@@ -640,7 +595,7 @@ class Job:
         source = None
         if data is not None:
             schema = self.schema
-            source = schema._source(data, has_labels=False) if schema else Source("data", data)
+            source = schema.open(data, has_labels=False) if schema else Source("data", data)
         options = {
             "rows": _check.choice("rows", rows, ("f32", "fp16", "int8")),
             "unseen": _check.choice("unseen", unseen, ("initial", "zero")),
@@ -655,7 +610,9 @@ class Job:
         if register is not None:
             # After a short training, the run that the version links to may not exist yet.
             self._native.run_id()
-        return _export.export(self, _check.path("path", path), (example, predict, outputs), options)
+        return _export.export(
+            self, self._worker, _check.path("path", path), (example, predict, outputs), options
+        )
 
     def wait_for_workers(self, timeout: float | None = None) -> None:
         """Waits until all other workers have left the job, then loads the final dense weights.
@@ -683,74 +640,14 @@ class Job:
         The model stays on the cluster. If the job has `checkpoints`, this takes a final one of any
         changes. Among the workers of a loader, only the one that finished the data does.
         """
-        if not self._is_usable():
-            return
-        native = self._native
-        try:
-            self._close_loop()
-            self._store_buffers()
-            self._state_dicts.final = self._state_dicts.current_if_known()
-            native.finish()
-            is_due = self._is_changed and not (self._saved_by_others and native.other_workers())
-            if self.checkpoints and is_due:
-                self._state_dicts.save(self._state_dicts.final, self.checkpoints)
-        except BaseException as error:
-            self._abort(error)
-            raise
-        self._handle = None
-
-    def _abort(self, error: BaseException | None = None) -> None:
-        """Leaves the job within seconds, even if the cluster does not respond."""
-        if self._is_usable():
-            native, self._handle, self._loop = self._native, None, None
-            is_terminated = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
-            native.abort(
-                not (error is None or is_terminated or isinstance(error, KeyboardInterrupt))
-            )
-
-    def _passes(self) -> dict[str, Any]:
-        """Returns how far this program has come through its training loaders."""
-        passes: dict[str, Any] = json.loads(self._native.passes())
-        return passes
-
-    def _set_passes(self, passes: Mapping[str, Any]) -> None:
-        if passes != self._passes():
-            self._close_loop()
-            self._native.set_passes(json.dumps(dict(passes)))
-
-    def _store_buffers(self) -> None:
-        if self._model is not None:
-            self._model.store_assigned_buffers(self._model.buffers)
-            self._model.store_exact_buffers()
-
-    def _mark_changed(self) -> None:
-        self._is_changed, self._saved_by_others = True, False
-        self._cluster._trained.add((self.name, self.worker))
-
-    def _is_usable(self) -> bool:
-        return not self.closed and self._process == os.getpid()
-
-    def _attached(self) -> AttachedModel:
-        if self._model is None:
-            raise UsageError("the job has no model yet; call job.optimizer() or job.attach() first")
-        return self._model
-
-    def _forget_batch_rows(self) -> None:
-        if self._model is not None:
-            self._model.batch_rows = None
-
-    def _close_loop(self) -> None:
-        self._forget_batch_rows()
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            loop.close()
+        self._worker.close()
 
     def __enter__(self) -> "Job":
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if is_failure(error):
-            self._abort(error)
+            self._worker.abort(error)
         else:
             self.close()
 
@@ -767,7 +664,3 @@ class Job:
 
 def _checked_depth(depth: int | None) -> int | None:
     return None if depth is None else _check.integer("pipeline_depth", depth, 1, 1024)
-
-
-def is_failure(error: BaseException | None) -> bool:
-    return error is not None and not (isinstance(error, SystemExit) and not error.code)

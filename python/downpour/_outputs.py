@@ -162,7 +162,7 @@ def declared(outputs: Outputs, name: str) -> str | None:
 
 def is_binary(schema: Schema, index: int, observed: Mapping[str, bool]) -> bool | None:
     """Returns whether a label is binary. Its `observed` values decide if it names no objective."""
-    label = schema._spec["label"][index]
+    label = schema.spec["label"][index]
     if "objective" in label or label.keys() & _BINARY_SETTINGS:
         return bool(label.get("objective") != "regression")
     return observed.get(schema.labels[index])

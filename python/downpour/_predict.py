@@ -62,8 +62,8 @@ class Model:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         location = _check.location("path", path)
         self.path = location.directory() or location.uri()
-        self._native = _native.Model(self.path)
-        described = json.loads(self._native.describe())
+        self.native = _native.Model(self.path)
+        described = json.loads(self.native.describe())
         self.job: str = described["job"]
         self.version: str = described["version"]
         self.inputs = tuple(
@@ -100,7 +100,7 @@ class Model:
             raise UsageError(f"the model has no output {name!r}; it has {', '.join(names)}")
         indices = [names.index(name) for name in wanted]
         columns = {}
-        flat = self._native.predict(self._stream(frame), indices)
+        flat = self.native.predict(self._stream(frame), indices)
         for index, values in zip(indices, flat, strict=True):
             name, width, _ = self.outputs[index]
             columns[name] = values if width == 1 else values.reshape(-1, width)
@@ -114,7 +114,7 @@ class Model:
             `rows`, the lists `features` and `scores`, and `alerts`, which has a sentence for each
             entry that has drifted. docs/guides/drift.md describes the entries.
         """
-        report: dict[str, Any] = json.loads(self._native.drift(self._stream(frame)))
+        report: dict[str, Any] = json.loads(self.native.drift(self._stream(frame)))
         return report
 
     def _stream(self, frame: object) -> object:
@@ -159,11 +159,11 @@ class Recommender:
         expected = "a result of downpour.load"
         _check.instance("model", model, Model, expected)
         second = (
-            None if ranker is None else _check.instance("ranker", ranker, Model, expected)._native
+            None if ranker is None else _check.instance("ranker", ranker, Model, expected).native
         )
         source = Source("catalog", catalog)
         self._ranker = ranker and ranker.job
-        self._native = _native.Recommender(model._native, second, source.paths, id)
+        self.native = _native.Recommender(model.native, second, source.paths, id)
 
     def recommend(
         self, user: Mapping[str, Any] | None = None, k: int | None = None, **request: Any
@@ -184,7 +184,7 @@ class Recommender:
             DataError: A field is invalid.
         """
         fields = _plain(dict(user=user, k=k, ranker=self._ranker, **request))
-        response: dict[str, Any] = json.loads(self._native.recommend(json.dumps(fields)))
+        response: dict[str, Any] = json.loads(self.native.recommend(json.dumps(fields)))
         return response
 
 

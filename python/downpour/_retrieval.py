@@ -43,7 +43,7 @@ class Retrieval:
         options: Options,
         batch_size: int,
     ) -> None:
-        if options.exclude is not None and "user" not in schema._spec:
+        if options.exclude is not None and "user" not in schema.spec:
             raise UsageError("exclude needs the column of user IDs; set `user` in the schema")
         self._model = model
         self._schema = schema
@@ -115,11 +115,11 @@ class Retrieval:
         [table] = (feature.table for feature in features if feature.name == self._item)
         is_list = {
             feature.name: bool(feature.max_len) or feature.pooling != "sum" or longest > 1
-            for feature, longest in zip(features, batch._longest, strict=True)
+            for feature, longest in zip(features, batch.longest, strict=True)
             if feature.table == table and feature.name != self._item
         }
         for name in is_list if all(is_list.values()) else ():
-            _, span, lengths = batch._find(name)
+            _, span, lengths = batch.locate(name)
             yield batch.sparse.values()[span].cpu(), lengths.cpu()
 
     def _note_histories(self, batch: Batch) -> None:
@@ -167,11 +167,11 @@ class Retrieval:
 
     def _add_by_key(self, template: Batch, keys: Tensor) -> None:
         """Adds the items that only histories have, if an item's key alone decides its vector."""
-        _, span, lengths = template._find(self._item)
+        _, span, lengths = template.locate(self._item)
         count = span.stop - span.start
 
         def vectors_of(chunk: Tensor) -> Tensor:
-            batch = template._map(Tensor.clone)
+            batch = template.map(Tensor.clone)
             batch.sparse.values()[span].copy_(chunk[torch.arange(count) % len(chunk)])
             return self._item_vectors(batch)[lengths.cpu() > 0]
 

@@ -5,18 +5,18 @@ job's state, and restores its checkpoint if they differ.
 """
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from downpour._session import Session
 from downpour._stamp import Checkpoint, Stamp, checksum
 from downpour.errors import ClusterError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
-    from downpour._job import Job
     from downpour._model import AttachedModel
 
 _log = logging.getLogger("downpour")
@@ -29,7 +29,7 @@ _WARM_START = "To start from a part of another model, use cluster.job(warm_start
 def _check_layout(model: "AttachedModel", saved: Mapping[str, str]) -> None:
     """PyTorch does not compare tables, and compares the rest after the job has been restored."""
     own = model.layout()
-    for name in {**own, **saved} if model.is_live and model.shares_dense else own:
+    for name in {**own, **saved} if model.step.is_live and model.shares_dense else own:
         if own.get(name) != saved.get(name):
             raise UsageError(
                 f"{name} is {own.get(name, 'missing')} in the model, but "
@@ -39,21 +39,24 @@ def _check_layout(model: "AttachedModel", saved: Mapping[str, str]) -> None:
 
 
 class StateDicts:
-    """Takes and loads the stamps of one job."""
+    """Takes and loads the stamps of one job.
 
-    def __init__(self, job: "Job") -> None:
-        self._job = job
+    Args:
+        restore: Returns the job to a checkpoint. Its second argument says whether the job keeps
+            its attached model.
+    """
+
+    def __init__(self, session: Session, restore: Callable[[Checkpoint, bool], None]) -> None:
+        self._session = session
+        self._restore_job = restore
+        own = session.checkpoints
         # This is a location of its own, so that `keep_checkpoints` does not apply to it.
-        self.default_location = job.checkpoints and f"{job.checkpoints.rstrip('/')}/state-dicts"
+        self.default_location = own and f"{own.rstrip('/')}/state-dicts"
         self._location = self.default_location
         #: New locations by their last component, for a trainer's checkpoint that may have moved.
-        self.moved: dict[str, str] = {}
-        #: The last checkpoint that this process has taken of each version.
-        self._saved: dict[int | None, Checkpoint] = {}
-        #: The location of each checkpoint that this process has taken, by its name.
-        self.locations: dict[str, str] = {}
+        self._moved: dict[str, str] = {}
         #: The state in which the job was closed.
-        self.final = Stamp(job.name)
+        self._final = Stamp(session.name)
         #: The key and the value of the last entry that was made.
         self._entry: tuple[str, Tensor] | None = None
         self._saves = 0
@@ -68,53 +71,52 @@ class StateDicts:
         finally:
             self._location = previous
 
-    def current_if_known(self) -> Stamp:
+    def prefer(self, location: str) -> None:
+        """Makes `location` stand for any other that has the same last component."""
+        self._moved[location.rpartition("/")[2]] = location
+
+    def take_final(self, model: "AttachedModel | None") -> Stamp:
+        """Returns the state of a job that is being closed, which later state dicts will name."""
+        self._final = self.current_if_known(model)
+        return self._final
+
+    def current_if_known(self, model: "AttachedModel | None") -> Stamp:
         """Returns the state of the job. A save or an exit must not fail for a stopped server."""
         try:
-            return self.current(self._job._model)
+            return self.current(model)
         except ClusterError:
-            return Stamp(self._job.name)
+            return Stamp(self._session.name)
 
     def current(self, model: "AttachedModel | None") -> Stamp:
         """Returns the state of the job, which is unknown if it has none of the model's tables."""
-        job = self._job
-        tables = set(job._native.variables()) & set(model.tables) if model else ()
+        session = self._session
+        tables = set(session.native.variables()) & set(model.tables) if model else ()
         if not tables:
-            return Stamp(job.name)
-        stamp = Stamp.from_json(job._native.model_version(min(tables)))
-        return self._with_checkpoint(replace(stamp, job=job.name, passes=job._passes()))
-
-    def _with_checkpoint(self, stamp: Stamp) -> Stamp:
-        return replace(stamp, checkpoint=self._saved.get(stamp.version, stamp.checkpoint))
-
-    def save(self, stamp: Stamp, location: str) -> Checkpoint:
-        """Takes a checkpoint of the current state, which is `stamp`."""
-        native = self._job._native
-        checkpoint = Checkpoint(location, native.name(), native.save(location))
-        self.locations[checkpoint.name] = location
-        if stamp.version is not None:
-            self._saved[stamp.version] = checkpoint
-        return checkpoint
+            return Stamp(session.name)
+        stamp = Stamp.from_json(session.native.model_version(min(tables)))
+        return session.saves.with_checkpoint(
+            replace(stamp, job=session.name, passes=session.passes())
+        )
 
     def add_entry(self, model: "AttachedModel", destination: dict[str, Any], key: str) -> None:
         # All modules of one state dict must name the same state, while other workers train on.
         if self._entry is not None and destination.get(self._entry[0]) is self._entry[1]:
             destination[key] = self._entry[1].clone()
             return
-        stamp = Stamp(self._job.name)
-        if model.is_live:
+        stamp = Stamp(self._session.name)
+        if model.step.is_live:
             stamp = self._take(model)
-        elif self._job._model is model:
-            stamp = self._with_checkpoint(self.final)
-        checksums = [checksum(path, tensor) for path, tensor in model.dense_tensors().items()]
+        elif model.step.is_attached:
+            stamp = self._session.saves.with_checkpoint(self._final)
+        checksums = [checksum(path, tensor) for path, tensor in model.mirror.tensors().items()]
         destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
         self._entry = (key, destination[key])
 
     def _take(self, model: "AttachedModel") -> Stamp:
-        model.catch_up(model.embeddings[0])
-        self._job._store_buffers()
+        model.step.catch_up()
+        model.step.store_buffers()
         stamp = self.current(model)
-        if self._location is None or (stamp.checkpoint and stamp.checkpoint.uri == self._location):
+        if self._location is None or not self._session.saves.is_due_for(stamp, self._location):
             return stamp
         if self._location == self.default_location:
             self._saves += 1
@@ -125,7 +127,7 @@ class StateDicts:
                     self._saves,
                     self._location,
                 )
-        return replace(stamp, checkpoint=self.save(stamp, self._location))
+        return replace(stamp, checkpoint=self._session.save(stamp, self._location))
 
     def _checkpoint_for(
         self, model: "AttachedModel", stamps: list[Stamp], dense: Mapping[str, Tensor]
@@ -135,7 +137,7 @@ class StateDicts:
         Raises:
             UsageError: The job cannot have that state.
         """
-        job = self._job
+        session = self._session
         stamp = stamps[0]
         if any(other != stamp for other in stamps):
             raise UsageError(f"the model's tables were loaded from different states. {_WARM_START}")
@@ -152,7 +154,8 @@ class StateDicts:
                     "state dict shares its tensors with the model, so keep "
                     f"copy.deepcopy(model.state_dict()), and load all of it. {_WARM_START}"
                 )
-        stamp = replace(stamp, checkpoint=stamp.checkpoint or self._saved.get(stamp.version))
+        if stamp.checkpoint is None:
+            stamp = session.saves.with_checkpoint(stamp)
         current = self.current(model)
         if stamp.is_same_state(current):
             return None
@@ -160,12 +163,12 @@ class StateDicts:
         if stamp.checkpoint is None:
             cause = "has changed since" if stamp.life == current.life else "is another model"
             raise UsageError(
-                f"{origin}, but job {job.name!r} {cause}, and no checkpoint has them. Next time, "
-                "pass checkpoints= to cluster.job(), so that state_dict() saves the rows, or call "
-                "job.save(location) before it"
+                f"{origin}, but job {session.name!r} {cause}, and no checkpoint has them. Next "
+                "time, pass checkpoints= to cluster.job(), so that state_dict() saves the rows, or "
+                "call job.save(location) before it"
             )
-        uri = self.moved.get(stamp.checkpoint.uri.rpartition("/")[2], stamp.checkpoint.uri)
-        if not job._is_worker:
+        uri = self._moved.get(stamp.checkpoint.uri.rpartition("/")[2], stamp.checkpoint.uri)
+        if not session.is_worker:
             raise UsageError(
                 f"{origin}, and a job from cluster.open() cannot change. Use cluster.open("
                 f"{stamp.job!r}, checkpoint={f'{uri}/{stamp.checkpoint.name}'!r})"
@@ -179,11 +182,11 @@ class StateDicts:
         if checkpoint := self._checkpoint_for(model, stamps, dense):
             self._restore(model, checkpoint)
         if passes := stamps[0].passes:
-            self._job._set_passes(passes)
+            self._session.set_passes(passes)
 
     def _restore(self, model: "AttachedModel", checkpoint: Checkpoint) -> None:
         try:
-            self._job._restore(checkpoint, keeps_model=model.is_live)
+            self._restore_job(checkpoint, model.step.is_live)
         except ClusterError as error:
             if type(error) not in (ClusterError, NotFoundError):
                 raise

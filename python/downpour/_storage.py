@@ -43,9 +43,9 @@ class Storage:
     eviction: str | None = None
 
     def __post_init__(self) -> None:
-        _native.check_table(("table", 1, ("constant", 0.0, 0.0), self._definition()))
+        _native.check_table(("table", 1, ("constant", 0.0, 0.0), self.definition()))
 
-    def _definition(self) -> tuple[tuple[str, str], ...]:
+    def definition(self) -> tuple[tuple[str, str], ...]:
         return tuple(
             (name, str(value)) for name, value in asdict(self).items() if value is not None
         )

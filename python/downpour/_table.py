@@ -10,7 +10,7 @@ from downpour import _native
 from downpour.data._keys import Ids, Keys, to_keys
 
 if TYPE_CHECKING:
-    from downpour._job import Job
+    from downpour._worker import Worker
 
 
 class Table:
@@ -29,17 +29,18 @@ class Table:
         [[3.0, 4.0]]
     """
 
-    def __init__(self, job: "Job", name: str) -> None:
-        self._job = job
+    def __init__(self, worker: "Worker", name: str) -> None:
+        self._worker = worker
+        self._session = worker.session
         self.name = name
-        self.dim = job._native.table_dim(name)
+        self.dim = self._session.native.table_dim(name)
 
     def __repr__(self) -> str:
         return f"<downpour.Table {self.name!r}, dim {self.dim}>"
 
     def _keys(self, ids: Ids) -> Keys:
         keys = to_keys(ids, self.name, "ids")
-        self._job._key_kinds.check(self.name, keys, "ids")
+        self._session.key_kinds.check(self.name, keys, "ids")
         return keys
 
     def read(self, ids: Ids) -> NDArray[np.float32]:
@@ -49,7 +50,7 @@ class Table:
         """
         keys = self._keys(ids)
         request = [(self.name, keys.ravel(), None)]
-        [(_, _, rows, positions)] = self._job._native.lookup([request], False)
+        [(_, _, rows, positions)] = self._session.native.lookup([request], False)
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 
     def write(self, ids: Ids, rows: Any) -> None:
@@ -68,9 +69,9 @@ class Table:
         """
         keys = self._keys(ids)
         rows = checked_rows(keys, rows, self.dim, "rows")
-        self._job._mark_changed()
-        self._job._forget_batch_rows()
-        self._job._native.write_rows(self.name, keys, rows.ravel())
+        if self._worker.model is not None:
+            self._worker.model.step.drop_batch_rows()
+        self._session.write_rows(self.name, keys, rows.ravel())
 
     def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:
         """Returns all stored rows: `int64` keys `[n]` in ascending order, and rows `[n, dim]`.
@@ -78,7 +79,7 @@ class Table:
         The key of a string is its hash (see `hash_ids`). The table must fit in this process's
         memory twice; `Job.export` has no such limit.
         """
-        keys, rows = self._job._native.scan_rows(self.name)
+        keys, rows = self._session.native.scan_rows(self.name)
         order = keys.argsort()
         return keys[order], rows.reshape(-1, self.dim)[order]
 

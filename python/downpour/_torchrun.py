@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from downpour import _environment
-from downpour._job import is_failure
+from downpour._signals import is_failure
 from downpour.errors import ClusterTimeoutError, UsageError
 
 _log = logging.getLogger("downpour")

@@ -1,11 +1,11 @@
 """Trains with Hugging Face Accelerate on a job (docs/guides/trainers.md)."""
 
+from contextlib import ExitStack
 from typing import Any
 
 import accelerate
 
-from downpour import _trainers
-from downpour._job import Job
+from downpour import Job
 
 __all__ = ["Accelerator"]
 
@@ -31,47 +31,48 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def __init__(self, job: Job, **options: Any) -> None:
         super().__init__(**options)
-        self._job = job
-        _trainers.join(job, self.process_index, self.num_processes)
-        self.register_load_state_pre_hook(lambda _, path: self._folder(path).prefer())
-
-    def _folder(self, path: Any) -> _trainers.Folder:
-        return _trainers.Folder(self._job, f"{path}/downpour")
+        self._support = job.trainer_support
+        self._support.join(self.process_index, self.num_processes)
+        self.register_load_state_pre_hook(lambda _, path: self._support.load_from(_folder(path)))
 
     def prepare_model(
         self, model: Any, device_placement: Any = None, evaluation_mode: bool = False
     ) -> Any:
         # This mode only leaves out DistributedDataParallel, which other models still need.
-        is_shared = _trainers.is_on_servers(self._job, model)
+        is_shared = self._support.is_on_servers(model)
         return super().prepare_model(model, device_placement, evaluation_mode or is_shared)
 
     def prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        _trainers.check_dense(self._job)
+        self._support.check_optimizer()
         return super().prepare_optimizer(*args, **kwargs)
 
     def wait_for_everyone(self) -> None:
         """Waits for all workers and their pushes, so that each has the same model."""
-        _trainers.synchronize(self._job)
+        self._support.synchronize()
         super().wait_for_everyone()
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
-        folders = []
-
         def save_job(models: list[Any], states: list[Any], path: Any) -> None:
-            folders.append(self._folder(path))
+            saving.enter_context(self._support.saving_to(_folder(path)))
             for model, state in zip(models, states, strict=True):
-                folders[0].save(state, model.state_dict)
+                self._support.complete(state, model)
 
         self.wait_for_everyone()
-        with self.register_save_state_pre_hook(save_job), self._job._state_dicts.saving_to(None):
+        with ExitStack() as saving:
+            # Accelerate takes the state dicts before it tells the hook where they go.
+            saving.enter_context(self._support.without_saving())
+            saving.enter_context(self.register_save_state_pre_hook(save_job))
             path = super().save_state(*args, **kwargs)
-        folders[0].remove_earlier()
-        _trainers.barrier(self._job)
+        self._support.barrier()
         return path
 
     def load_state(self, *args: Any, **kwargs: Any) -> None:
         self.wait_for_everyone()
         # safetensors takes a state dict to list the model's tensors.
-        with self._job._state_dicts.saving_to(None):
+        with self._support.without_saving():
             super().load_state(*args, **kwargs)
-        _trainers.barrier(self._job)
+        self._support.barrier()
+
+
+def _folder(checkpoint: Any) -> str:
+    return f"{checkpoint}/downpour"

@@ -19,7 +19,7 @@ class Initializer:
         >>> tables = downpour.nn.EmbeddingBagCollection.from_schema(schema, init=init)
     """
 
-    def _definition(self) -> tuple[str, float, float]:
+    def definition(self) -> tuple[str, float, float]:
         raise NotImplementedError
 
 
@@ -34,7 +34,7 @@ class Normal(Initializer):
     mean: float = 0.0
     std: float = 0.01
 
-    def _definition(self) -> tuple[str, float, float]:
+    def definition(self) -> tuple[str, float, float]:
         return "normal", _check.number("mean", self.mean), _check.number("std", self.std, 0)
 
 
@@ -49,7 +49,7 @@ class Uniform(Initializer):
     low: float
     high: float
 
-    def _definition(self) -> tuple[str, float, float]:
+    def definition(self) -> tuple[str, float, float]:
         low = _check.number("low", self.low)
         return "uniform", low, _check.number("high", self.high, low)
 
@@ -67,5 +67,5 @@ class Constant(Initializer):
 
     value: float = 0.0
 
-    def _definition(self) -> tuple[str, float, float]:
+    def definition(self) -> tuple[str, float, float]:
         return "constant", _check.number("value", self.value), 0.0

@@ -7,8 +7,7 @@ import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
 from lightning.pytorch.utilities import rank_zero_only
 
-from downpour import _trainers
-from downpour._job import Job
+from downpour import Job
 
 __all__ = ["Strategy"]
 
@@ -34,6 +33,7 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
     def __init__(self, job: Job) -> None:
         super().__init__()
         self._job = job
+        self._support = job.trainer_support
 
     @property
     def root_device(self) -> Any:
@@ -48,9 +48,7 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
         return super().distributed_sampler_kwargs if self.is_distributed else None
 
     def setup_environment(self) -> None:
-        _trainers.join(
-            self._job, self.global_rank, max(self.world_size, len(self.parallel_devices))
-        )
+        self._support.join(self.global_rank, max(self.world_size, len(self.parallel_devices)))
         super().setup_environment()
         rank_zero_only.rank = self.global_rank
         if self.is_distributed and not dist.is_initialized():
@@ -61,23 +59,22 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
-        attached = self._job._model
-        if attached is None or attached.module not in self.lightning_module.modules():
+        if self._job.model not in self.lightning_module.modules():
             if trainer.state.fn == "fit":
                 raise ValueError("configure_optimizers must return job.optimizer(self)")
             self._job.attach(self.lightning_module)
-        _trainers.check_dense(self._job)
+        self._support.check_optimizer()
 
     def process_dataloader(self, dataloader: object) -> object:
-        _trainers.check_even_batches(self._job, dataloader)
+        self._support.check_data(dataloader)
         return dataloader
 
     def barrier(self, name: str | None = None) -> None:
-        _trainers.barrier(self._job)
+        self._support.barrier()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         objects = [obj]
-        if self._job._is_lockstep:
+        if self._support.is_distributed:
             dist.broadcast_object_list(objects, src)
         return objects[0]
 
@@ -86,33 +83,32 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
         return DDPStrategy.reduce(self, tensor, group, reduce_op)
 
     def on_validation_start(self) -> None:
-        _trainers.synchronize(self._job)
+        self._support.synchronize()
 
     def on_validation_end(self) -> None:
         self.barrier()
 
     def on_train_end(self) -> None:
-        _trainers.synchronize(self._job)
-
-    def _folder(self, path: Any) -> _trainers.Folder:
-        return _trainers.Folder(self._job, f"{os.fspath(path)}.downpour")
+        self._support.synchronize()
 
     def lightning_module_state_dict(self) -> Any:
-        _trainers.synchronize(self._job)
-        with self._job._state_dicts.saving_to(None):
+        self._support.synchronize()
+        with self._support.without_saving():
             return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
-        folder = self._folder(filepath)
-        folder.save(checkpoint["state_dict"], self.lightning_module.state_dict)
-        super().save_checkpoint(checkpoint, filepath, storage_options)
-        folder.remove_earlier()
+        with self._support.saving_to(_folder(filepath)):
+            self._support.complete(checkpoint["state_dict"], self.lightning_module)
+            super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
-        self._folder(checkpoint_path).prefer()
+        self._support.load_from(_folder(checkpoint_path))
         return super().load_checkpoint(checkpoint_path, *args, **kwargs)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         super().remove_checkpoint(filepath)
-        if self.is_global_zero:
-            self._folder(filepath).remove_earlier()
+        self._support.remove(_folder(filepath))
+
+
+def _folder(checkpoint: Any) -> str:
+    return f"{os.fspath(checkpoint)}.downpour"

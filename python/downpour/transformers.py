@@ -6,9 +6,7 @@ from typing import Any
 
 import transformers
 
-from downpour import _trainers
-from downpour._job import Job
-from downpour.data._loader import Loader
+from downpour import Job, Loader
 
 __all__ = ["Trainer"]
 
@@ -32,16 +30,16 @@ class _Inputs:
 
 class _Callback(transformers.TrainerCallback):  # type: ignore[misc]
     def __init__(self, job: Job) -> None:
-        self._job = job
+        self._support = job.trainer_support
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
-        _trainers.check_dense(self._job)
-        _trainers.synchronize(self._job)
+        self._support.check_optimizer()
+        self._support.synchronize()
 
     def on_epoch_end(self, *args: Any, **kwargs: Any) -> None:
         # After `max_steps`, this hands the exact position to the job before it is saved.
-        self._job._close_loop()
-        _trainers.synchronize(self._job)
+        self._support.end_loop()
+        self._support.synchronize()
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -65,17 +63,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def __init__(self, job: Job, **options: Any) -> None:
         super().__init__(**options)
-        self._job = job
+        self._support = job.trainer_support
         self._resumes_loader = False
-        _trainers.join(job, self.args.process_index, self.args.world_size)
-        _trainers.check_even_batches(job, self.train_dataset)
+        self._support.join(self.args.process_index, self.args.world_size)
+        self._support.check_data(self.train_dataset)
         self.add_callback(_Callback(job))
         # This mode only leaves out DistributedDataParallel.
         accelerator = self.accelerator
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)
-
-    def _folder(self, path: str) -> _trainers.Folder:
-        return _trainers.Folder(self._job, f"{path}/downpour")
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         if self.optimizer is None:
@@ -99,27 +94,25 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def get_test_dataloader(self, test_dataset: Any) -> Any:
         if not isinstance(test_dataset, Loader):
             return super().get_test_dataloader(test_dataset)
-        if test_dataset._options["train"]:
+        if test_dataset.train:
             raise ValueError("a job.loader for evaluation needs train=False")
         return _Inputs(test_dataset)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        _trainers.synchronize(self._job)
+        self._support.synchronize()
         return super().evaluate(*args, **kwargs)
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        folder = self._folder(output_dir or self.args.output_dir)
         # Users often call this on one rank only.
         if _internal_call:
-            _trainers.synchronize(self._job)
-        with self._job._state_dicts.saving_to(folder.new_location()):
+            self._support.synchronize()
+        with self._support.saving_to(_folder(output_dir or self.args.output_dir)):
             super().save_model(output_dir, _internal_call)
-        folder.remove_earlier()
         if _internal_call:
-            _trainers.barrier(self._job)
+            self._support.barrier()
 
     def _load_from_checkpoint(self, path: str, *args: Any, **kwargs: Any) -> None:
-        self._folder(path).prefer()
+        self._support.load_from(_folder(path))
         super()._load_from_checkpoint(path, *args, **kwargs)
         self._resumes_loader = isinstance(self.train_dataset, Loader)
 
@@ -132,5 +125,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return self.train_dataset.state_dict()["epochs_done"], 0
 
     def _load_best_model(self) -> None:
-        self._folder(self.state.best_model_checkpoint).prefer()
+        self._support.load_from(_folder(self.state.best_model_checkpoint))
         super()._load_best_model()
+
+
+def _folder(checkpoint: Any) -> str:
+    return f"{checkpoint}/downpour"

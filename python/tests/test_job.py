@@ -245,7 +245,7 @@ def test_storage_comes_from_a_schema():
     module = downpour.nn.EmbeddingBagCollection.from_schema(
         {"dim": 2, "key": key, "table": sections}
     )
-    found = {table.name: dict(table.storage) for table in module._tables.values()}
+    found = {table.name: dict(table.storage) for table in module.definitions.values()}
     assert (found["user"]["max_rows"], found["item"]["max_rows"]) == ("5", "none")
     assert found["item"]["admit_after"] == "2"
     with pytest.raises(downpour.DownpourError, match="matches no table"):

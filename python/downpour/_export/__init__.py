@@ -12,6 +12,7 @@ from tqdm.auto import tqdm
 
 from downpour import _check, _native
 from downpour._export import _graph
+from downpour._worker import Worker
 from downpour.errors import CheckpointError, DownpourError, UsageError
 
 if TYPE_CHECKING:
@@ -24,30 +25,34 @@ _LABEL_BYTES_MAX = 448 << 10
 
 
 def export(
-    job: "Job", path: str, given: tuple[Any, ...], options: dict[str, Any]
+    job: "Job", worker: Worker, path: str, given: tuple[Any, ...], options: dict[str, Any]
 ) -> dict[str, Any]:
     """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
     destination = _check.location("path", path)
     directory = destination.directory()
     if directory and _is_in_use(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
-    if job.checkpoints is None and not job._cluster._is_on_this_machine():
+    if job.checkpoints is None and not worker.session.is_on_this_machine:
         raise UsageError(
             "an export is made from a checkpoint; pass a location that the servers can write to "
             "as `checkpoints` to cluster.job()"
         )
-    if job._model is not None and not job._model.in_step:
+    if worker.model is not None and not worker.model.step.is_open:
         job.refresh()
-    network, notes = _network(job, given)
+    network, notes = _network(worker, given)
     # The system's temporary directory may be too small for a checkpoint.
     parents = Path(directory).parents if directory else ()
     parent = next((folder for folder in parents if folder.exists()), tempfile.gettempdir())
     with closing(_native.Scratch(str(parent))) as scratch:
         graph = None if network is None else json.dumps(network, separators=(",", ":"))
         if graph is not None:
-            _store(job, graph)
+            _store(worker, graph)
         location = job.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
-        source = {"location": location, "job": job._native.name(), "checkpoint": job.save(location)}
+        source = {
+            "location": location,
+            "job": worker.session.native.name(),
+            "checkpoint": job.save(location),
+        }
         target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
             try:
@@ -93,12 +98,14 @@ def _is_in_use(path: str) -> bool:
     return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 
-def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None, dict[str, str]]:
+def _network(
+    worker: Worker, given: tuple[Any, ...]
+) -> tuple[dict[str, Any] | None, dict[str, str]]:
     """Converts the model. A failure is only a warning if the caller did not ask for a network."""
     is_requested = any(value is not None for value in given)
-    if job._model is None and not is_requested:
+    if worker.model is None and not is_requested:
         return None, {}
-    model = job._attached()
+    model = worker.require_model()
     earlier = model.exported or (None, None, None)
     example, predict, outputs = (
         given
@@ -124,9 +131,9 @@ def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None,
     return built
 
 
-def _store(job: "Job", network: str) -> None:
+def _store(worker: Worker, network: str) -> None:
     """Stores the network with the job, or else removes an earlier one, which would be outdated."""
-    model = job._attached()
+    model = worker.require_model()
     cause = None
     local = [*model.module.parameters(), *model.module.buffers()] if not model.shares_dense else []
     if any(id(tensor) not in model.table_of and tensor.numel() for tensor in local):
@@ -134,10 +141,10 @@ def _store(job: "Job", network: str) -> None:
     elif len(network) > _LABEL_BYTES_MAX:
         cause = f"it takes {len(network)} bytes, and the limit is {_LABEL_BYTES_MAX}"
     try:
-        job._native.store_graph("" if cause else network)
+        worker.session.native.store_graph("" if cause else network)
     except DownpourError as error:
         cause = str(error)
-        job._native.store_graph("")
+        worker.session.native.store_graph("")
     if cause:
         _log.warning(
             "the network is not stored with the job, because %s; this export is complete, but "

@@ -21,7 +21,8 @@ from downpour._export._columns import derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import LastOfTies, evaluating
 from downpour._export._sampling import rate_to_correct
-from downpour._model import AttachedModel, ExactBuffer
+from downpour._mirror import ExactBuffer
+from downpour._model import AttachedModel
 from downpour.errors import UsageError
 
 Json = dict[str, Any]
@@ -76,8 +77,8 @@ def build(
     complete: dict[str, int] = {}
     if dense.derives_schema:
         network["schema"], complete = derive_schema(inputs, ids.complete if ids else set())
-    elif dense.schema is not None and model.job.schema is None:
-        network["schema"] = dense.schema._spec
+    elif dense.schema is not None and model.session.schema is None:
+        network["schema"] = dense.schema.spec
     if ids:
         network["ids"] = ids.describe(complete)
         for name, feature in ids.features.items():
@@ -261,7 +262,7 @@ def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | N
     batch = dense.batch
     if (known := _outputs.is_binary(dense.schema, index, model.is_binary)) is not None:
         return known
-    if batch is None or batch._spec.get("label") != dense.schema._spec["label"]:
+    if batch is None or batch.spec.get("label") != dense.schema.spec["label"]:
         return None
     values = set(batch.labels.reshape(len(batch), -1)[:, index].nan_to_num(0).tolist())
     return False if values - {0, 1} else (1 in values or None)
@@ -277,7 +278,7 @@ def _predictions(
 ) -> tuple[list[Json], dict[str, str]]:
     """Names the results, and decides which of them get the sigmoid."""
     schema = dense.schema
-    labels, specs = (schema.labels, schema._spec.get("label", ())) if schema else ((), ())
+    labels, specs = (schema.labels, schema.spec.get("label", ())) if schema else ((), ())
     objectives = zip(labels, (spec.get("objective") for spec in specs), strict=True)
     regressions = [name for name, objective in objectives if objective == "regression"]
     named = {name.removeprefix("output."): result for name, result in results.items()}

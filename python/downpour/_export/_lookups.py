@@ -23,7 +23,7 @@ class Lookup(NamedTuple):
 
     @staticmethod
     def record(module: Any, ids: Tensor, line: str) -> "Lookup":
-        found = module._find(ids)
+        found = module.find(ids)
         rows = found.rows[found.positions.flatten()].detach()
         return Lookup(module, ids.flatten().to("cpu", torch.int64, copy=True), rows, line)
 
@@ -52,8 +52,8 @@ def result_of(
         return (rows if weights is None else rows * weights.to(rows)[..., None]).sum(1)
     keys = ids.to(rows.device, torch.int64)[..., None]
     is_present = keys != PADDING
-    if module._padding is not None:
-        is_present = is_present & (keys != module._padding)
+    if module.padding_key is not None:
+        is_present = is_present & (keys != module.padding_key)
     counts = is_present.to(rows).sum(1)
     if module.mode == "mean":
         return rows.sum(1) / counts.clamp(min=1)

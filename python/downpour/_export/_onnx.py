@@ -29,7 +29,8 @@ from downpour._export._columns import Ids, Input
 from downpour._export._diagnosis import Diagnosis, current_line
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Portable, replacing, widen
-from downpour._model import AttachedModel, ExactBuffer, Variable
+from downpour._mirror import ExactBuffer, Variable
+from downpour._model import AttachedModel
 from downpour._outputs import is_retrieval
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
@@ -112,7 +113,7 @@ class _Batch(Batch):
             *(self._take(f"{prefix}.{part}", tensor, "bags", [name]) for part, tensor in parts)
         )
 
-    def _map(self, change: Callable[[Tensor], Tensor]) -> Batch:
+    def map(self, change: Callable[[Tensor], Tensor]) -> Batch:
         return self
 
 
@@ -133,8 +134,8 @@ class Dense(torch.nn.Module):
         model = getattr(attached.module, "_orig_mod", attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
-        exact = [buffer for buffer in attached.exact_buffers if type(buffer) is ExactBuffer]
-        variables = [*attached.variables, *exact]
+        exact = [buffer for buffer in attached.mirror.exact_buffers if type(buffer) is ExactBuffer]
+        variables = [*attached.mirror.variables, *exact]
         self.variables = {variable.name: variable for variable in variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
@@ -154,11 +155,11 @@ class Dense(torch.nn.Module):
         leaves = pytree.tree_leaves(self._arguments, is_leaf=_is_ids)
         batches = [leaf for leaf in leaves if isinstance(leaf, Batch)]
         self.batch = batch = batches[0] if len(batches) == 1 else None
-        self.schema = attached.job.schema or (None if batch is None else Schema(batch._spec))
+        self.schema = attached.session.schema or (None if batch is None else Schema(batch.spec))
         self._has_schema = (
             batch is not None
             and self.schema is not None
-            and batch._features == self.schema.features
+            and batch.features == self.schema.features
             and batch.numbers.shape[1] == len(self.schema.numbers)
         )
         # Tensors that a schema has hashed or standardized are not raw columns.
@@ -181,7 +182,7 @@ class Dense(torch.nn.Module):
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
         # The tracer wraps a module that has two names in a proxy, which shares its attributes.
         paths = {
-            id(module._tables): name.replace("_orig_mod.", "")
+            id(module.definitions): name.replace("_orig_mod.", "")
             for name, module in reversed(list(self.model.named_modules()))
             if isinstance(module, EmbeddingModule)
         }
@@ -195,7 +196,7 @@ class Dense(torch.nn.Module):
 
         def intercept(original: Callable[..., Any]) -> Callable[..., Any]:
             def forward(module: Any, *args: Any, **kwargs: Any) -> Any:
-                if (path := paths.get(id(module._tables))) is None:
+                if (path := paths.get(id(module.definitions))) is None:
                     return original(module, *args, **kwargs)
                 calls[path] += 1
                 name = f"rows.{path}".rstrip(".") + (f"#{calls[path]}" if calls[path] > 1 else "")
@@ -414,12 +415,12 @@ class Dense(torch.nn.Module):
             "features": source["features"] if is_known else None,
             "pool": module.mode if is_bag else "none",
             "weighted": is_weighted,
-            "padding": None if module._padding is None else module._padding % 2**64,
+            "padding": None if module.padding_key is None else module.padding_key % 2**64,
         }
         if not (self.derives_schema and all(origins)):
             return part, None
-        if module._padding is not None:
-            self._fills[first] = module._padding
+        if module.padding_key is not None:
+            self._fills[first] = module.padding_key
         elif isinstance(module.padding_idx, int):
             self._fills[first] = module.padding_idx
         elif getattr(args[0], "dtype", None) == torch.int64:
@@ -559,7 +560,7 @@ def _is_column(source: Input, lookup: Lookup) -> bool:
     if source.description["parts"][0]["features"]:
         return True
     # The predictor pads with zeros, but a pretrained `padding_idx` may have another row.
-    has_padding_row = lookup.module.padding_idx is not None and lookup.module._padding is None
+    has_padding_row = lookup.module.padding_idx is not None and lookup.module.padding_key is None
     return source.ids[0] is not None and not has_padding_row
 
 

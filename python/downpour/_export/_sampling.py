@@ -26,8 +26,8 @@ def rate_to_correct(
                 "of a Dataset; if the model was trained on it, pass one of its batches as `example`"
             )
         return None
-    rate = sampling_rate(schema._spec)
-    if example is not None and sampling_rate(example._spec) not in (None, rate):
+    rate = sampling_rate(schema.spec)
+    if example is not None and sampling_rate(example.spec) not in (None, rate):
         raise UsageError(
             "example was read with another `negative_sampling_rate` than that of the job's schema; "
             "to change the rate, train a new job with `warm_start`"

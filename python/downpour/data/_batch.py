@@ -77,8 +77,8 @@ class Batch:
             return torch.from_numpy(arrays[name]) if arrays[name].size else None
 
         size = arrays["size"]
-        self._features = schema.features
-        self._spec = schema._spec
+        self.features = schema.features
+        self.spec = schema.spec
         values = torch.from_numpy(arrays["values"])
         weights = optional("value_weights")
         pairs = zip(schema.features, arrays["weighted"], strict=True)
@@ -94,10 +94,10 @@ class Batch:
         self.users = optional("users")
         self.epoch: int = arrays["epoch"]
         #: The loader's number for the batch, which copies on other devices keep.
-        self._number: int | None = arrays.get("number")
+        self.number: int | None = arrays.get("number")
         lengths = arrays["lengths"].reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
-        self._longest: list[int] = lengths.max(1).tolist()
+        self.longest: list[int] = lengths.max(1).tolist()
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -108,7 +108,7 @@ class Batch:
     def __repr__(self) -> str:
         return f"<downpour.Batch: {len(self)} samples, features {self.sparse.keys()}>"
 
-    def _find(self, name: str) -> tuple[int, slice, Tensor]:
+    def locate(self, name: str) -> tuple[int, slice, Tensor]:
         """Returns a feature's index, its range in the values, and its lengths."""
         names = self.sparse.keys()
         if name not in names:
@@ -127,11 +127,11 @@ class Batch:
             KeyError: There is no such feature.
             ValueError: A sample has several values, and the feature is not padded.
         """
-        index, span, lengths = self._find(name)
-        feature = self._features[index]
+        index, span, lengths = self.locate(name)
+        feature = self.features[index]
         values = self.sparse.values()[span]
         is_padded = feature.pooling == "padded"
-        if not is_padded and self._longest[index] > 1:
+        if not is_padded and self.longest[index] > 1:
             raise ValueError(
                 f"feature {name!r} has several values per sample; use batch.bags({name!r}), or "
                 'set `pool = "padded"` and `max_len` in the schema'
@@ -152,18 +152,18 @@ class Batch:
             names: The features. Default: all, in the order of the schema.
         """
         values = self.sparse.values()
-        count = len(self._features)
+        count = len(self.features)
         plain = not any(self._weighted) and all(
-            feature.pooling != "padded" for feature in self._features
+            feature.pooling != "padded" for feature in self.features
         )
-        if names is None and plain and set(self._longest) == {1}:  # noqa: SIM102
+        if names is None and plain and set(self.longest) == {1}:  # noqa: SIM102
             if len(values) == count * len(self):
                 return values.view(count, len(self)).t()
         return torch.stack([self[name] for name in names or self.sparse.keys()], 1)
 
     def bags(self, name: str) -> Bags:
         """Returns a feature with any number of values per sample, for an `EmbeddingBag`."""
-        index, span, lengths = self._find(name)
+        index, span, lengths = self.locate(name)
         weights = self.sparse.weights_or_none() if self._weighted[index] else None
         weights = None if weights is None else weights[span]
         return Bags(self.sparse.values()[span], lengths.cumsum(0) - lengths, weights)
@@ -174,21 +174,14 @@ class Batch:
         A lookup then has to copy the keys back, so `job.loader(device=...)` is faster.
         """
         device = torch.device(device)
-        return self._map(lambda tensor: tensor.to(device, non_blocking=non_blocking))
+        return self.map(lambda tensor: tensor.to(device, non_blocking=non_blocking))
 
     def pin_memory(self) -> "Batch":
         """Returns a copy in page-locked memory. A `DataLoader` calls this for `pin_memory=True`."""
-        return self._map(Tensor.pin_memory)
+        return self.map(Tensor.pin_memory)
 
-    def _move(self, device: torch.device, upload: Upload) -> None:
-        """Moves the floats of this batch to `device`. The IDs stay where lookups need them."""
-        self.sparse = copy.copy(self.sparse)
-        for owner in (self, self.sparse):
-            for name, value in vars(owner).items():
-                if isinstance(value, Tensor) and value.is_floating_point():
-                    upload.add(value, device, partial(setattr, owner, name))
-
-    def _map(self, change: Callable[[Tensor], Tensor]) -> "Batch":
+    def map(self, change: Callable[[Tensor], Tensor]) -> "Batch":
+        """Returns a copy in which `change` has replaced each tensor."""
         batch = copy.copy(self)
         batch.sparse = copy.copy(self.sparse)
         for owner in (batch, batch.sparse):
@@ -197,3 +190,12 @@ class Batch:
             }
             vars(owner).update({name: change(tensor) for name, tensor in tensors.items()})
         return batch
+
+
+def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
+    """Moves the floats of a batch to `device`. The IDs stay where lookups need them."""
+    batch.sparse = copy.copy(batch.sparse)
+    for owner in (batch, batch.sparse):
+        for name, value in vars(owner).items():
+            if isinstance(value, Tensor) and value.is_floating_point():
+                upload.add(value, device, partial(setattr, owner, name))

@@ -63,8 +63,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         shard: bool = True,
     ) -> None:
         self.schema = Schema(schema)
-        self._source = self.schema._source(data)
-        Dataset._has_sampled |= sampling_rate(self.schema._spec) is not None
+        self._source = self.schema.open(data)
+        Dataset._has_sampled |= sampling_rate(self.schema.spec) is not None
         self._batch_size = _check.integer("batch_size", batch_size, 1)
         self._shuffle = bool(shuffle)
         self._seed = _check.integer("seed", seed, 0, 2**64 - 1)
@@ -97,8 +97,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
                 logging.getLogger("downpour").addFilter(_is_error)
         paths = _native.Paths(self._source.paths, self._versions)
         options = (self._batch_size, self._seed if self._shuffle else None, self._epoch)
-        schema = Schema(self.schema._native.with_list_lengths(paths))
-        reader = _native.Reader(paths, schema._native, options, (index, count))
+        schema = Schema(self.schema.native.with_list_lengths(paths))
+        reader = _native.Reader(paths, schema.native, options, (index, count))
         if child is None or child.id == 0:
             self._has_warned.fill_(True)
         while arrays := reader.next():

@@ -49,7 +49,7 @@ def _as_text(item: Any) -> Any:
     if isinstance(item, np.datetime64):
         return None if np.isnat(item) else str(item + np.timedelta64(0, "s"))
     if isinstance(item, datetime.datetime) and item.utcoffset():
-        return item.astimezone(datetime.UTC).isoformat()
+        return item.astimezone(datetime.timezone.utc).isoformat()
     if isinstance(item, datetime.date | datetime.time):
         return item.isoformat()
     if isinstance(item, bool | np.bool_ | uuid.UUID) or _is_integer(item):

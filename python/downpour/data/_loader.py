@@ -6,9 +6,9 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Generator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -16,14 +16,13 @@ from tqdm.auto import tqdm
 
 from downpour import _check, _environment, _native
 from downpour._model import AttachedModel
-from downpour.data._batch import Batch
+from downpour._session import Loop
+from downpour._worker import Worker
+from downpour.data._batch import Batch, move_floats
 from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
+from downpour.data._source import Source
 from downpour.data._stream import Stream
-from downpour.errors import DownpourError
-
-if TYPE_CHECKING:
-    from downpour._job import Job
 
 _log = logging.getLogger("downpour")
 
@@ -72,21 +71,61 @@ class Validation:
     plateau_factor: float | None = None
     plateau_patience: int = 10
 
-    def _options(self) -> dict[str, Any]:
-        if not callable(self.evaluate):
+
+@dataclass(frozen=True, kw_only=True)
+class ValidationOptions:
+    """The fields of a `Validation`, as the native module takes them."""
+
+    every: str
+    monitor: str | None
+    min_delta: float
+    patience: int | None
+    keep_best: bool
+    #: The factor and the patience.
+    plateau: tuple[float, int] | None
+
+    @staticmethod
+    def checked(given: Validation) -> "ValidationOptions":
+        _check.instance("validation", given, Validation, "a downpour.Validation")
+        if not callable(given.evaluate):
             raise TypeError("evaluate must be a function that returns a dictionary of metrics")
         plateau = None
-        if self.plateau_factor is not None:
-            factor = _check.number("plateau_factor", self.plateau_factor, 0, 1)
-            plateau = (factor, _check.integer("plateau_patience", self.plateau_patience))
-        return {
-            "every": _check.instance("every", self.every, str),
-            "monitor": self.monitor and _check.instance("monitor", self.monitor, str),
-            "min_delta": _check.number("min_delta", self.min_delta, 0),
-            "patience": self.patience and _check.integer("patience", self.patience),
-            "keep_best": bool(self.keep_best),
-            "plateau": plateau,
-        }
+        if given.plateau_factor is not None:
+            factor = _check.number("plateau_factor", given.plateau_factor, 0, 1)
+            plateau = (factor, _check.integer("plateau_patience", given.plateau_patience))
+        return ValidationOptions(
+            every=_check.instance("every", given.every, str),
+            monitor=given.monitor and _check.instance("monitor", given.monitor, str),
+            min_delta=_check.number("min_delta", given.min_delta, 0),
+            patience=given.patience and _check.integer("patience", given.patience),
+            keep_best=bool(given.keep_best),
+            plateau=plateau,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoaderOptions:
+    """The checked arguments of `Job.loader`."""
+
+    train: bool
+    batch_size: int
+    epochs: int
+    shuffle: bool
+    drop_last: bool
+    seed: int
+    device: torch.device | None
+    pipeline_depth: int | None
+    validation: ValidationOptions | None
+    check_schema: bool
+    allow_unlearnable: bool
+    log_dir: str | None
+    progress: bool | None
+    #: The argument of `Loader.set_epoch`.
+    first_epoch: int | None = None
+    #: Whether a loop that does not train computes metrics.
+    has_metrics: bool = False
+    #: The argument of `Job.evaluate`.
+    sampled: bool = False
 
 
 def _plain(value: Any) -> Any:
@@ -103,6 +142,7 @@ class Loader:
 
     Attributes:
         schema: The schema of the batches.
+        train: The argument of `Job.loader`.
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
@@ -120,21 +160,23 @@ class Loader:
 
     def __init__(
         self,
-        job: "Job",
+        worker: Worker,
+        source: Source | Stream,
         schema: Schema,
-        options: dict[str, Any],
-        validation: Validation | None,
-        progress: bool | None,
+        options: LoaderOptions,
+        validation: Validation | None = None,
     ) -> None:
-        self._job = job
-        self._options: dict[str, Any] = {**options, "first_epoch": None}
+        self._worker = worker
+        self._session = worker.session
         self._validation = validation
-        self._progress = progress
+        self.source = source
+        self.options = options
+        self.train = options.train
         #: The data of the validations by its paths, so that all of them read the same files.
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
         #: The versions of the Delta tables in the first iteration, which later ones keep.
         self._versions: list[int] = []
-        self._loop: _native.Loop | None = None
+        self._loop: Loop | None = None
         self._progressive: ProgressiveValidation | None = None
         self._report: dict[str, Any] = {}
         self.schema = schema
@@ -148,14 +190,14 @@ class Loader:
         A resumed program can then skip its earlier iterations. Epochs that the job has done yield
         nothing, and a job that has not come so far goes on from where it is.
         """
-        self._options["first_epoch"] = _check.integer("epoch", epoch)
+        self.options = replace(self.options, first_epoch=_check.integer("epoch", epoch))
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the number of epochs that this program has completed, and on which data.
 
         The model's state dict has this too, together with the position within the epoch.
         """
-        return self._job._passes() if self._options["train"] else {}
+        return self._session.passes() if self.train else {}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Makes the next iteration the one that was due at `state_dict()`.
@@ -163,8 +205,8 @@ class Loader:
         Raises:
             UsageError: The dictionary is not that of a training loader.
         """
-        if self._options["train"]:
-            self._job._set_passes(state_dict)
+        if self.train:
+            self._session.set_passes(state_dict)
 
     def score(self, batch: Batch, logits: torch.Tensor) -> None:
         """Passes the model's logits for a batch of a `Stream` to its progressive validation.
@@ -189,9 +231,7 @@ class Loader:
     def __reduce__(self) -> Any:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
-    def _start(self, model: AttachedModel) -> _native.Loop:
-        job = self._job
-        options = self._options
+    def _start(self, model: AttachedModel) -> Loop:
         for feature in self.schema.features:
             if feature.table not in model.tables:
                 raise ValueError(
@@ -199,8 +239,8 @@ class Loader:
                     f"model's tables are {list(model.tables)}; set `table` in the schema"
                 )
             if feature.hashed:
-                job._key_kinds.add_hashed(feature.table)
-        if options["train"]:
+                self._session.key_kinds.add_hashed(feature.table)
+        if self.train:
             if not model.trains:
                 raise ValueError("train must be False, unless job.optimizer() was called first")
             if _environment.group_size() > 1 and not model.shares_dense:
@@ -209,67 +249,64 @@ class Loader:
                     "DistributedDataParallel; use a DataLoader with a DistributedSampler, or "
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
-            job._close_loop()
-            model.start_loop()
-        source = options["source"]
+        loop = model.step.start_loop(self._open, self.train)
+        if self.train:
+            self.options = replace(self.options, first_epoch=None)
+            self._worker.training_source = self.source
+            model.loader_device = self.options.device
+        return loop
+
+    def _open(self, job: _native.Job) -> _native.Loop:
+        source = self.source
         if isinstance(source, Stream):
-            paths = source._paths(model.native)
+            paths = source.open(job)
         else:
             paths = _native.Paths(source.paths, self._versions)
-            if job._validation_data is not None and not source.is_frame:
-                paths = job._validation_data.setdefault(source.paths, paths)
-        self.schema = Schema(self.schema._native.with_list_lengths(paths))
-        loop = _native.Loop(model.native, paths, self.schema._native, options)
+            if self._worker.validation_data is not None and not source.is_frame:
+                paths = self._worker.validation_data.setdefault(source.paths, paths)
+        self.schema = Schema(self.schema.native.with_list_lengths(paths))
+        loop = _native.Loop(job, paths, self.schema.native, asdict(self.options))
         self._versions = paths.versions()
-        if options["train"]:
-            self._options["first_epoch"] = None
-            job._loop = loop
-            job._training_source = source
-            job._last_loss = None
-            model.loader_device = options["device"]
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
-        job = self._job
-        trains = self._options["train"]
-        model = job._attached()
+        trains = self.train
+        model = self._worker.require_model()
+        step = model.step
         loop = self._loop = self._start(model)
-        smallest = self._options["batch_size"] if self._options["drop_last"] else 1
+        smallest = self.options.batch_size if self.options.drop_last else 1
         if trains and any(isinstance(module, _BatchNorm) for module in model.module.modules()):
-            smallest = max(smallest, min(2, self._options["batch_size"]))
+            smallest = max(smallest, min(2, self.options.batch_size))
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
         has_other_bar = trains and _environment.is_under_psctl()
-        hidden = None if job.is_chief and not has_other_bar else True
+        hidden = None if self._session.index == 0 and not has_other_bar else True
         bar = tqdm(
-            desc=job.name if trains else "evaluating",
+            desc=self._session.name if trains else "evaluating",
             unit=" samples",
             unit_scale=True,
             leave=trains,
-            disable=hidden if self._progress is None else not self._progress,
+            disable=hidden if self.options.progress is None else not self.options.progress,
         )
-        is_waiting = False
         has_bar = not bar.disable
         longest = 1
-        if isinstance(self._options["source"], Stream):
+        if isinstance(self.source, Stream):
             self._progressive = ProgressiveValidation(model, self.schema, loop)
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
-            starts_over = trains and loop.is_continuation()
+            starts_over = trains and loop.native.is_continuation()
             while True:
-                is_waiting = True
-                arrays = model.wait_for_batch(loop)
-                is_waiting = False
+                arrays = step.wait_for_batch(loop)
                 if arrays is None:
                     break
                 if not arrays:
                     self._validate(loop, model)
                     continue
                 if not bar.disable:
-                    _advance(bar, arrays, job._last_loss if trains else None)
+                    _advance(bar, arrays, step.last_loss if trains else None)
                 if arrays["size"] < smallest:
                     _log.info("skipped a batch of %d samples", arrays["size"])
-                    loop.withhold_batch()
+                    loop.native.withhold_batch()
                     continue
                 starts_over = False
                 batch = Batch(self.schema, arrays)
@@ -280,55 +317,43 @@ class Loader:
                     # The training loop may replace the attributes of the batch that it gets.
                     model.batch = copy.copy(batch)
                     longest = arrays["size"]
-                device = self._options["device"]
-                model.start_batch(arrays, trains, device and partial(batch._move, device))
+                device = self.options.device
+                move = None if device is None else partial(move_floats, batch, device)
+                step.start_batch(arrays, trains, move)
                 yield batch
-            self._report = json.loads(loop.report())
+            self._report = json.loads(loop.native.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
         except GeneratorExit:
-            model.leave_loop(loop)
-            raise
-        except BaseException as error:
-            if is_waiting and not isinstance(error, DownpourError):
-                # A signal handler raised this. Closing would wait for the interrupted call, so the
-                # loop ends when that call returns.
-                self._loop = None
-                job._loop = None if job._loop is loop else job._loop
+            step.leave_loop(loop)
             raise
         finally:
             bar.close()
-            if self._progressive is not None:
-                self._progressive.stop_watching()
-                self._progressive = None
-            model.batch_rows = None
-            if self._loop is not None and job._is_usable():
-                loop.close()
-            del loop
+            self._progressive = None
+            loop.close()
         if starts_over and not self._report.get("skipped"):
             yield from self
         elif trains:
             self._finish(model)
             if self.timing:
-                summary = f"job {job.name!r}: {self._report['timing_text']}"
+                summary = f"job {self._session.name!r}: {self._report['timing_text']}"
                 _log.info("%s", summary)
                 if has_bar:
                     tqdm.write(summary, sys.stderr)
 
-    def _validate(self, loop: _native.Loop, model: AttachedModel) -> None:
+    def _validate(self, loop: Loop, model: AttachedModel) -> None:
         assert self._validation is not None
-        model.refresh()
-        self._job._validation_data = self._validation_data
+        model.step.refresh()
+        self._worker.validation_data = self._validation_data
         try:
             metrics = self._validation.evaluate()
         finally:
-            self._job._validation_data = None
+            self._worker.validation_data = None
         name = "the result of evaluate"
         expected = "a dictionary of metrics"
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
-        loop.validated(json.dumps(_plain(metrics)))
+        loop.native.validated(json.dumps(_plain(metrics)))
 
     def _finish(self, model: AttachedModel) -> None:
-        job = self._job
         report = self._report
         self.best = report.get("best")
         self.timing = None if report.get("already_done") else report.get("timing")
@@ -336,7 +361,7 @@ class Loader:
         if report.get("skipped") or report["already_done"]:
             if report.get("skipped"):
                 state = "has moved on from this data"
-                is_stream = isinstance(self._options["source"], Stream)
+                is_stream = isinstance(self.source, Stream)
                 fix = "finish the job's current data first" if is_stream else "pass another `seed`"
             elif self.stopped_early:
                 state = "has already stopped early on this data"
@@ -346,19 +371,26 @@ class Loader:
                 fix = "raise `epochs`"
             _log.warning(
                 "job %r %s, so the loader yields nothing; to train on it again, %s",
-                job.name,
+                self._session.name,
                 state,
                 fix,
             )
-        elif not report["finished_the_job"]:
-            job._saved_by_others = True
         else:
-            job._mark_changed()
-        model.end_loop(is_restored=self.best is not None)
+            self._session.saves.note_end_of_data(is_finisher=report["finished_the_job"])
+        model.step.end_loop(is_restored=self.best is not None)
 
-    def _score(self, results: torch.Tensor, probabilities: list[bool]) -> None:
+
+class ScoredLoader(Loader):
+    """The loader of `Job.evaluate`, whose loop computes metrics from the model's results."""
+
+    @property
+    def report(self) -> dict[str, Any]:
+        """The metrics of the last complete iteration."""
+        return self._report
+
+    def add_results(self, results: torch.Tensor, probabilities: list[bool]) -> None:
         assert self._loop is not None
-        self._loop.score(results.to("cpu", torch.float32).numpy().ravel(), probabilities)
+        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), probabilities)
 
 
 def _advance(bar: Any, arrays: dict[str, Any], loss: float | None) -> None:

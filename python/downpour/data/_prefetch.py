@@ -12,7 +12,6 @@ import numpy as np
 from downpour import _native
 from downpour._model import AttachedModel
 from downpour.data._keys import Keys, flatten, is_nested, to_keys
-from downpour.errors import DownpourError
 from downpour.nn import EmbeddingBagCollection
 from downpour.nn._jagged import Jagged
 
@@ -40,74 +39,18 @@ class ReadAhead(Generic[OwnBatch]):
                 self.error = error
 
 
-@dataclass
-class Prefetched(Generic[OwnBatch]):
-    """The result of `Job.prefetch`. Each iteration is one training loop."""
+class Unfinished:
+    """The last iterator that a job's `prefetch` has not finished."""
 
-    model: AttachedModel
-    batches: Iterable[OwnBatch]
-    ids: Callable[[OwnBatch], Any]
-    depth: int | None
+    def __init__(self) -> None:
+        self._last: ReadAhead[Any] | None = None
 
-    def __len__(self) -> int:
-        return len(cast(Sized, self.batches))
-
-    def __iter__(self) -> Generator[OwnBatch, None, None]:
-        model = self.model
-        job = model.job
-        job._close_loop()
-        ahead = self._read_ahead()
-        model.start_loop()
-        loop = job._loop = _native.Loop.fed(model.native, list(model.tables), self.depth)
-        depth = self.depth or 1
-        announced = 0
-        number = None
-        is_waiting = False
-        try:
-            while True:
-                ahead.fill(depth + 1)
-                for later in itertools.islice(ahead.batches, announced, None):
-                    loop.feed(_keys(model, self.ids(later)))
-                if ahead.has_ended:
-                    loop.feed(None)
-                is_waiting = True
-                arrays = model.wait_for_batch(loop)
-                is_waiting = False
-                if arrays is None:
-                    break
-                # A synchronous round may want the last batch again.
-                if number != arrays["number"]:
-                    batch = ahead.batches.popleft()
-                announced = len(ahead.batches)
-                number = arrays["number"]
-                depth = arrays["depth"]
-                model.start_batch(arrays, trains=True)
-                yield batch
-        except GeneratorExit:
-            model.leave_loop(loop)
-            raise
-        except BaseException as error:
-            if is_waiting and not isinstance(error, DownpourError):
-                # As for a loader, closing would wait for the call that a signal has interrupted.
-                job._loop = None
-            raise
-        finally:
-            if job._loop is loop and job._is_usable():
-                job._close_loop()
-            del loop
-        model.end_loop()
-        if job._read_ahead is ahead:
-            job._read_ahead = None
-        if ahead.error is not None:
-            raise ahead.error
-
-    def _read_ahead(self) -> ReadAhead[OwnBatch]:
+    def start(self, batches: Iterable[OwnBatch]) -> ReadAhead[OwnBatch]:
         """Starts a pass, or continues the one of an iterator, which cannot start over."""
-        job = self.model.job
-        source = iter(self.batches)
-        if source is not self.batches:
+        source = iter(batches)
+        if source is not batches:
             return ReadAhead(source)
-        last = job._read_ahead
+        last = self._last
         if last is not None and last.source is source:
             return last
         if last is not None and last.batches:
@@ -116,8 +59,63 @@ class Prefetched(Generic[OwnBatch]):
                 "iterator; to train on only some, wrap that iterator in itertools.islice"
             )
             warnings.warn(message, RuntimeWarning, stacklevel=3)
-        job._read_ahead = ReadAhead(source)
-        return job._read_ahead
+        self._last = ReadAhead(source)
+        return self._last
+
+    def finish(self, ahead: ReadAhead[OwnBatch]) -> None:
+        if self._last is ahead:
+            self._last = None
+
+
+@dataclass
+class Prefetched(Generic[OwnBatch]):
+    """The result of `Job.prefetch`. Each iteration is one training loop."""
+
+    model: AttachedModel
+    batches: Iterable[OwnBatch]
+    ids: Callable[[OwnBatch], Any]
+    depth: int | None
+    unfinished: Unfinished
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self.batches))
+
+    def __iter__(self) -> Generator[OwnBatch, None, None]:
+        model = self.model
+        step = model.step
+        ahead = self.unfinished.start(self.batches)
+        tables = list(model.tables)
+        loop = step.start_loop(lambda job: _native.Loop.fed(job, tables, self.depth), trains=True)
+        depth = self.depth or 1
+        announced = 0
+        number = None
+        try:
+            while True:
+                ahead.fill(depth + 1)
+                for later in itertools.islice(ahead.batches, announced, None):
+                    loop.native.feed(_keys(model, self.ids(later)))
+                if ahead.has_ended:
+                    loop.native.feed(None)
+                arrays = step.wait_for_batch(loop)
+                if arrays is None:
+                    break
+                # A synchronous round may want the last batch again.
+                if number != arrays["number"]:
+                    batch = ahead.batches.popleft()
+                announced = len(ahead.batches)
+                number = arrays["number"]
+                depth = arrays["depth"]
+                step.start_batch(arrays, trains=True)
+                yield batch
+        except GeneratorExit:
+            step.leave_loop(loop)
+            raise
+        finally:
+            loop.close()
+        step.end_loop()
+        self.unfinished.finish(ahead)
+        if ahead.error is not None:
+            raise ahead.error
 
 
 def _keys(model: AttachedModel, ids: Any) -> list[Keys]:
@@ -134,7 +132,7 @@ def _keys(model: AttachedModel, ids: Any) -> list[Keys]:
     elif collections:
         jagged = Jagged(ids, None)
         for module in collections:
-            for table, own, _ in itertools.chain(*module._requests(jagged)):
+            for table, own, _ in itertools.chain(*module.requests(jagged)):
                 keys[table] = np.concatenate([keys[table], own])
     else:
         raise TypeError(f"ids must return a dictionary of IDs by table, got {type(ids).__name__}")

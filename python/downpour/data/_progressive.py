@@ -5,8 +5,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from downpour import _native, _outputs
+from downpour import _outputs
 from downpour._model import AttachedModel
+from downpour._session import Loop
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 
@@ -17,7 +18,7 @@ _WAITING_MAX = 64
 class ProgressiveValidation:
     """Scores each batch of one iteration at most once."""
 
-    def __init__(self, model: AttachedModel, schema: Schema, loop: _native.Loop) -> None:
+    def __init__(self, model: AttachedModel, schema: Schema, loop: Loop) -> None:
         self._model = model
         self._schema = schema
         self._loop = loop
@@ -36,6 +37,7 @@ class ProgressiveValidation:
                 self._after_forward(args, result)
 
         self._hook = model.module.register_forward_hook(hook)
+        loop.cleanup.callback(self.stop_watching)
 
     def stop_watching(self) -> None:
         self._hook.remove()
@@ -45,21 +47,21 @@ class ProgressiveValidation:
         self._fetched += 1
         if arrays["wants_scores"]:
             labels = arrays["labels"][:: len(self._schema.labels)]
-            self._waiting[batch._number] = (labels.copy(), arrays["weights"].copy())
+            self._waiting[batch.number] = (labels.copy(), arrays["weights"].copy())
         if len(self._waiting) > _WAITING_MAX:
             del self._waiting[next(iter(self._waiting))]
 
     def score(self, batch: Batch, logits: Tensor) -> None:
-        if (targets := self._waiting.pop(batch._number, None)) is not None:
+        if (targets := self._waiting.pop(batch.number, None)) is not None:
             values = logits.detach().to("cpu", torch.float32).numpy().ravel()
-            self._loop.score_stream(values, *targets)
+            self._loop.native.score_stream(values, *targets)
 
     def _after_forward(self, args: tuple[Any, ...], result: Tensor) -> None:
         if self._fetches_ahead is None:
             self._fetches_ahead = self._fetched > 1
         latest = None if self._fetches_ahead else self._latest
         batch = next((arg for arg in args if isinstance(arg, Batch)), latest)
-        if batch is None or batch._number not in self._waiting:
+        if batch is None or batch.number not in self._waiting:
             return
         shape = (len(batch), len(self._schema.labels))
         is_binary = _outputs.is_binary(self._schema, 0, self._model.is_binary)

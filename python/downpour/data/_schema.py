@@ -57,7 +57,7 @@ class Schema:
 
     def __init__(self, source: "SchemaSource") -> None:
         if isinstance(source, Schema):
-            source = source._native
+            source = source.native
         elif isinstance(source, Mapping):
             try:
                 text = json.dumps(dict(source), default=lambda value: value.tolist())
@@ -66,9 +66,9 @@ class Schema:
             source = _native.Schema.from_json(text)
         elif not isinstance(source, _native.Schema):
             source = _native.Schema.load(_check.path("schema", source))
-        self._native: _native.Schema = source
+        self.native: _native.Schema = source
         described = json.loads(source.describe())
-        self._spec: dict[str, Any] = described["spec"]
+        self.spec: dict[str, Any] = described["spec"]
         self.storage = {
             table: Storage(**settings) for table, settings in described["storage"].items()
         }
@@ -106,7 +106,7 @@ class Schema:
         native, notes = _native.Schema.infer(source.paths, labels)
         for note in notes:
             _log.warning("Schema.infer: %s", note)
-        return cls(cls(native)._spec | settings)
+        return cls(cls(native).spec | settings)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a copy of the settings, which can be changed and passed to `Schema`.
@@ -116,18 +116,18 @@ class Schema:
             >>> downpour.Schema(settings | {"dim": 32}).features[0].dim
             32
         """
-        return copy.deepcopy(self._spec)
+        return copy.deepcopy(self.spec)
 
-    def _source(self, data: Data, *, trains: bool = False, has_labels: bool = True) -> Source:
+    def open(self, data: Data, *, trains: bool = False, has_labels: bool = True) -> Source:
         """Opens `data` for this schema. Only a training frame must have the sample weights."""
-        optional = [] if trains else [self._spec.get("weight")]
+        optional = [] if trains else [self.spec.get("weight")]
         if not has_labels:
-            optional += [label["column"] for label in self._spec.get("label", ())]
-            optional.append(self._spec.get("user"))
-        return Source("data", data, self._native.columns(), optional)
+            optional += [label["column"] for label in self.spec.get("label", ())]
+            optional.append(self.spec.get("user"))
+        return Source("data", data, self.native.columns(), optional)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Schema, (self._spec,)
+        return Schema, (self.spec,)
 
     def __repr__(self) -> str:
         counts = f"{len(self.features)} features, {len(self.numbers)} numbers"

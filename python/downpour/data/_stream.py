@@ -88,7 +88,7 @@ class Stream:
         # The options may contain passwords.
         return f"<downpour.Stream {self.path!r}>"
 
-    def _paths(self, job: _native.Job) -> _native.Paths:
+    def open(self, job: _native.Job) -> _native.Paths:
         return _native.stream_paths(job, self.path, self._options)
 
 

@@ -67,12 +67,12 @@ class _SingleTable(EmbeddingModule):
         self.embedding_dim = table.dim
         self.padding_idx = padding_idx
         #: The key of `padding_idx`, unless that has a row.
-        self._padding: int | None = None
+        self.padding_key: int | None = None
         if padding_idx is not None:
             key = to_keys(padding_idx, self.name, "padding_idx")
             if key.ndim:
                 raise TypeError("padding_idx must be one integer or string")
-            self._padding = int(key)
+            self.padding_key = int(key)
 
     @classmethod
     def from_pretrained(
@@ -121,10 +121,10 @@ class _SingleTable(EmbeddingModule):
         )
         return module.requires_grad_(not freeze)
 
-    def _find(self, input: Ids) -> Found:
+    def find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
-        [found] = self._lookup([[Request(self.name, flatten(keys), self._padding)]], "input")
+        [found] = self._lookup([[Request(self.name, flatten(keys), self.padding_key)]], "input")
         if is_transposed(keys):
             return found._replace(positions=found.positions.view(keys.T.shape).t())
         return found._replace(positions=found.positions.view(keys.shape))
@@ -188,23 +188,26 @@ class Embedding(_SingleTable):
 
     def _set_initial(self, rows: InitialRows) -> None:
         super()._set_initial(rows)
-        if self._padding is not None and rows.values.numpy()[rows.keys == self._padding].any():
-            self._padding = None
+        if (
+            self.padding_key is not None
+            and rows.values.numpy()[rows.keys == self.padding_key].any()
+        ):
+            self.padding_key = None
 
     @property
-    def _has_padding_row(self) -> bool:
-        return self.padding_idx is not None and self._padding is None
+    def has_padding_row(self) -> bool:
+        return self.padding_idx is not None and self.padding_key is None
 
     @torch.compiler.disable
     def forward(self, input: Ids) -> Tensor:
-        found = self._find(input)
+        found = self.find(input)
         positions = found.positions
         self._count_samples(len(positions) if positions.ndim else 1)
         if self.scale_grad_by_freq:
             output = F.embedding(positions, found.rows, scale_grad_by_freq=True)
         else:
             output = pool(found).view(*positions.shape, self.embedding_dim)
-        if not self._has_padding_row or not output.requires_grad:
+        if not self.has_padding_row or not output.requires_grad:
             return output
         padding = to_keys(self.padding_idx, self.name, "padding_idx")
         is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding)
@@ -286,7 +289,7 @@ class EmbeddingBag(_SingleTable):
             check_weights("per_sample_weights", weights, keys.shape)
             if self.mode != "sum":
                 raise ValueError(f"per_sample_weights requires mode='sum', not {self.mode!r}")
-        request = Request(self.name, keys.ravel(), self._padding)
+        request = Request(self.name, keys.ravel(), self.padding_key)
         [found] = self._lookup([[request]], "input")
         self._count_samples(len(starts))
         return pool(found, starts, self.mode, None if weights is None else weights.flatten())
@@ -451,7 +454,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         """Returns whether the input has one weight per ID."""
         return self._is_weighted
 
-    def _requests(self, jagged: Jagged) -> list[list[Request]]:
+    def requests(self, jagged: Jagged) -> list[list[Request]]:
         """Returns the keys of each table, in groups of one dimension."""
         return [
             [
@@ -468,7 +471,7 @@ class EmbeddingBagCollection(EmbeddingModule):
             self._is_weighted and isinstance(features, SparseFeatures)
         )
         jagged = Jagged(features, None if is_optional else self._is_weighted)
-        results = self._lookup(self._requests(jagged), "features")
+        results = self._lookup(self.requests(jagged), "features")
         self._count_samples(jagged.batch_size)
         parts: dict[int, Tensor] = {}
         for (dim, group), found in zip(self._groups.items(), results, strict=True):
@@ -491,4 +494,4 @@ class EmbeddingBagCollection(EmbeddingModule):
         return KeyedTensor(self._names, self._dims, values)
 
     def extra_repr(self) -> str:
-        return ", ".join(f"{table.name!r}: {table.dim}" for table in self._tables.values())
+        return ", ".join(f"{table.name!r}: {table.dim}" for table in self.definitions.values())

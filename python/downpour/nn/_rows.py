@@ -5,6 +5,7 @@ hook moves the leaf's gradient to the table's one parameter, where optimizers, g
 clipping expect it. That parameter has no rows between steps.
 """
 
+import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -12,7 +13,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.profiler import record_function
 
 from downpour import _check, _device, _native, _stamp
 from downpour._stamp import Stamp
@@ -20,7 +20,7 @@ from downpour._storage import Storage
 from downpour.data._keys import Keys
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
-from downpour.nn._batch_rows import Request, Selection
+from downpour.nn._batch_rows import Request
 
 if TYPE_CHECKING:
     from downpour._model import AttachedModel
@@ -44,8 +44,8 @@ class TableDefinition(NamedTuple):
         dim = _check.integer("embedding_dim", dim, 1, 65536)
         settings = None
         if storage is not None:
-            settings = _check.instance("storage", storage, Storage, "a Storage")._definition()
-        table = TableDefinition(name, dim, init._definition(), settings)
+            settings = _check.instance("storage", storage, Storage, "a Storage").definition()
+        table = TableDefinition(name, dim, init.definition(), settings)
         _native.check_table(table)
         return table
 
@@ -69,16 +69,41 @@ class InitialRows(NamedTuple):
 _set_data = cast(Any, Tensor.data).__set__
 
 
+def warn_of_initialization(table: str) -> None:
+    message = (
+        f"initializing the parameter of table {table!r} has no effect, because the servers create "
+        "its rows; pass `init=` to its module instead"
+    )
+    warnings.warn(message, RuntimeWarning, stacklevel=5)
+
+
 class TableRows:
     """The rows of one table that have a gradient in the current step."""
 
-    def __init__(self, table: TableDefinition, parameter: nn.Parameter) -> None:
+    def __init__(self, table: TableDefinition, parameter: nn.Parameter, is_in_model: bool) -> None:
         self.table = table
         self.parameter = parameter
         self.keys: Keys = np.empty(0, np.int64)
         #: True if the table was looked up for training in this step.
         self.expects_gradient = False
         self._empty: Tensor | None = None
+        #: Whether `model.parameters()` includes the parameter.
+        self._is_in_model = is_in_model
+        #: The parameter's version counter, which only the program changes.
+        self._version = 0
+
+    def mark_as_unchanged(self) -> None:
+        self._version = self.parameter._version
+
+    def warn_if_changed(self) -> None:
+        if self._is_in_model and self.parameter._version != self._version:
+            self.mark_as_unchanged()
+            warn_of_initialization(self.table.name)
+
+    def note_lookup(self, is_trained: bool) -> None:
+        # With dense=None, the optimizer's parameter is not the one that users freeze.
+        self.parameter.requires_grad = is_trained
+        self.expects_gradient |= is_trained
 
     def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         parameter = self.parameter
@@ -103,6 +128,7 @@ class TableRows:
     def release(self) -> None:
         """Discards the gradient."""
         self.parameter.grad = None
+        self.expects_gradient = False
         if self._empty is not None:
             _set_data(self.parameter, self._empty)
             self._empty = None
@@ -155,16 +181,28 @@ class EmbeddingModule(nn.Module):
         device = None if device is None or _device.parse(device).type == "meta" else device
         names = ["rows"] if len(tables) == 1 else [f"rows_{n}" for n in range(len(tables))]
         #: The tables, by the name of their parameter.
-        self._tables = dict(zip(names, tables, strict=True))
-        self._model: AttachedModel | None = None
-        self._initial: InitialRows | None = None
+        self.definitions = dict(zip(names, tables, strict=True))
+        self.attached_model: AttachedModel | None = None
+        self.initial_rows: InitialRows | None = None
         #: The state that `load_state_dict` has asked of the job that the module joins next.
-        self._loaded: Stamp | None = None
+        self.loaded_stamp: Stamp | None = None
         #: For a copy of an attached module, the name of the job that has the rows.
-        self._copied_from: str | None = None
-        for name, table in self._tables.items():
+        self.copied_from: str | None = None
+        for name, table in self.definitions.items():
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
             self.register_parameter(name, _WatchedParameter(empty))
+
+    def attach_to(self, model: "AttachedModel") -> None:
+        """Makes the module a part of `model`, which detaches any other that it was a part of."""
+        if self.attached_model is not None and self.attached_model is not model:
+            self.attached_model.detach()
+        self.attached_model = model
+        self._watch_parameters(model.shares_dense)
+        self.loaded_stamp = None
+        self.copied_from = None
+        if model.shares_dense:
+            for attribute, table in self.definitions.items():
+                setattr(self, attribute, model.tables[table.name].parameter)
 
     def _watch_parameters(self, watches: bool) -> None:
         for parameter in self.parameters():
@@ -175,75 +213,43 @@ class EmbeddingModule(nn.Module):
         # Some conversions of `Module.to` reject a subclass of Parameter, and others drop it.
         self._watch_parameters(False)
         super()._apply(*args, **kwargs)
-        self._watch_parameters(self._model is None or self._model.shares_dense)
+        self._watch_parameters(self.attached_model is None or self.attached_model.shares_dense)
         return self
 
     @property
-    def _device(self) -> torch.device:
+    def rows_device(self) -> torch.device:
         return next(self.parameters()).device
 
     def _lengths(self, lengths: NDArray[np.int64]) -> Tensor:
         """Returns the `[features, batch]` lengths of bags on the module's device, flattened."""
-        device = self._device
-        rows = None if self._model is None or device.type == "cpu" else self._model.batch_rows
-        if rows is not None and (found := rows.find_lengths(lengths)) is not None:
+        device = self.rows_device
+        model = None if device.type == "cpu" else self.attached_model
+        if model is not None and (found := model.step.find_lengths(lengths)) is not None:
             return found.to(device)
         return _device.upload(torch.from_numpy(lengths.ravel()), device)
 
-    def _select(
-        self, model: "AttachedModel", groups: Sequence[Sequence[Request]], trains: bool
-    ) -> list[Selection]:
-        """Takes the rows from those of the batch, or else from the engine."""
-        native = model.native
-        if model.batch_rows is not None:
-            selections = list(filter(None, map(model.batch_rows.select, groups)))
-            if len(selections) == len(groups):
-                if trains and model.is_first_step:
-                    native.train_latest_batch()
-                return selections
-        results = native.lookup(groups, trains)
-        values: list[Tensor] = []
-        positions: list[Tensor] = []
-        upload = _device.Upload()
-        for _, _, own_values, own_positions in results:
-            upload.add(torch.from_numpy(own_values), self._device, values.append)
-            upload.add(torch.from_numpy(own_positions), self._device, positions.append)
-        upload.send()
-        return [
-            Selection(*result[:2], *moved)
-            for result, *moved in zip(results, values, positions, strict=True)
-        ]
-
-    def _attached(self) -> "AttachedModel":
-        if self._model is None:
+    def require_attached(self) -> "AttachedModel":
+        if self.attached_model is None:
             raise UsageError(
                 f"{self} is not attached to a job; pass the model to job.optimizer() or "
                 "job.attach() first. A copy is not attached, and has no rows of its own: to keep "
                 "a version of the model, copy its state_dict()"
             )
-        return self._model
+        return self.attached_model
 
     def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
         """Fetches the rows of all groups in one round trip. A table may appear only once."""
-        model = self._attached()
+        model = self.require_attached()
         for group in groups:
             for table, keys, padding in group:
-                model.job._key_kinds.check(table, keys, argument, padding)
+                model.session.key_kinds.check(table, keys, argument, padding)
         in_training = self.training and model.trains
         records = in_training and torch.is_grad_enabled()
         trains = records or (in_training and _is_checkpointing())
-        if trains:
-            model.begin_forward(self)
-        with record_function("downpour::lookup"):
-            results = self._select(model, groups, trains)
-        model.in_step |= trains
+        results = model.step.lookup(groups, trains, self)
         if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
-            for attribute, definition in self._tables.items():
-                # With dense=None, the optimizer's parameter is not the one that users freeze.
-                own = model.tables[definition.name]
-                is_trained = getattr(self, attribute).requires_grad
-                own.parameter.requires_grad = is_trained
-                own.expects_gradient |= is_trained
+            for attribute, definition in self.definitions.items():
+                model.tables[definition.name].note_lookup(getattr(self, attribute).requires_grad)
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [model.tables[request.table] for request in group]
@@ -263,12 +269,14 @@ class EmbeddingModule(nn.Module):
         return found
 
     def _count_samples(self, samples: int) -> None:
-        if self._model is not None and self.training and torch.is_grad_enabled():
-            self._model.count_samples(self, samples)
+        if self.attached_model is not None and self.training and torch.is_grad_enabled():
+            self.attached_model.step.count_samples(self, samples)
 
     def train(self, mode: bool = True) -> Any:
-        if self._model is not None and mode != self.training:
-            self._model.catch_up(self)
+        model = self.attached_model
+        # All embedding modules get this call, and one refresh is enough.
+        if model is not None and mode != self.training and self is model.embeddings[0]:
+            model.step.catch_up()
         return super().train(mode)
 
     def __getattr__(self, name: str) -> Any:
@@ -282,9 +290,9 @@ class EmbeddingModule(nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         # A copy leaves the connection behind, and any rows of the current step.
-        state = {**super().__getstate__(), "_model": None}
-        if self._model is not None:
-            state["_copied_from"] = self._model.job.name
+        state = {**super().__getstate__(), "attached_model": None}
+        if self.attached_model is not None:
+            state["copied_from"] = self.attached_model.session.name
         state["_parameters"] = {
             name: type(rows)(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
@@ -292,17 +300,17 @@ class EmbeddingModule(nn.Module):
         return state
 
     def _set_initial(self, rows: InitialRows) -> None:
-        self._initial = rows
+        self.initial_rows = rows
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         key = prefix + _stamp.KEY
-        if self._model is not None and self._loaded is None:
-            self._model.job._state_dicts.add_entry(self._model, destination, key)
+        if self.attached_model is not None and self.loaded_stamp is None:
+            self.attached_model.worker.state_dicts.add_entry(self.attached_model, destination, key)
             return
-        stamp = self._loaded or Stamp(self._copied_from)
+        stamp = self.loaded_stamp or Stamp(self.copied_from)
         destination[key] = stamp.to_tensor()
-        if self._initial is not None and stamp.job is None:
-            destination[prefix + "weight"] = self._initial.values
+        if self.initial_rows is not None and stamp.job is None:
+            destination[prefix + "weight"] = self.initial_rows.values
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         # PyTorch treats the errors as fatal, even with `strict=False`.
@@ -312,14 +320,18 @@ class EmbeddingModule(nn.Module):
         if not entries:
             missing.append(key)
         stamp = Stamp.from_tensor(key, entries.pop(key)) if key in entries else None
-        model = self._model
-        if model is None or not model.is_live:
-            self._loaded = stamp or self._loaded
+        model = self.attached_model
+        if model is None or not model.step.is_live:
+            self.loaded_stamp = stamp or self.loaded_stamp
             weight = entries.get(prefix + "weight")
-            if self._initial and weight is not None and weight.shape == self._initial.values.shape:
+            if (
+                self.initial_rows
+                and weight is not None
+                and weight.shape == self.initial_rows.values.shape
+            ):
                 values = weight.detach().cpu().clone()
-                self._set_initial(self._initial._replace(values=values, is_loaded=True))
-                self._loaded = None
+                self._set_initial(self.initial_rows._replace(values=values, is_loaded=True))
+                self.loaded_stamp = None
                 del entries[prefix + "weight"]
         elif stamp is not None and not model.is_loading:
             if model.shares_dense:
@@ -327,7 +339,7 @@ class EmbeddingModule(nn.Module):
                     "load_state_dict cannot restore a part of an attached model; call it on the "
                     "module that was passed to job.optimizer() or job.attach()"
                 )
-            model.job._state_dicts.load(model, [stamp], {})
+            model.worker.state_dicts.load(model, [stamp], {})
         errors.extend(
             f"{key} cannot be loaded, because the rows of {self} are on the servers; load it "
             "before downpour.convert(), or pass it to from_pretrained()"

@@ -31,7 +31,7 @@ class Rule:
         1.0
     """
 
-    _tables_only: ClassVar[bool] = False
+    is_for_tables_only: ClassVar[bool] = False
 
     def __init__(self, extra: dict[str, Any], **options: Any) -> None:
         kind = type(self).__name__
@@ -45,12 +45,12 @@ class Rule:
             elif name not in _OFF | _IGNORED:
                 known = ", ".join([*options, "clip_row_norm"])
                 raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
-        _native.check_optimizer(self._definition())
+        _native.check_optimizer(self.definition())
 
-    def _with(self, options: dict[str, Any]) -> "Rule":
+    def with_options(self, options: dict[str, Any]) -> "Rule":
         return type(self)(**{**self.options, **options})
 
-    def _definition(self) -> tuple[str, dict[str, float]]:
+    def definition(self) -> tuple[str, dict[str, float]]:
         values = {}
         for name, value in self.options.items():
             if name == "betas":
@@ -131,7 +131,7 @@ class RowwiseAdagrad(Adagrad):
         >>> optimizer = cluster.job("rowwiseadagrad").optimizer(Net(), sparse=rule)
     """
 
-    _tables_only = True
+    is_for_tables_only = True
 
 
 class RMSprop(Rule):

@@ -1,7 +1,6 @@
 """The optimizer that pushes gradients to the servers."""
 
 import logging
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -10,13 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.profiler import record_function
 
 from downpour import _check
-from downpour._device import Floats, download
 from downpour._environment import group_size
 from downpour._malloc import keep_freed_memory
-from downpour._model import AttachedModel, Definition, Variable
+from downpour._mirror import Definition, Variable
+from downpour._model import AttachedModel
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
 from downpour.optim import SGD, Adagrad, Adam, AdamW, RMSprop, Rule
@@ -38,8 +36,8 @@ class _Group:
 
     def __init__(self, members: list[_Member], rule: Rule, name: Any = None) -> None:
         is_dense = isinstance(members[0], Variable)
-        if is_dense and (rule._tables_only or "clip_row_norm" in rule.options):
-            what = type(rule).__name__ if rule._tables_only else "clip_row_norm"
+        if is_dense and (rule.is_for_tables_only or "clip_row_norm" in rule.options):
+            what = type(rule).__name__ if rule.is_for_tables_only else "clip_row_norm"
             raise ValueError(f"dense: {what} applies only to tables")
         self.members = members
         self.rule = rule
@@ -58,8 +56,8 @@ class _Group:
         """Sends the changes that a scheduler or the user has made to the group's `entry`."""
         options = {name: entry[name] for name in self.rule.options if name != "lr"}
         if any(value != self.rule.options[name] for name, value in options.items()):
-            rule = self.rule._with(options)
-            model.native.set_optimizer(self.names, rule._definition())
+            rule = self.rule.with_options(options)
+            model.native.set_optimizer(self.names, rule.definition())
             self.rule = rule
             self.changes = self.changes + 1
             if self.changes == 10:
@@ -103,7 +101,7 @@ def _groups(
     known: dict[object, _Member] = {}
     known.update(model.tables.items())
     known.update(model.table_of.items())
-    known.update((id(variable.tensor), variable) for variable in model.parameters)
+    known.update((id(variable.tensor), variable) for variable in model.mirror.parameters)
     unused: dict[_Member, None] = dict.fromkeys(known.values())
     groups = []
 
@@ -113,7 +111,7 @@ def _groups(
         for kind, rule in ((TableRows, sparse), (Variable, dense)):
             if (of_kind := [member for member in members if isinstance(member, kind)]) and rule:
                 rule = rule if own is None else _rule("groups: rule", own)
-                groups.append(_Group(of_kind, rule._with(options), name))
+                groups.append(_Group(of_kind, rule.with_options(options), name))
 
     for group in _check.instance("groups", given, Iterable, "a list of dictionaries"):  # type: ignore[type-abstract]
         if not isinstance(group, Mapping) or "params" not in group:
@@ -181,20 +179,20 @@ class Optimizer(torch.optim.Optimizer):
         super().__init__([group.entry for group in self._groups], defaults)
         self._is_built = True
         keep_freed_memory()
-        model.reattach = partial(self._attach, skip_nonfinite)
-        model.reattach()
+        model.attach_again = partial(self._attach, skip_nonfinite)
+        self._attach(skip_nonfinite)
 
     def _attach(self, skip_nonfinite: bool) -> None:
         model = self._model
         rules: dict[_Member, Definition] = {}
         for group in self._groups:
-            rules.update(dict.fromkeys(group.members, group.rule._definition()))
+            rules.update(dict.fromkeys(group.members, group.rule.definition()))
         model.attach(rules.__getitem__, skip_nonfinite)
         if model.shares_dense:
             _trained_models.add(model)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         has_all_reduce = group_size() > 0 and not model.shares_dense
-        model.native.set_lockstep(has_all_reduce or model.job._is_lockstep)
+        model.native.set_lockstep(has_all_reduce or model.session.is_lockstep)
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model, force=True)
 
@@ -212,14 +210,9 @@ class Optimizer(torch.optim.Optimizer):
     @torch.compiler.disable
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Discards the gradients. Those of tables are always set to `None`."""
-        if self._model.has_gradients:
-            self._abandon_step()
+        if self._model.step.has_gradients:
+            self._model.step.abandon()
         super().zero_grad(set_to_none)
-
-    def _abandon_step(self) -> None:
-        self._model.store_buffers(download(self._model.assignments))
-        self._model.end_step()
-        self._model.forget_rows()
 
     @torch.compiler.disable
     def step(self, closure: Callable[[], Any] | None = None, *, loss: Any = None) -> Any:
@@ -252,78 +245,16 @@ class Optimizer(torch.optim.Optimizer):
         elif loss is not None and not isinstance(loss, float):
             loss = _check.number("loss", loss)
         model = self._model
-        native = model.native
         if getattr(self, "found_inf", False):
-            self._abandon_step()
+            model.step.abandon()
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
-        arrays = self._download(loss)
-        loss = float(arrays["loss"][0]) if "loss" in arrays else loss
-        model.check_unchanged(arrays)
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model)
-        self._warn_of_missing_gradients()
-        model.declare_newly_frozen()
-        model.store_exact_buffers(in_step=True)
-        model.store_buffers({buffer: arrays[buffer.name] for buffer in model.assignments})
-        tables = [
-            (name, rows.keys, arrays[rows]) for name, rows in model.tables.items() if rows in arrays
-        ]
-        dense = []
-        for index, variable in enumerate(model.variables):
-            values = variable.observed(arrays[variable]) if variable.momentum else arrays.get(index)
-            if values is not None:
-                dense.append((index, values))
-        samples = min(model.samples.values(), default=1)
-        model.end_step()
-        model.job._last_loss = loss
-        model.job._mark_changed()
-        with record_function("downpour::push"):
-            weights = native.push(tables, dense, samples, loss)
-        model.is_first_step = False
-        model.steps = model.steps + 1
-        model.is_behind = True
-        model.load(weights)
+        model.step.push(loss)
         return result
-
-    def _download(self, loss: Any) -> dict[Any, Floats]:
-        """Copies all that a step needs to the host at once.
-
-        Returns the gradients by `TableRows` or by the variable's index, the values of buffers and
-        at times of parameters by `Variable`, the model's `assignments` by the variable's name, and
-        a loss that is a tensor as "loss".
-        """
-        model = self._model
-        tensors: dict[Any, Tensor] = {"loss": loss} if isinstance(loss, Tensor) else {}
-        for rows in model.tables.values():
-            if rows.parameter.grad is not None and len(rows.keys):
-                tensors[rows] = rows.parameter.grad
-        tensors |= {buffer.name: values for buffer, values in model.assignments.items()}
-        checks_parameters = model.steps < 2 or model.steps % 100 == 0
-        for index, variable in enumerate(model.variables):
-            if variable.momentum or checks_parameters:
-                tensors[variable] = variable.tensor
-            if not variable.momentum and variable.tensor.grad is not None:
-                tensors[index] = variable.tensor.grad
-        with record_function("downpour::download"):
-            return download(tensors)
-
-    def _warn_of_missing_gradients(self) -> None:
-        trainable = [rows for rows in self._model.tables.values() if rows.parameter.requires_grad]
-        missing = [rows for rows in trainable if rows.parameter.grad is None]
-        if len(missing) < len(trainable):
-            missing = [rows for rows in missing if rows.expects_gradient]
-        if missing:
-            warnings.warn(
-                f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
-                "gradient in this step and are not trained; check that the model is in training "
-                "mode, that backward() ran after zero_grad(), and that activation checkpointing "
-                "uses use_reentrant=False",
-                RuntimeWarning,
-                stacklevel=2,
-            )
 
     def __reduce__(self) -> Any:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
@@ -333,14 +264,14 @@ def _reject_other_optimizers(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     """Runs before the step of every optimizer, because trainers often make one of their own."""
     if any(isinstance(own, Optimizer) for own in (optimizer, *vars(optimizer).values())):
         return
-    for model in [model for model in _trained_models if model.is_live]:
-        shared = {*model.table_of, *(id(variable.tensor) for variable in model.parameters)}
+    for model in [model for model in _trained_models if model.step.is_live]:
+        shared = {*model.table_of, *(id(variable.tensor) for variable in model.mirror.parameters)}
         params = (param for group in optimizer.param_groups for param in group["params"])
         if any(id(param) in shared and param.grad is not None for param in params):
             raise UsageError(
-                f"{type(optimizer).__name__} cannot update the model of job {model.job.name!r}, "
-                "whose weights live on the servers; step the result of job.optimizer(), or pass "
-                "it to your trainer"
+                f"{type(optimizer).__name__} cannot update the model of job "
+                f"{model.session.name!r}, whose weights live on the servers; step the result of "
+                "job.optimizer(), or pass it to your trainer"
             )
 
 

@@ -1,0 +1,382 @@
+"""Keeps a module's dense weights and buffers equal to named arrays. This module knows no job."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from downpour import _exact
+from downpour._device import Download, Floats, Upload, download, floats
+from downpour.errors import UsageError
+
+#: The name and the options of an update rule.
+Definition = tuple[str, dict[str, float]]
+#: The names and shapes of variables, their initial values, and their rule.
+DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
+
+#: Comparing a larger buffer with its stored values would slow down every step.
+_COMPARED_ELEMENTS_MAX = 1 << 16
+
+
+class Variable:
+    """A dense parameter or a buffer, and the variable that it mirrors."""
+
+    def __init__(self, path: str, module: nn.Module, attribute: str) -> None:
+        # torch.compile adds this component to the names of a model.
+        self.path = path.replace("_orig_mod.", "")
+        self.name = "model/" + re.sub(r"[^A-Za-z0-9._/-]", "_", self.path)
+        self.module, self.attribute = module, attribute
+        #: The tensor's version counter after the last write, which reveals other changes.
+        self.version = 0
+        #: For a buffer, the weight of a new observation.
+        self.momentum: float | None = None
+        #: The values of the last write, before they were rounded to the tensor's type.
+        self.written: Floats | None = None
+        #: For a buffer, the tensor that `version` belongs to.
+        self._versioned: Tensor | None = None
+        #: A copy of that tensor, since a write through `data` leaves its version as it is.
+        self._snapshot: Tensor | None = None
+        self.is_norm_statistic = attribute in ("running_mean", "running_var")
+
+    @property
+    def tensor(self) -> Tensor:
+        # `Module.to` replaces buffers, so the tensor cannot be kept.
+        tensor: Tensor = getattr(self.module, self.attribute)
+        return tensor
+
+    def encode(self) -> Tensor:
+        """Returns the tensor in the form of the job's variable."""
+        return self.tensor.detach()
+
+    def decode(self, stored: Tensor) -> Tensor:
+        return stored
+
+    def write(self, values: Floats, upload: Upload) -> None:
+        if self.attribute == "running_var":
+            # Steps of several forward passes can overshoot when workers overlap.
+            values = values.clip(min=0)
+        tensor = self.tensor
+        upload.add(torch.from_numpy(values).view(tensor.shape), tensor.device, tensor.copy_)
+        self.written = values
+
+    def _expected(self) -> Floats | None:
+        """Returns the values that the tensor had after the last write."""
+        written = self.written
+        return None if written is None else floats(torch.from_numpy(written).to(self.tensor.dtype))
+
+    def is_changed(self, current: Floats | None) -> bool:
+        if self.tensor._version != self.version:
+            return True
+        if current is None or (expected := self._expected()) is None:
+            return False
+        return not np.array_equal(expected, current)
+
+    def mark_as_shared(self) -> None:
+        """Notes that the job has all changes of the tensor so far."""
+        self._versioned = self.tensor
+        self.version = self._versioned._version
+        if self.momentum:
+            self._snapshot = self._versioned.detach().clone()
+
+    def is_touched(self) -> bool:
+        """Returns whether a buffer was replaced or written, other than through `data`."""
+        return self._versioned is not self.tensor or self.tensor._version != self.version
+
+    def is_assigned(self) -> Tensor:
+        """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
+        if self._versioned is None or self._snapshot is None:
+            return torch.tensor(False)
+        if self._versioned._version != self.version or self._snapshot.shape != self.tensor.shape:
+            return torch.tensor(True)
+        # `Module.to` replaces the tensor too, by one with the same values.
+        return self._snapshot.to(self.tensor).ne(self.tensor).any()
+
+    def observed(self, after: Floats) -> Floats | None:
+        """Returns the observation with which the servers' average changes as this buffer did."""
+        before = self._expected()
+        if before is None or self.momentum is None or np.array_equal(before, after):
+            return None
+        if not np.isfinite(after).all():
+            # An earlier step overflowed and was not pushed. The next write repairs the buffer.
+            return None
+        return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
+
+
+class ExactBuffer(Variable):
+    """A buffer that cannot be averaged, such as a counter or a mask. Its last writer wins."""
+
+    def __init__(self, variable: Variable) -> None:
+        super().__init__(variable.path, variable.module, variable.attribute)
+        self.name += _exact.SUFFIX
+        #: The `values` as they were last loaded or stored.
+        self.shared = self.values().clone()
+
+    def values(self) -> Tensor:
+        return self.tensor.detach()
+
+    def assign(self, values: Tensor) -> None:
+        self.tensor.copy_(values)
+
+    def encode(self) -> Tensor:
+        return _exact.encode(self.values())
+
+    def decode(self, stored: Tensor) -> Tensor:
+        return _exact.decode(stored.view(-1, *self.shared.shape), self.values().dtype)
+
+    def load(self, stored: Tensor) -> None:
+        current = self.values()
+        self.shared = self.decode(stored).to(current)
+        # A constant may be an expanded view, which cannot be written.
+        if not torch.equal(current, self.shared):
+            self.assign(self.shared)
+
+    def has_new_values(self) -> bool:
+        values = self.values()
+        if values.shape != self.shared.shape:
+            raise UsageError(
+                f"buffer {self.path} has changed its size, but the job's copy cannot; keep its "
+                "number of entries, or register it with persistent=False"
+            )
+        return not torch.equal(values, self.shared.to(values.device))
+
+    @property
+    def is_stored_every_step(self) -> bool:
+        # BatchNorm's counter changes no score, so it is not worth a request per step.
+        is_small = self.shared.numel() <= _COMPARED_ELEMENTS_MAX
+        return is_small and self.attribute != "num_batches_tracked"
+
+
+class PackedBuffer(ExactBuffer):
+    """A sparse or complex buffer. An exported network has it as a constant."""
+
+    def values(self) -> Tensor:
+        return _exact.pack(self.tensor)
+
+    def assign(self, values: Tensor) -> None:
+        self.tensor.copy_(_exact.unpack(values, self.tensor))
+
+
+@dataclass(frozen=True)
+class Reading:
+    """What the end of a step needs of the dense tensors, on the host."""
+
+    gradients: dict[Variable, Floats]
+    #: The values of the averaged buffers, and at times those of the parameters.
+    values: dict[Variable, Floats]
+    #: What the program gave the statistics on a device before the step, or else NaN.
+    assignments: dict[Variable, Floats]
+
+
+class Mirror:
+    """Writes values into the dense tensors of a model, and finds out how the program changed them.
+
+    Args:
+        store: Receives the name and the values of each buffer that the program has set. Without
+            it, such values are lost at the next write.
+
+    Attributes:
+        buffers: The buffers that are averaged.
+        variables: Those and the parameters, in the order of the arrays for `write`.
+    """
+
+    def __init__(self, store: Callable[[str, Floats], None] | None) -> None:
+        self._store = store
+        self.parameters: list[Variable] = []
+        self.buffers: list[Variable] = []
+        self.exact_buffers: list[ExactBuffer] = []
+        self.variables: list[Variable] = []
+        #: The `Reading.assignments`, while they are still on the device.
+        self._deferred: dict[Variable, Tensor] = {}
+
+    def add_tensors(self, root: nn.Module, excluded: Iterable[int], stored: set[str]) -> None:
+        """Mirrors the tensors of a module, except those whose `id` is `excluded`.
+
+        `stored` has the names of the variables that exist already.
+        """
+        seen = set(excluded)
+        for prefix, module in root.named_modules():
+            if isinstance(module, nn.parallel.DistributedDataParallel):
+                raise ValueError(
+                    "dense must be None for a DistributedDataParallel model, which synchronizes "
+                    "its dense weights itself"
+                )
+            tensors = [
+                *module.named_parameters(prefix, False),
+                *module.named_buffers(prefix, False),
+            ]
+            for path, tensor in tensors:
+                variable = Variable(path, module, path.rpartition(".")[2])
+                if nn.parameter.is_lazy(tensor) or tensor.is_meta:
+                    raise ValueError(f"model: {path} has no values yet; initialize it first")
+                if id(tensor) in seen or tensor.numel() == 0:
+                    continue
+                seen.add(id(tensor))
+                if isinstance(tensor, nn.Parameter):
+                    if not tensor.is_floating_point():
+                        raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
+                    self.parameters.append(variable)
+                elif variable.attribute in module._non_persistent_buffers_set:
+                    continue
+                elif tensor.layout != torch.strided or tensor.is_complex():
+                    self.exact_buffers.append(PackedBuffer(variable))
+                elif _is_exact(variable, stored):
+                    self.exact_buffers.append(ExactBuffer(variable))
+                else:
+                    is_norm = variable.is_norm_statistic
+                    variable.momentum = (is_norm and getattr(module, "momentum", None)) or 0.1
+                    self.buffers.append(variable)
+        variables = [*self.parameters, *self.buffers, *self.exact_buffers]
+        names = Counter(variable.name for variable in variables)
+        for name in (name for name, count in names.items() if count > 1):
+            raise ValueError(f"model has two tensors that would be stored as {name!r}; rename one")
+
+    def define(
+        self, rule_of: Callable[[Variable], Definition] | None
+    ) -> tuple[list[DenseGroup], DenseGroup | None]:
+        """Orders `variables` by rule. Returns their groups, and that of the exact buffers."""
+        groups: dict[str, tuple[list[Variable], Definition | None]] = {}
+        for variable in self.parameters + self.buffers:
+            rule = None
+            if rule_of is not None:
+                momentum = variable.momentum
+                rule = ("Average", {"momentum": momentum}) if momentum else rule_of(variable)
+            groups.setdefault(repr(rule), ([], rule))[0].append(variable)
+        dense = [_dense_group(group, rule) for group, rule in groups.values()]
+        # No step pushes to these variables, so their rule only marks them as untrained.
+        untrained = ("Average", {"momentum": 1.0}) if rule_of else None
+        exact = _dense_group(self.exact_buffers, untrained) if self.exact_buffers else None
+        self.variables = [variable for group, _ in groups.values() for variable in group]
+        return dense, exact
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Returns the parameters and averaged buffers, by their path."""
+        return {variable.path: variable.tensor for variable in self.parameters + self.buffers}
+
+    @torch.no_grad()
+    def write(self, values: Sequence[Floats], upload: Upload, keep_buffers: bool = False) -> None:
+        for variable, array in zip(self.variables, values, strict=True):
+            if not (keep_buffers and variable.momentum):
+                variable.write(array, upload)
+        upload.send()
+        # Views of one tensor share a counter, so it is read after all writes.
+        for variable in self.variables:
+            variable.mark_as_shared()
+
+    def overwrite(self, values: Sequence[Floats]) -> None:
+        """Like `write`, but also forgets what the program has assigned."""
+        self._deferred.clear()
+        self.write(values, Upload())
+
+    @torch.no_grad()
+    def load_exact_buffers(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
+        if not self.exact_buffers:
+            return
+        values = read([buffer.name for buffer in self.exact_buffers])
+        for buffer, array in zip(self.exact_buffers, values, strict=True):
+            buffer.load(torch.from_numpy(array))
+
+    def check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
+        """Fails if a parameter was changed locally, because the next load would undo that.
+
+        Only the `values` reveal a change through `.data`, but comparing them takes time.
+        """
+        changed = [one for one in self.parameters if one.is_changed(values.get(one))]
+        for variable in changed:
+            variable.version, variable.written = variable.tensor._version, None
+        if changed:
+            raise UsageError(
+                f"parameter {changed[0].path} was changed in place, but its value lives on the "
+                "servers, so the change would be lost. Load or initialize weights before "
+                "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
+            )
+
+    def read(self, transfer: Download, with_parameters: bool) -> Reading:
+        """Returns a reading that is complete once `transfer` has been received."""
+        gradients = {
+            variable: gradient
+            for variable in self.parameters
+            if (gradient := variable.tensor.grad) is not None
+        }
+        compared = self.variables if with_parameters else self.buffers
+        values = {variable: variable.tensor for variable in compared}
+        return Reading(transfer.add(gradients), transfer.add(values), transfer.add(self._deferred))
+
+    def updates(self, reading: Reading) -> list[tuple[int, Floats]]:
+        """Stores assignments. Returns the gradients and observations, each with its index."""
+        self._store_finite(reading.assignments)
+        updates = []
+        for index, variable in enumerate(self.variables):
+            if variable.momentum:
+                values = variable.observed(reading.values[variable])
+            else:
+                values = reading.gradients.get(variable)
+            if values is not None:
+                updates.append((index, values))
+        return updates
+
+    def mark_buffers_as_shared(self) -> None:
+        for buffer in self.buffers:
+            buffer.mark_as_shared()
+
+    def before_forward(self) -> None:
+        """Separates what the program has set from what a forward pass is about to change."""
+        compared = []
+        for buffer in self.buffers:
+            if buffer.tensor.is_cpu or buffer.is_touched() or not buffer.is_norm_statistic:
+                compared.append(buffer)
+            else:
+                # Reading the comparison now would wait for the batch's upload.
+                values = buffer.tensor.detach()
+                self._deferred[buffer] = values.where(buffer.is_assigned(), torch.nan)
+        self._store_assigned(compared)
+
+    def store_assigned_buffers(self) -> dict[Variable, Floats]:
+        """Stores the averaged buffers that have changed, and returns them."""
+        return self._store_assigned(self.buffers)
+
+    def store_deferred_assignments(self) -> dict[Variable, Floats]:
+        """Stores what `before_forward` has left on a device, and returns it."""
+        return self._store_finite(download(self._deferred))
+
+    def _store_assigned(self, buffers: Sequence[Variable]) -> dict[Variable, Floats]:
+        if self._store is None or not buffers:
+            return {}
+        is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
+        assigned = download({buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]})
+        return self._store_finite(assigned)
+
+    def _store_finite(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:
+        stored = {}
+        for buffer, values in assigned.items():
+            self._deferred.pop(buffer, None)
+            if self._store is not None and np.isfinite(values).all():
+                self._store(buffer.name, values)
+                stored[buffer] = buffer.written = values.copy()
+                buffer.mark_as_shared()
+        return stored
+
+    def store_exact_buffers(self, only_cheap: bool = False) -> None:
+        """Stores the exact buffers that have changed, or only those that every step compares."""
+        if self._store is None:
+            return
+        for buffer in self.exact_buffers:
+            if (buffer.is_stored_every_step or not only_cheap) and buffer.has_new_values():
+                self._store(buffer.name, floats(buffer.encode()))
+                buffer.shared = buffer.values().clone()
+
+
+def _is_exact(buffer: Variable, stored: set[str]) -> bool:
+    """A buffer keeps the form that the job has `stored`, even if it has lost its infinities."""
+    if not buffer.tensor.is_floating_point() or buffer.name + _exact.SUFFIX in stored:
+        return True
+    return not buffer.tensor.isfinite().all()
+
+
+def _dense_group(variables: Sequence[Variable], rule: Definition | None) -> DenseGroup:
+    tensors = {variable.name: variable.encode() for variable in variables}
+    shapes = [(name, tensor.shape) for name, tensor in tensors.items()]
+    return shapes, [floats(tensor) for tensor in tensors.values()], rule

@@ -1,0 +1,206 @@
+"""This process's handle of a job and its running loop. This module knows no model."""
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from torch.profiler import record_function
+
+from downpour import _native, _signals
+from downpour._device import Floats
+from downpour._saves import Saves
+from downpour._stamp import Checkpoint, Stamp
+from downpour.data._keys import KeyKinds, Keys
+from downpour.data._schema import Schema
+from downpour.errors import ClosedError, DownpourError
+
+
+class Loop:
+    """A training or evaluation loop of the engine.
+
+    Attributes:
+        cleanup: Undoes what lasts only as long as the loop.
+    """
+
+    def __init__(self, session: "Session", native: _native.Loop) -> None:
+        self._session = session
+        self._handle: _native.Loop | None = native
+        self.cleanup = ExitStack()
+
+    @property
+    def native(self) -> _native.Loop:
+        if self._handle is None:
+            raise ClosedError("the loop was interrupted by a signal; iterate over its data again")
+        return self._handle
+
+    def next(self) -> dict[str, Any] | None:
+        """Returns a batch, an empty dictionary if a validation is due, or `None` at the end."""
+        try:
+            with record_function("downpour::wait"):
+                return self.native.next()
+        except DownpourError:
+            raise
+        except BaseException:
+            # A signal handler raised this. Closing would wait for the interrupted call, so the
+            # loop is dropped instead, and ends when that call returns.
+            self._handle = None
+            raise
+
+    def close(self) -> None:
+        self.cleanup.close()
+        if self._handle is not None and self._session.is_usable:
+            self._handle.close()
+
+
+class Session:
+    """An open job. Every change of its weights goes through a method here, which tells `saves`.
+
+    Attributes:
+        index: The index of this worker.
+        checkpoints: The URI of the job's checkpoint location, if it has one.
+        is_worker: False for a job from `Cluster.open`.
+        is_on_this_machine: Whether the servers can write to this machine's files.
+    """
+
+    def __init__(
+        self,
+        native: _native.Job,
+        name: str,
+        index: int,
+        checkpoints: str | None,
+        *,
+        is_worker: bool,
+        is_on_this_machine: bool,
+        trained: set[tuple[str, int]],
+    ) -> None:
+        self._handle: _native.Job | None = native
+        self._process = os.getpid()
+        #: The jobs that the connection has changed, with the index of the worker that did.
+        self._trained = trained
+        self._loop: Loop | None = None
+        self.name = name
+        self.index = index
+        self.checkpoints = checkpoints
+        self.is_worker = is_worker
+        self.is_on_this_machine = is_on_this_machine
+        #: Whether a trainer makes the workers wait for each other between their steps.
+        self.is_lockstep = False
+        self.saves = Saves(checkpoints)
+        self.key_kinds = KeyKinds()
+        for feature in schema.features if (schema := self.schema) else ():
+            if feature.hashed:
+                self.key_kinds.add_hashed(feature.table)
+
+    @property
+    def native(self) -> _native.Job:
+        if self._handle is None:
+            raise ClosedError(
+                f"job {self.name!r} is closed; use its model inside the `with` block, or open the "
+                "job again and call job.attach(model)"
+            )
+        return self._handle
+
+    @property
+    def is_closed(self) -> bool:
+        return self._handle is None
+
+    @property
+    def is_usable(self) -> bool:
+        return not self.is_closed and self._process == os.getpid()
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this worker has changed the job, also through an earlier session."""
+        return (self.name, self.index) in self._trained
+
+    @property
+    def schema(self) -> Schema | None:
+        native = self.native.schema()
+        return None if native is None else Schema(native)
+
+    def enter_lockstep(self) -> None:
+        self.is_lockstep = True
+        self.native.set_lockstep(True)
+
+    def train_with(self, native: _native.Loop) -> Loop:
+        """Makes a new loop the job's one training loop."""
+        self._loop = Loop(self, native)
+        return self._loop
+
+    def is_training_with(self, loop: Loop) -> bool:
+        return self._loop is loop
+
+    def close_loop(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.close()
+
+    def passes(self) -> dict[str, Any]:
+        """Returns how far this program has come through its training loaders."""
+        passes: dict[str, Any] = json.loads(self.native.passes())
+        return passes
+
+    def set_passes(self, passes: Mapping[str, Any]) -> None:
+        if passes != self.passes():
+            self.close_loop()
+            self.native.set_passes(json.dumps(dict(passes)))
+
+    def push(
+        self,
+        tables: Sequence[tuple[str, Keys, Floats]],
+        dense: Sequence[tuple[int, Floats]],
+        samples: int,
+        loss: float | None,
+    ) -> list[Floats] | None:
+        """Returns the new dense values, unless a loop's next batch brings them."""
+        self._note_update()
+        with record_function("downpour::push"):
+            return self.native.push(tables, dense, samples, loss)
+
+    def write_rows(self, table: str, keys: Keys, rows: Floats) -> None:
+        self._note_update()
+        self.native.write_rows(table, keys, rows)
+
+    def _note_update(self) -> None:
+        self.saves.note_update()
+        self._trained.add((self.name, self.index))
+
+    def write_dense(self, name: str, values: Floats) -> None:
+        self.native.write_dense(name, values)
+        self.saves.note_assignment()
+
+    def announce_initial_rows(self, tables: Sequence[str]) -> list[str]:
+        """Returns those of `tables` whose initial rows this worker must upload."""
+        if due := self.native.announce_initial_rows(tables):
+            self.saves.note_assignment()
+        return due
+
+    def save(self, stamp: Stamp, location: str) -> Checkpoint:
+        """Takes a checkpoint of the current state, which is `stamp`."""
+        checkpoint = Checkpoint(location, self.native.name(), self.native.save(location))
+        self.saves.note_checkpoint(stamp, checkpoint)
+        return checkpoint
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        self.close_loop()
+        consistency = self.native.consistency()
+        self.native.restore(*checkpoint)
+        if self.native.consistency() != consistency:
+            self.native.set_consistency(consistency)
+        self.saves.note_restore()
+
+    def finish(self, stamp: Stamp) -> None:
+        """Leaves the job, whose state is `stamp`, and saves it if that is due."""
+        self.native.finish()
+        if self.checkpoints and self.saves.is_due_at_close(self.native.other_workers):
+            self.save(stamp, self.checkpoints)
+        self._handle = None
+
+    def abort(self, error: BaseException | None) -> None:
+        """Leaves the job within seconds, even if the cluster does not respond."""
+        native = self.native
+        self._handle = None
+        self.close_loop()
+        native.abort(error is not None and not _signals.is_stop(error))

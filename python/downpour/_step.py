@@ -1,0 +1,375 @@
+"""The training step of a model: its state, and every event that changes it."""
+
+import warnings
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.profiler import record_function
+
+from downpour import _native
+from downpour._device import Download, Floats, Upload, download
+from downpour._mirror import Mirror, Variable
+from downpour._session import Loop, Session
+from downpour.errors import UsageError
+from downpour.nn._batch_rows import BatchRows, Request, Selection
+from downpour.nn._rows import EmbeddingModule, TableRows
+
+#: The interval in steps of the comparisons that are too slow for every step.
+_COMPARE_ALL_STEPS = 100
+
+
+class State(Enum):
+    #: The model is not the job's, or no longer.
+    DETACHED = auto()
+    #: No step has begun, and the dense weights have this worker's last update.
+    READY = auto()
+    #: A training lookup has begun a step. The dense weights must not change until it ends.
+    OPEN = auto()
+    #: The dense weights lack the last push. A loop's next batch or a refresh brings it.
+    PUSHED = auto()
+    #: A training lookup has followed that push. Unless it leaves gradients, it was for a metric.
+    PUSHED_AND_OPEN = auto()
+
+
+class Step:
+    """Serves a model's lookups, pushes its gradients, and decides when its dense weights change.
+
+    Modules, optimizers and loaders report events to it. Only its own methods change its state.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        mirror: Mirror,
+        embeddings: Sequence[EmbeddingModule],
+        tables: Mapping[str, TableRows],
+    ) -> None:
+        self._session = session
+        self._mirror = mirror
+        self._embeddings = embeddings
+        self._tables = tables
+        self._state = State.DETACHED
+        self._pushes = 0
+        self._last_loss: float | None = None
+        #: The samples of this step, by the `id` of the module that has counted them.
+        self._samples: Counter[int] = Counter()
+        #: The rows that came with the current batch, until they may have changed.
+        self._batch_rows: BatchRows | None = None
+        #: Whether changes of the buffers may come from a forward pass of the current step.
+        self._has_forward_begun = False
+        #: Whether the current training loop has yet to push. It learns from the lookups until then.
+        self._is_first_of_loop = False
+        #: The variables that a step has reported as frozen since the last loop started.
+        self._reported_frozen: set[str] = set()
+
+    @property
+    def is_attached(self) -> bool:
+        return self._state is not State.DETACHED
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the model is attached to a job that this process can still use."""
+        return self.is_attached and self._session.is_usable
+
+    @property
+    def is_open(self) -> bool:
+        return self._state in (State.OPEN, State.PUSHED_AND_OPEN)
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._state in (State.PUSHED, State.PUSHED_AND_OPEN)
+
+    @property
+    def has_gradients(self) -> bool:
+        return any(rows.parameter.grad is not None for rows in self._tables.values())
+
+    @property
+    def has_pushed(self) -> bool:
+        return self._pushes > 0
+
+    @property
+    def last_loss(self) -> float | None:
+        """The loss of the current loop's last push."""
+        return self._last_loss
+
+    def require_job(self) -> _native.Job:
+        """Returns the job, or fails if it is closed or has another model."""
+        native = self._session.native
+        if not self.is_attached:
+            raise UsageError(
+                "this model or optimizer was replaced by a later call of job.optimizer() or "
+                "job.attach(); use that one. To train several models in one job, combine them "
+                "with torch.nn.ModuleList"
+            )
+        return native
+
+    # The events of an attachment.
+
+    def attach(self, values: Sequence[Floats]) -> None:
+        self._state = State.READY
+        self._reported_frozen.clear()
+        self.overwrite(values)
+
+    def detach(self) -> None:
+        if self.is_attached:
+            self._end(State.DETACHED)
+
+    def overwrite(self, values: Sequence[Floats]) -> None:
+        """Gives the model the job's dense values, whatever has happened to its own."""
+        self._mirror.overwrite(values)
+        self._mirror.load_exact_buffers(self.require_job().read_dense)
+        for rows in self._tables.values():
+            rows.mark_as_unchanged()
+        self._state = State.OPEN if self.is_open else State.READY
+
+    def frozen(self) -> dict[str, bool]:
+        """Returns for each table and dense parameter whether it has `requires_grad=False`."""
+        parameters = self._mirror.parameters
+        frozen = {variable.name: not variable.tensor.requires_grad for variable in parameters}
+        for module in self._embeddings:
+            for attribute, table in module.definitions.items():
+                is_frozen = not getattr(module, attribute).requires_grad
+                frozen[table.name] = frozen.get(table.name, True) and is_frozen
+        return frozen
+
+    # The events of a loop.
+
+    def start_loop(self, start: Callable[[_native.Job], _native.Loop], trains: bool) -> Loop:
+        """Starts a loop. One that trains replaces the job's earlier one."""
+        native = self.require_job()
+        if trains:
+            self._session.close_loop()
+            self._is_first_of_loop = True
+            self._last_loss = None
+            self._reported_frozen.clear()
+            # The servers keep the rows of frozen tables.
+            native.declare_frozen(self.frozen())
+            loop = self._session.train_with(start(native))
+        else:
+            loop = Loop(self._session, start(native))
+        loop.cleanup.callback(self.drop_batch_rows)
+        return loop
+
+    def wait_for_batch(self, loop: Loop) -> dict[str, Any] | None:
+        """Drops the rows of the last batch, and returns the loop's next result."""
+        self.drop_batch_rows()
+        return loop.next()
+
+    def start_batch(
+        self, arrays: Mapping[str, Any], trains: bool, move: Callable[[Upload], None] | None = None
+    ) -> None:
+        """Loads the rows and dense weights of a loop's step. `move` adds to the same transfer."""
+        with record_function("downpour::upload"):
+            upload = Upload()
+            rows = BatchRows(arrays, {name: own.table.dim for name, own in self._tables.items()})
+            if self._embeddings and (device := self._embeddings[0].rows_device).type != "cpu":
+                lengths = arrays.get("lengths", np.empty(0)).reshape(-1, arrays.get("size", 1))
+                rows.move(device, lengths, upload)
+            if move is not None:
+                move(upload)
+            # Gradients that accumulate over several batches refer to the same dense weights.
+            if not trains or self._state is not State.OPEN:
+                self._load(arrays["dense"], upload)
+            upload.send()
+            self._batch_rows = rows
+
+    def end_loop(self, is_restored: bool = False) -> None:
+        """Loads the final dense weights of a training loop."""
+        # The statistics of accumulated batches belong to a step that may follow the loop.
+        is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
+        self.refresh(keep_buffers=self.has_gradients and not is_restored and all(is_finite))
+
+    def leave_loop(self, loop: Loop) -> None:
+        """Ends a loop after a `break`. No further batch will bring the last step's weights."""
+        if self.is_live and self._session.is_training_with(loop) and self._state is State.PUSHED:
+            loop.close()
+            self.end_loop()
+
+    # The events of a forward pass.
+
+    def begin_forward(self, is_root: bool) -> None:
+        """Stores assignments, which a step would push as a change once for each worker."""
+        if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
+            if not self.is_open:
+                self._mirror.before_forward()
+            self._has_forward_begun = torch.is_grad_enabled()
+
+    def lookup(
+        self, groups: Sequence[Sequence[Request]], trains: bool, module: EmbeddingModule
+    ) -> list[Selection]:
+        """Takes the rows from those of the batch, or else from the engine in one round trip."""
+        native = self.require_job()
+        if trains:
+            self.begin_forward(is_root=False)
+        with record_function("downpour::lookup"):
+            rows = self._batch_rows
+            selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
+            if len(selections) < len(groups):
+                selections = _pull(native, groups, trains, module.rows_device)
+            elif trains and self._is_first_of_loop:
+                native.train_latest_batch()
+        if trains:
+            self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+        return selections
+
+    def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
+        """Returns the lengths of bags on the device, if they have come with the batch."""
+        return None if self._batch_rows is None else self._batch_rows.find_lengths(lengths)
+
+    def count_samples(self, module: nn.Module, samples: int) -> None:
+        self._samples[id(module)] += samples
+
+    # The events of an optimizer.
+
+    def push(self, loss: Tensor | float | None) -> None:
+        """Ends the step, and sends its gradients and the changes of its buffers."""
+        native = self.require_job()
+        compares_all = self._pushes < 2 or self._pushes % _COMPARE_ALL_STEPS == 0
+        with record_function("downpour::download"):
+            transfer = Download()
+            losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
+            gradients = transfer.add(
+                {
+                    rows: rows.parameter.grad
+                    for rows in self._tables.values()
+                    if rows.parameter.grad is not None and len(rows.keys)
+                }
+            )
+            dense = self._mirror.read(transfer, with_parameters=compares_all)
+            transfer.receive()
+        self._check_unchanged(dense.values)
+        self._warn_of_missing_gradients()
+        self._report_newly_frozen(native)
+        self._mirror.store_exact_buffers(only_cheap=(self._pushes + 1) % _COMPARE_ALL_STEPS != 0)
+        updates = self._mirror.updates(dense)
+        tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
+        samples = min(self._samples.values(), default=1)
+        self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
+        # The step is over even if its push fails.
+        self._end(State.PUSHED if self._is_behind else State.READY)
+        weights = self._session.push(tables, updates, samples, self._last_loss)
+        self._state = State.PUSHED
+        self._pushes += 1
+        self._is_first_of_loop = False
+        self._load(weights, Upload())
+
+    def abandon(self) -> None:
+        """Ends the step without a push."""
+        self.require_job()
+        self._mirror.store_deferred_assignments()
+        self._end(State.PUSHED if self._is_behind else State.READY)
+        self.forget_rows()
+
+    def _end(self, state: State) -> None:
+        self._state = state
+        self._batch_rows = None
+        self._has_forward_begun = False
+        self._samples.clear()
+        self._mirror.mark_buffers_as_shared()
+        for rows in self._tables.values():
+            rows.release()
+
+    def _report_newly_frozen(self, native: _native.Job) -> None:
+        """Tells the job what is frozen. A push unfreezes the variables that have a gradient.
+
+        Each variable is reported once, because a program may freeze parts in turn at every step.
+        """
+        frozen = {name for name, is_frozen in self.frozen().items() if is_frozen}
+        if new := frozen - self._reported_frozen:
+            native.declare_frozen(dict.fromkeys(new, True))
+            self._reported_frozen |= new
+
+    def _warn_of_missing_gradients(self) -> None:
+        trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
+        missing = [rows for rows in trainable if rows.parameter.grad is None]
+        if len(missing) < len(trainable):
+            missing = [rows for rows in missing if rows.expects_gradient]
+        if missing:
+            warnings.warn(
+                f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
+                "gradient in this step and are not trained; check that the model is in training "
+                "mode, that backward() ran after zero_grad(), and that activation checkpointing "
+                "uses use_reentrant=False",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+
+    # The events between steps.
+
+    def drop_batch_rows(self) -> None:
+        self._batch_rows = None
+
+    def forget_rows(self) -> None:
+        """Makes the next lookup pull its rows again."""
+        self.drop_batch_rows()
+        self.require_job().forget_rows()
+
+    def store_buffers(self) -> None:
+        """Gives the job the changes of buffers that no push will bring it."""
+        if not self.is_open:
+            self._mirror.store_assigned_buffers()
+        self._mirror.store_exact_buffers()
+
+    def catch_up(self) -> None:
+        """Brings the dense weights up to date, unless a step depends on them."""
+        if self.is_live and self._state is not State.OPEN:
+            self.refresh()
+
+    def refresh(self, keep_buffers: bool = False) -> None:
+        """Waits for this worker's pushes, and loads the job's dense values."""
+        native = self.require_job()
+        mirror = self._mirror
+        parameters = {variable: variable.tensor for variable in mirror.parameters}
+        self._check_unchanged(download(parameters))
+        if not self.is_open:
+            mirror.store_assigned_buffers()
+        values = native.refresh()
+        self._load(values, Upload(), keep_buffers)
+        mirror.store_exact_buffers()
+        if values is not None:
+            mirror.load_exact_buffers(native.read_dense)
+
+    def _check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
+        self._mirror.check_unchanged(values)
+        for rows in self._tables.values():
+            rows.warn_if_changed()
+
+    def _load(
+        self, values: Sequence[Floats] | None, upload: Upload, keep_buffers: bool = False
+    ) -> None:
+        if values is None:
+            return
+        self._check_unchanged({})
+        has_gradients = self.has_gradients
+        # No step will push what has changed since a forward pass that left no gradients.
+        assigned = {} if self.is_open and has_gradients else self._mirror.store_assigned_buffers()
+        assigned |= self._mirror.store_deferred_assignments()
+        if assigned:
+            values = list(map(assigned.get, self._mirror.variables, values))
+        self._mirror.write(values, upload, keep_buffers)
+        if self._is_behind:
+            self._state = State.OPEN if has_gradients else State.READY
+            self._has_forward_begun = has_gradients
+
+
+def _pull(
+    native: _native.Job, groups: Sequence[Sequence[Request]], trains: bool, device: torch.device
+) -> list[Selection]:
+    results = native.lookup(groups, trains)
+    values: list[Tensor] = []
+    positions: list[Tensor] = []
+    upload = Upload()
+    for _, _, own_values, own_positions in results:
+        upload.add(torch.from_numpy(own_values), device, values.append)
+        upload.add(torch.from_numpy(own_positions), device, positions.append)
+    upload.send()
+    return [
+        Selection(*result[:2], *moved)
+        for result, *moved in zip(results, values, positions, strict=True)
+    ]

@@ -1,0 +1,205 @@
+"""The public calls from which the adapters of trainers are built.
+
+Every save uses a new location in its folder, because the old one must last until the trainer has
+overwritten its own files.
+"""
+
+import logging
+import re
+import uuid
+from collections.abc import Iterator, MutableMapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from downpour import _check, _environment, _stamp
+from downpour._worker import Worker
+from downpour.data._loader import Loader
+from downpour.errors import UsageError
+from downpour.nn._rows import EmbeddingModule
+
+_log = logging.getLogger("downpour")
+
+
+class TrainerSupport:
+    """The calls with which an adapter runs a job under a trainer. It is `Job.trainer_support`.
+
+    The adapters of Lightning, Accelerate and Transformers use nothing else
+    (docs/guides/trainers.md). Each checkpoint of the trainer gets a folder with a full checkpoint
+    of the job, so that the two are moved and deleted together.
+
+    Examples:
+        >>> job, model = cluster.job("adapted"), Net()
+        >>> optimizer = job.optimizer(model)
+        >>> support = job.trainer_support
+        >>> support.join(rank=0, world_size=1)
+        >>> support.synchronize()
+        >>> with support.saving_to("epoch-0.downpour"):
+        ...     torch.save(model.state_dict(), "epoch-0.pt")
+        >>> support.load_from("epoch-0.downpour")
+        >>> model.load_state_dict(torch.load("epoch-0.pt"))
+        <All keys matched successfully>
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._session = worker.session
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether `join` has reported several processes."""
+        return self._session.is_lockstep
+
+    def join(self, rank: int, world_size: int) -> None:
+        """Tells the job that the trainer's processes are its workers, which wait for each other.
+
+        Several processes need the default group of `torch.distributed` before they synchronize.
+
+        Raises:
+            UsageError: The arguments differ from `Job.worker` and `worker_count()`.
+        """
+        index = self._session.index
+        count = _environment.worker_count()
+        if (rank, world_size) != (index, count):
+            raise UsageError(
+                f"the trainer is rank {rank} of {world_size}, but this process is worker {index} "
+                f"of {count}; start several workers with torchrun, and give the trainer as many "
+                "processes (docs/guides/trainers.md)"
+            )
+        if world_size > 1:
+            self._session.enter_lockstep()
+
+    def is_on_servers(self, model: torch.nn.Module) -> bool:
+        """Returns whether the servers train a module, which `DistributedDataParallel` must not."""
+        attached = self._worker.model
+        if attached is not None and model in attached.module.modules():
+            return True
+        return any(isinstance(module, EmbeddingModule) for module in model.modules())
+
+    def check_optimizer(self) -> None:
+        """Checks that the job's optimizer works without `DistributedDataParallel`.
+
+        Raises:
+            UsageError: There are several processes, and the optimizer has `dense=None`.
+        """
+        model = self._worker.model
+        if self.is_distributed and model is not None and not model.shares_dense:
+            raise UsageError(
+                "with dense=None, each worker would train dense weights of its own, because this "
+                "adapter does not use DistributedDataParallel; pass a dense rule to job.optimizer()"
+            )
+
+    def check_data(self, data: object) -> None:
+        """Checks that a trainer whose processes wait for each other's steps can train on `data`.
+
+        Raises:
+            UsageError: There are several processes, and `data` is a training `Loader`.
+        """
+        if self.is_distributed and isinstance(data, Loader) and data.train:
+            raise UsageError(
+                "job.loader gives workers different numbers of batches, but this trainer's "
+                "processes wait for each other's steps; use a DataLoader, or train with Accelerate "
+                "or job.fit"
+            )
+
+    def end_loop(self) -> None:
+        """Closes a training loader that the trainer has left, so that the job has its position."""
+        self._session.close_loop()
+
+    def synchronize(self) -> None:
+        """Waits until all workers have stopped pushing, and loads the dense weights.
+
+        All processes must call it before they validate, save or load. It does nothing for one.
+        """
+        model = self._worker.model
+        if self.is_distributed and model is not None and model.step.is_live:
+            # The first refresh lets the others finish steps that would wait for this worker.
+            model.step.refresh(keep_buffers=model.step.has_gradients)
+            dist.barrier()
+            model.step.refresh(keep_buffers=model.step.has_gradients)
+
+    def barrier(self) -> None:
+        """Waits for all processes, so that none trains while another still validates or saves."""
+        if self.is_distributed:
+            dist.barrier()
+
+    @contextmanager
+    def saving_to(self, folder: _check.Path) -> Iterator[None]:
+        """Makes the chief's `model.state_dict()` save the job in `folder` during a `with` block.
+
+        Write the trainer's own files in the block. If it succeeds, the folder's earlier saves are
+        deleted. A job that has `checkpoints` on a cluster of other machines is saved there instead.
+
+        Args:
+            folder: A directory or a URI that belongs to one checkpoint of the trainer.
+        """
+        session = self._session
+        state_dicts = self._worker.state_dicts
+        if session.index != 0:
+            with self.without_saving():
+                yield
+            return
+        place = _Folder(folder)
+        is_remote = session.checkpoints and not session.is_on_this_machine
+        location = state_dicts.default_location if is_remote else place.new_location()
+        with state_dicts.saving_to(location):
+            yield
+        place.remove_earlier()
+
+    def without_saving(self) -> AbstractContextManager[None]:
+        """Makes `model.state_dict()` take no checkpoint during a `with` block.
+
+        Use it where a trainer takes the state dict before it knows the path, and `complete` later.
+        """
+        return self._worker.state_dicts.saving_to(None)
+
+    def complete(self, state_dict: MutableMapping[str, Any], model: torch.nn.Module) -> None:
+        """Saves the job within `saving_to`, and names that checkpoint in an earlier state dict.
+
+        Args:
+            state_dict: A result of `model.state_dict()` since the last step, to change in place.
+            model: The attached module, or one that contains it.
+        """
+        new = model.state_dict()
+        state_dict.update({key: new[key] for key in state_dict if key.endswith(_stamp.KEY)})
+
+    def load_from(self, folder: _check.Path) -> None:
+        """Makes `model.load_state_dict` find the rows in a folder of `saving_to` that has moved."""
+        for location in _Folder(folder).earlier_locations():
+            self._worker.state_dicts.prefer(location)
+
+    def remove(self, folder: _check.Path) -> None:
+        """Deletes what `saving_to` has put into `folder`. It does nothing except on the chief."""
+        if self._session.index == 0:
+            _Folder(folder).remove_earlier()
+
+
+class _Folder:
+    """The place of the job's checkpoint in or beside a checkpoint of the trainer."""
+
+    def __init__(self, path: _check.Path) -> None:
+        # Programs without a trainer need not load fsspec.
+        from fsspec.core import url_to_fs
+
+        self._uri = _check.location("the trainer's checkpoint", path).uri()
+        self._files, self._path = url_to_fs(_check.path("folder", path))
+        entries = self._files.ls(self._path, detail=False) if self._files.isdir(self._path) else []
+        names = (entry.rstrip("/").rpartition("/")[2] for entry in entries)
+        #: The locations of earlier saves. Other names in the folder are not ours.
+        self._earlier = [name for name in names if re.fullmatch("job-[0-9a-f]{32}", name)]
+
+    def new_location(self) -> str:
+        return f"{self._uri}/job-{uuid.uuid4().hex}"
+
+    def earlier_locations(self) -> list[str]:
+        return [f"{self._uri}/{name}" for name in self._earlier]
+
+    def remove_earlier(self) -> None:
+        """Deletes the checkpoints that were here before, once nothing refers to them."""
+        for name in self._earlier:
+            _log.info("deleting %s/%s, whose state dict is gone", self._uri, name)
+            self._files.rm(f"{self._path}/{name}", recursive=True)
+            if self._files.isdir(self._path) and not self._files.ls(self._path):
+                self._files.rmdir(self._path)

@@ -1,0 +1,86 @@
+"""A session together with the one model that it has at a time. `Job` is its public face."""
+
+import logging
+
+from downpour import _native
+from downpour._model import AttachedModel
+from downpour._session import Session
+from downpour._stamp import Checkpoint
+from downpour._state_dict import StateDicts
+from downpour._table import Table
+from downpour.data._source import Source
+from downpour.data._stream import Stream
+from downpour.errors import UsageError
+
+_log = logging.getLogger("downpour")
+
+
+class Worker:
+    """Replaces, saves and restores the model of a session, and closes both."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.state_dicts = StateDicts(session, self.restore)
+        #: The data of the last training loader. This keeps a frame for exports and rankings.
+        self.training_source: Source | Stream | None = None
+        #: The inputs to reuse while a loader validates.
+        self.validation_data: dict[tuple[str, ...], _native.Paths] | None = None
+        self._model: AttachedModel | None = None
+
+    @property
+    def model(self) -> AttachedModel | None:
+        # A model also leaves when its module is attached to another job.
+        return self._model if self._model is not None and self._model.step.is_attached else None
+
+    def require_model(self) -> AttachedModel:
+        if (model := self.model) is None:
+            raise UsageError("the job has no model yet; call job.optimizer() or job.attach() first")
+        return model
+
+    def set_model(self, model: AttachedModel | None) -> None:
+        if self._model is not None and self._model is not model:
+            self._model.detach()
+        self._model = model
+
+    def table(self, name: str) -> Table:
+        return Table(self, name)
+
+    def end_training(self) -> None:
+        """Closes the training loop, and gives the job all that only the model has."""
+        self.session.close_loop()
+        self._store_buffers()
+
+    def _store_buffers(self) -> None:
+        if self.model is not None:
+            self.model.step.store_buffers()
+
+    def save(self, location: str) -> Checkpoint:
+        self._store_buffers()
+        return self.session.save(self.state_dicts.current_if_known(self.model), location)
+
+    def restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:
+        self.session.restore(checkpoint)
+        _log.info("job %r has returned to checkpoint %s", self.session.name, checkpoint.name)
+        if keeps_model and self.model is not None:
+            self.model.reattach()
+        else:
+            self.set_model(None)
+
+    def close(self) -> None:
+        if not self.session.is_usable:
+            return
+        try:
+            self.end_training()
+            self.session.finish(self.state_dicts.take_final(self.model))
+        except BaseException as error:
+            self.abort(error)
+            raise
+
+    def abort(self, error: BaseException | None = None) -> None:
+        """Leaves the job within seconds, even if the cluster does not respond."""
+        if self.session.is_usable:
+            self.session.abort(error)
+
+    def __deepcopy__(self, memo: object) -> "Worker":
+        # Trainers copy a model's attributes, which may include a `Table`.
+        return self
