@@ -2,7 +2,6 @@
 
 import atexit
 import os
-import signal
 import sys
 import threading
 import traceback
@@ -12,13 +11,12 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from downpour import _check, _environment, _native, _torchrun
+from downpour import _check, _environment, _native, _signals, _torchrun
 from downpour._job import Job
 from downpour._programs import LAUNCHER
 from downpour._session import Session
-from downpour._signals import is_failure
 from downpour._worker import Worker
-from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError, RolledBackError, UsageError
+from downpour.errors import ClosedError, RolledBackError, UsageError
 
 
 @dataclass(eq=False)
@@ -50,9 +48,9 @@ def connect(
     A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
     models end with it, unless they are exported or have checkpoints.
 
-    Unless the program handles SIGTERM itself, that signal raises `SystemExit` from now on, so that
-    a worker hands its data back to the others before it exits with status 143. An uncaught
-    `EvictedError` ends the program with status 76.
+    Until the connection is closed, SIGTERM raises `SystemExit`, so that a worker hands its data
+    back to the others before it exits with status 143. A handler of the program takes precedence.
+    An uncaught `EvictedError` ends the program with status 76.
 
     Under torchrun, all ranks must call this function, and they share one local cluster.
 
@@ -145,11 +143,7 @@ class Cluster:
         self.address = address
         self.dashboard = dashboard
         atexit.register(self._close_at_exit)
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _Terminate())
-        if not isinstance(sys.excepthook, _ReportEviction):
-            sys.excepthook = _ReportEviction()
+        _signals.add_connection()
 
     @property
     def _native(self) -> _native.Cluster:
@@ -340,14 +334,17 @@ class Cluster:
         return all(host.startswith(("127.", "localhost:", "[::1]")) for host in hosts)
 
     def _close_at_exit(self) -> None:
-        handler = signal.getsignal(signal.SIGTERM)
-        error = handler.error if isinstance(handler, _Terminate) else None
-        if not hasattr(sys, "ps1"):
-            error = error or getattr(sys, "last_value", None)
+        error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
+        # Python ignores an exception here, but a lost push or checkpoint is a failure.
         try:
+            if _signals.is_terminated():
+                error = SystemExit(_signals.TERMINATED_STATUS)
             self.__exit__(None, error, None)
+        except SystemExit as termination:
+            self.__exit__(None, termination, None)
+            sys.stdout.flush()
+            os._exit(_signals.TERMINATED_STATUS)
         except Exception:
-            # Python ignores an exception here, but a lost push or checkpoint is a failure.
             traceback.print_exc()
             sys.stdout.flush()
             os._exit(1)
@@ -362,38 +359,16 @@ class Cluster:
         atexit.unregister(self._close_at_exit)
         for handle in self._jobs:
             self._resources.push(handle.job)
-        failure = error if is_failure(error) else None
-        self._resources.__exit__(failure and type(failure), failure, None)  # type: ignore[arg-type]
+        failure = error if _signals.is_failure(error) else None
+        try:
+            self._resources.__exit__(failure and type(failure), failure, None)  # type: ignore[arg-type]
+            if error is None:
+                _signals.exit_if_terminated()
+        finally:
+            _signals.remove_connection()
 
     def __reduce__(self) -> Any:
         raise TypeError("a Cluster cannot be pickled; pass cluster.address to downpour.connect()")
 
     def __repr__(self) -> str:
         return f"<downpour.Cluster {self.address}{', closed' * (self._handle is None)}>"
-
-
-class _ReportEviction:
-    """Prints an uncaught exception, and gives an eviction the exit status that launchers expect."""
-
-    def __init__(self) -> None:
-        self._previous = sys.excepthook
-
-    def __call__(self, kind: type[BaseException], error: BaseException, traceback: Any) -> None:
-        self._previous(kind, error, traceback)
-        if isinstance(error, EvictedError) and not (hasattr(sys, "ps1") or sys.flags.inspect):
-            sys.exit(EVICTED_STATUS)
-
-
-class _Terminate:
-    """Turns the first SIGTERM into `SystemExit`. A second one ends the process at once."""
-
-    def __init__(self) -> None:
-        self._process = os.getpid()
-        self.error: SystemExit | None = None
-
-    def __call__(self, number: int, frame: object) -> None:
-        if self.error is not None or os.getpid() != self._process:
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
-        self.error = SystemExit(128 + number)
-        raise self.error

@@ -22,6 +22,7 @@ from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn import Embedding
 from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows, warn_of_initialization
+from downpour.optim._guard import rejecting_other_optimizers
 
 if TYPE_CHECKING:
     from downpour._worker import Worker
@@ -152,6 +153,8 @@ class AttachedModel:
 
     def _add_hooks(self) -> None:
         hooks = self._hooks = ExitStack()
+        if self.trains and self.shares_dense:
+            hooks.enter_context(rejecting_other_optimizers(self))
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))

@@ -37,6 +37,7 @@ class Loop:
 
     def next(self) -> dict[str, Any] | None:
         """Returns a batch, an empty dictionary if a validation is due, or `None` at the end."""
+        _signals.exit_if_terminated()
         try:
             with record_function("downpour::wait"):
                 return self.native.next()
@@ -155,6 +156,7 @@ class Session:
         loss: float | None,
     ) -> list[Floats] | None:
         """Returns the new dense values, unless a loop's next batch brings them."""
+        _signals.exit_if_terminated()
         self._note_update()
         with record_function("downpour::push"):
             return self.native.push(tables, dense, samples, loss)

@@ -75,11 +75,18 @@ class Worker:
         except BaseException as error:
             self.abort(error)
             raise
+        self._remove_hooks()
 
     def abort(self, error: BaseException | None = None) -> None:
         """Leaves the job within seconds, even if the cluster does not respond."""
         if self.session.is_usable:
+            self._remove_hooks()
             self.session.abort(error)
+
+    def _remove_hooks(self) -> None:
+        # The model stays attached, so that its state dict names the job's final state.
+        if self._model is not None:
+            self._model.remove_hooks()
 
     def __deepcopy__(self, memo: object) -> "Worker":
         # Trainers copy a model's attributes, which may include a `Table`.

@@ -74,6 +74,13 @@ def test_a_local_cluster_ends_with_its_program(tmp_path):
                 assert not processes(address) and not list(tmp_path.glob("*downpour*")), ending
 
 
+def test_a_program_ends_with_the_right_status_and_no_hooks(cluster):
+    program = Path(__file__).with_name("endings.py")
+    subprocess.run([sys.executable, program, cluster.address], check=True)
+    for name in [name for name in cluster.jobs() if name.startswith("ending-")]:
+        cluster.delete_job(name)
+
+
 @contextmanager
 def interrupted():
     """Presses Ctrl-C once the body is blocked, and expects it to end with `KeyboardInterrupt`.

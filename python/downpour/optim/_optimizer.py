@@ -1,14 +1,12 @@
 """The optimizer that pushes gradients to the servers."""
 
 import logging
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from downpour import _check
 from downpour._environment import group_size
@@ -27,8 +25,6 @@ RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
 _RULES: dict[type, Callable[..., Rule]] = {
     getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW)
 }
-#: The models whose weights only the servers may update.
-_trained_models: weakref.WeakSet[AttachedModel] = weakref.WeakSet()
 
 
 class _Group:
@@ -188,8 +184,6 @@ class Optimizer(torch.optim.Optimizer):
         for group in self._groups:
             rules.update(dict.fromkeys(group.members, group.rule.definition()))
         model.attach(rules.__getitem__, skip_nonfinite)
-        if model.shares_dense:
-            _trained_models.add(model)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         has_all_reduce = group_size() > 0 and not model.shares_dense
         model.native.set_lockstep(has_all_reduce or model.session.is_lockstep)
@@ -258,21 +252,3 @@ class Optimizer(torch.optim.Optimizer):
 
     def __reduce__(self) -> Any:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
-
-
-def _reject_other_optimizers(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Runs before the step of every optimizer, because trainers often make one of their own."""
-    if any(isinstance(own, Optimizer) for own in (optimizer, *vars(optimizer).values())):
-        return
-    for model in [model for model in _trained_models if model.step.is_live]:
-        shared = {*model.table_of, *(id(variable.tensor) for variable in model.mirror.parameters)}
-        params = (param for group in optimizer.param_groups for param in group["params"])
-        if any(id(param) in shared and param.grad is not None for param in params):
-            raise UsageError(
-                f"{type(optimizer).__name__} cannot update the model of job "
-                f"{model.session.name!r}, whose weights live on the servers; step the result of "
-                "job.optimizer(), or pass it to your trainer"
-            )
-
-
-register_optimizer_step_pre_hook(torch.compiler.disable(_reject_other_optimizers))
