@@ -30,6 +30,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """
 
     def __init__(self, job: Job, **options: Any) -> None:
+        if not isinstance(job, Job):
+            raise TypeError(f"job must be the result of cluster.job(), got {type(job).__name__}")
         super().__init__(**options)
         self._support = job.trainer_support
         self._support.join(self.process_index, self.num_processes)

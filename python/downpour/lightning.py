@@ -31,6 +31,8 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
     strategy_name = "downpour"
 
     def __init__(self, job: Job) -> None:
+        if not isinstance(job, Job):
+            raise TypeError(f"job must be the result of cluster.job(), got {type(job).__name__}")
         super().__init__()
         self._job = job
         self._support = job.trainer_support

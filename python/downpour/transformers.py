@@ -62,6 +62,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     """
 
     def __init__(self, job: Job, **options: Any) -> None:
+        if not isinstance(job, Job):
+            raise TypeError(f"job must be the result of cluster.job(), got {type(job).__name__}")
         super().__init__(**options)
         self._support = job.trainer_support
         self._resumes_loader = False

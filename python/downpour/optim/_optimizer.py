@@ -239,6 +239,7 @@ class Optimizer(torch.optim.Optimizer):
         elif loss is not None and not isinstance(loss, float):
             loss = _check.number("loss", loss)
         model = self._model
+        model.step.require_job()
         if getattr(self, "found_inf", False):
             model.step.abandon()
             return result
