@@ -4,8 +4,12 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-for group in clients default dist docs full newest peers trainers; do
+for group in clients default dist docs full newest oldest peers trainers; do
+    python=3.11
+    if [[ $group == oldest ]]; then
+        python=3.10
+    fi
     .cache/uv/uv pip compile --quiet --group "$group" --output-file "xtask/requirements/$group.txt" \
-        --python-version 3.11 --python-platform x86_64-manylinux_2_28 --no-emit-package triton \
+        --python-version "$python" --python-platform x86_64-manylinux_2_28 --no-emit-package triton \
         --generate-hashes --no-annotate --custom-compile-command xtask/requirements/update.sh "$@"
 done
