@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _model
+from downpour import _check, _model, _torch_private
 from downpour._job import Job
 from downpour._worker import Worker
 from downpour.errors import UsageError
@@ -116,8 +116,7 @@ def _obstacle(module: _Plain, other_users: set[str]) -> str | None:
         return f"its class {type(module).__name__} has a forward of its own"
     if list(module.state_dict()) != ["weight"]:
         return "it has other tensors than a plain weight"
-    hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks)
-    if any(hooks) or module.weight._backward_hooks:
+    if _torch_private.has_hooks(module):
         return "it has hooks"
     if other_users:
         return f"{min(other_users) or 'the model'} shares its weight"
@@ -134,7 +133,8 @@ def _table_names(chosen: dict[str, _Plain], modules: Iterable[nn.Module]) -> dic
     names = {}
     for path, module in chosen.items():
         if module.weight not in names:
-            name = re.sub(r"[^A-Za-z0-9._-]", "_", path.replace("_orig_mod.", "")) or "embedding"
+            path = _torch_private.uncompiled_path(path)
+            name = re.sub(r"[^A-Za-z0-9._-]", "_", path) or "embedding"
             while name in taken:
                 name += "_"
             taken.add(name)

@@ -73,6 +73,8 @@ COMPUTED = {
     "quotient": lambda self, ids: self.item(ids // 7),
     "cross": lambda self, ids: self.item((ids[:, 0] * 2654435761 ^ ids[:, 1]) & 0xFFFFF),
     "clamped": lambda self, ids: self.item(ids.clamp(0, 20)) + self.item(ids.clamp(min=3)),
+    "bounded": lambda self, ids: self.item(ids.maximum(self.offsets) + ids.minimum(self.offsets)),
+    "sign": lambda self, ids: self.item(ids.sign() + ids.clamp(max=9)),
     "through float32": lambda self, ids: self.item(ids.float().long()),
     "mapped": lambda self, ids: self.item(self.offsets[ids % 3]),
     "positions": lambda self, ids: self.item(torch.arange(3).expand(len(ids), 3)),
@@ -224,6 +226,24 @@ def test_mixed_precision_is_exported_in_float32(job, tmp_path, kind):
 
 
 @pytest.mark.full
+def test_nested_autocast_blocks_are_exported_in_float32(job, tmp_path):
+    def forward(self, ids, is_mixed=True):
+        with torch.autocast("cpu", torch.bfloat16, is_mixed):
+            rows = self.item(ids + self.offsets).view(len(ids), 1, 3, 4)
+            with torch.autocast("cpu", enabled=False):
+                rows = rows.float() @ torch.eye(4).flip(0)
+            with torch.no_grad():
+                gate = self.top(rows)
+            return gate * self.top(nn.functional.scaled_dot_product_attention(rows, rows, rows))
+
+    job.optimizer(model := new_model(forward))
+    ids = torch.arange(12).view(4, 3)
+    job.export(tmp_path / "model", ids[:2])
+    assert not torch.is_autocast_enabled("cpu")
+    assert_close(score(tmp_path / "model", columns(ids), "output"), model(ids, False))
+
+
+@pytest.mark.full
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
 @pytest.mark.parametrize("is_causal", [False, True])
 def test_transformer_scores_padding_as_in_training(job, tmp_path, caplog, is_causal):
@@ -260,6 +280,16 @@ def branch(self, ids):
     return self.item(ids) * scale
 
 
+def branch_on_size(self, ids):
+    scale = 2 if ids.shape[0] > 100 else 1
+    return self.item(ids) * scale
+
+
+def fixed_size(self, ids):
+    rows = self.item(ids).view(2, 8)
+    return rows + 1
+
+
 def loop(self, ids):
     rows = [row.sum(0) for row in self.item(ids)]
     return torch.stack(rows)
@@ -290,6 +320,8 @@ FIXES = {
     packed: "no pack_padded_sequence; run the layer on the padded batch",
     searched: "no searchsorted; use torch.bucketize",
     branch: "torch.where",
+    branch_on_size: "branch on the batch size",
+    fixed_size: "a number in place of",
     loop: "loop over the samples",
     unknown_operator: "digamma.*simpler",
     ids_from_rows: "select among their rows",

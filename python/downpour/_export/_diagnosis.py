@@ -1,6 +1,5 @@
 """Explains a failed conversion by the line of the model that caused it, and says how to fix it."""
 
-import io
 import linecache
 import logging
 import re
@@ -8,12 +7,15 @@ import sys
 import traceback
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, redirect_stderr, suppress
+from contextlib import contextmanager
+from pathlib import Path
 from types import FrameType
-from typing import Any
 
 import torch
 
+from downpour import _torch_private
+from downpour._export._lengths import PLACEHOLDER, LoopError
+from downpour._export._quiet import quiet
 from downpour.errors import UsageError
 
 _Frames = Iterable[tuple[FrameType, int]]
@@ -23,8 +25,13 @@ _log = logging.getLogger("downpour")
 #: The packages whose code is not that of the model.
 _FRAMEWORKS = {"downpour", "torch", "numpy", "sympy", "onnx", "onnx_ir", "onnxscript"}
 _FRAMEWORKS |= {"onnxruntime", "typing_extensions", *sys.stdlib_module_names}
+_FRAMEWORK_FOLDERS = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/")
 _CAUSE_CHARACTERS_MAX = 200
 _LINES_MAX = 3
+#: The name of the operation `len` where it has returned the placeholder for the batch size.
+BATCH_LEN = "len of the batch"
+#: The batch sizes for which the assumptions of a trace must hold.
+_SIZES = (2, 3, PLACEHOLDER, 1_000_003)
 
 #: What to do in place of an operation that ONNX lacks.
 _ALTERNATIVES = {
@@ -37,24 +44,20 @@ _ALTERNATIVES = {
 }
 
 
-def _model_frame(frames: _Frames) -> tuple[FrameType, int] | None:
+def _model_line(frames: _Frames) -> str:
     """Returns the first of the frames, from the innermost, that belongs to the model."""
     for frame, number in frames:
         module = frame.f_globals.get("__name__", "torch")
         if module == "downpour._export._graph":
             break
         if module.partition(".")[0] not in _FRAMEWORKS:
-            return frame, number
-    return None
+            return _format(frame.f_code.co_filename, number, frame.f_code.co_name)
+    return ""
 
 
-def _model_line(frames: _Frames) -> str:
-    if (found := _model_frame(frames)) is None:
-        return ""
-    frame, number = found
-    path = frame.f_code.co_filename
+def _format(path: str, number: int, function: str) -> str:
     source = linecache.getline(path, number).strip()
-    return f'\n  File "{path}", line {number}, in {frame.f_code.co_name}\n    {source}'
+    return f'\n  File "{path}", line {number}, in {function}\n    {source}'
 
 
 def current_line() -> str:
@@ -62,18 +65,8 @@ def current_line() -> str:
     return _model_line(traceback.walk_stack(sys._getframe()))
 
 
-class _Guards(list[Any]):
-    """The assumptions of a trace about the batch size. PyTorch checks them only at its end."""
-
-    line = ""
-
-    def append(self, guard: Any) -> None:
-        super().append(guard)
-        for size in (2, 3, 1_000_003):
-            sizes = dict.fromkeys(guard.expr.free_symbols, size)
-            with suppress(TypeError):
-                if not self.line and not guard.expr.subs(sizes):
-                    self.line = current_line()
+class _TraceError(Exception):
+    """Wraps a `RuntimeError`, for which the tracer would print its graph to standard error."""
 
 
 class Diagnosis:
@@ -82,27 +75,59 @@ class Diagnosis:
     def __init__(self) -> None:
         #: The distinct lines that call each operation.
         self._lines: dict[str, dict[str, None]] = defaultdict(dict)
-        self._guards = _Guards()
-        #: The globals of the functions that take the `len` of a tensor.
-        self.len_scopes: list[dict[str, Any]] = []
+        self._latest_line = ""
+        self._guards: _torch_private.Guards | None = None
+        #: The first line that works only for some batch sizes.
+        self._size_line = ""
+
+    @contextmanager
+    def watching(self, batch_size: int | torch.SymInt) -> Iterator[None]:
+        """Surrounds a forward pass, which is the trace if its size is symbolic."""
+        if not isinstance(batch_size, torch.SymInt):
+            yield
+            return
+        self._guards = _torch_private.Guards(batch_size)
+        try:
+            yield
+        except UsageError:
+            raise
+        except RuntimeError as error:
+            raise _TraceError from error
+        finally:
+            self._check_guards()
+            self._guards = None
 
     def observe(self, operation: str) -> None:
-        self._lines[operation.strip("_")][current_line()] = None
-        if operation == "__len__" and (
-            found := _model_frame(traceback.walk_stack(sys._getframe()))
-        ):
-            self.len_scopes.append(found[0].f_globals)
+        """Notes that the model is about to call PyTorch."""
+        self._check_guards()
+        self._latest_line = current_line()
+        self._lines[operation.strip("_")][self._latest_line] = None
 
-    def watch(self, batch_size: Any) -> None:
-        if isinstance(batch_size, torch.SymInt):
-            shapes = batch_size.node.shape_env
-            shapes.guards = self._guards = _Guards(shapes.guards)
+    def _check_guards(self) -> None:
+        """Finds the line for the assumptions that the trace has made since the latest call."""
+        if self._guards is None or self._size_line:
+            return
+        if (origin := self._guards.new_violation(_SIZES)) is None:
+            return
+        if origin.filename.startswith(_FRAMEWORK_FOLDERS):
+            self._size_line = self._latest_line
+        else:
+            self._size_line = _format(origin.filename, origin.lineno or 0, origin.name)
+
+    def advice_on_len(self) -> str:
+        """Returns a sentence for the failures that a use of `len` may have caused."""
+        if not (lines := self.calls(BATCH_LEN)):
+            return ""
+        return (
+            "\nThe model must not branch on `len(x)`, and can only pass multiples of it to "
+            f"PyTorch; write `x.shape[0]` for other uses{lines}"
+        )
 
     @contextmanager
     def explaining(self) -> Iterator[None]:
-        """Turns any failure into a short `UsageError`, and hides the graphs that PyTorch prints."""
+        """Turns any failure into a short `UsageError`, and hides the graphs that PyTorch logs."""
         try:
-            with _quiet():
+            with quiet():
                 yield
         except UsageError as error:
             # The traceback has dozens of the tracer's frames.
@@ -125,10 +150,11 @@ class Diagnosis:
             is_cause = operation in text or operation == "pack_padded_sequence"
             if is_cause and operation in self._lines:
                 return f"ONNX has no {operation}; {fix}{self.calls(operation)}"
-        if self._guards.line:
+        if self._size_line or isinstance(chain[-1], LoopError):
             return (
                 "it works only for some batch sizes; it must not branch on the batch size, loop "
-                f"over the samples, or use a number in place of `x.shape[0]`{self._guards.line}"
+                "over the samples, or use a number in place of `x.shape[0]`"
+                f"{self._size_line}{self.advice_on_len()}"
             )
         frames = [frame for link in chain for frame in traceback.walk_tb(link.__traceback__)]
         line = _model_line(reversed(frames))
@@ -144,15 +170,5 @@ class Diagnosis:
         return (
             f"an operation has no working equivalent in ONNX ({cause}); write it with simpler "
             f"tensor operations, or leave it out with a `predict` function{line}"
+            + self.advice_on_len()
         )
-
-
-@contextmanager
-def _quiet() -> Iterator[None]:
-    disabled = logging.root.manager.disable
-    logging.disable(logging.ERROR)
-    try:
-        with redirect_stderr(io.StringIO()):
-            yield
-    finally:
-        logging.disable(disabled)

@@ -158,8 +158,16 @@ class _Session:
             raise UsageError(
                 "model cannot be exported, because ONNX Runtime and PyTorch disagree on the "
                 "example; in evaluation mode, the model must not draw random numbers or keep state "
-                "between calls"
+                f"between calls{self.dense.diagnosis.advice_on_len()}"
             )
+        if self.dense.lengths.is_used:
+            # The trace does not see a branch on `len(x)`, and takes that of a large batch.
+            pair = self._looked_up(self._values(2))
+            if not self._agrees(pair, self.dense.run(pair), self._tolerance):
+                raise UsageError(
+                    "model cannot be exported, because its results depend on the batch size"
+                    + self.dense.diagnosis.advice_on_len()
+                )
         for other in (size + 1, 1):
             expected = [result[torch.arange(other) % size] for result in results.values()]
             if not self._agrees(self._looked_up(self._values(other)), expected, self._tolerance):
@@ -216,9 +224,11 @@ class _Session:
     def warn_of_nested_tensors(self) -> None:
         """Warns if the model scores differently without gradients than in training."""
         if any(getattr(module, "use_nested_tensor", False) for module in self.dense.modules()):
+            # The fused run keeps the model's autocast, and so its rounding errors.
+            tolerance = 5e-2 if self.dense.portable.has_autocast else self._tolerance
             # A model that casts to bfloat16 by hand cannot run in this way.
             with suppress(RuntimeError):
-                if not self._agrees(self._example, self.dense.run_fused(), self._tolerance):
+                if not self._agrees(self._example, self.dense.run_fused(), tolerance):
                     _log.warning(
                         "the export scores as in training, but the model scores differently under "
                         "torch.no_grad(), where TransformerEncoder returns zeros at padded "

@@ -107,6 +107,7 @@ class IdGraph:
                     "model cannot be exported, because ONNX Runtime and PyTorch disagree on the "
                     f"IDs of {name}; compute them without random numbers and with integer "
                     f"arithmetic, or outside of the model{self._dense.computed[name].line}"
+                    + self._dense.diagnosis.advice_on_len()
                 )
 
     def describe(self, complete: dict[str, int]) -> Json:

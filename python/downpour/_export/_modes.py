@@ -1,17 +1,17 @@
 """Makes a model run as its export will: in evaluation mode, and without mixed precision."""
 
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor
 from torch.amp.autocast_mode import is_autocast_available
-from torch.nn.modules import transformer
 from torch.overrides import TorchFunctionMode
 
+from downpour import _torch_private
+from downpour._export._diagnosis import BATCH_LEN, Diagnosis
+from downpour._export._lengths import Lengths
 from downpour._model import AttachedModel
 from downpour._outputs import tracing_lock
 
@@ -29,25 +29,15 @@ def evaluating(model: AttachedModel) -> Iterator[None]:
         undo.enter_context(torch.random.fork_rng(devices=[]))
         undo.enter_context(torch.compiler.set_stance("force_eager"))
         undo.enter_context(torch.enable_grad())
-        for device in {"cpu", model.device.type}:
-            if is_autocast_available(device) and torch.is_autocast_enabled(device):
-                undo.enter_context(torch.autocast(device, enabled=False))
-        # The model may enter autocast itself, which no outer context can prevent.
-        for name in ("__enter__", "__exit__"):
-            skipping = _skipped_in_this_thread(getattr(torch.autocast, name))
-            undo.enter_context(patch.object(torch.autocast, name, skipping))
-        undo.enter_context(patch.object(transformer, "_detect_is_causal_mask", _is_declared_causal))
+        for device in _autocasting(model.device):
+            undo.enter_context(torch.autocast(device, enabled=False))
         yield
 
 
-def _skipped_in_this_thread(method: Callable[..., Any]) -> Callable[..., Any]:
-    thread = threading.get_ident()
-    return lambda *args: None if threading.get_ident() == thread else method(*args)
-
-
-def _is_declared_causal(mask: Any, is_causal: bool | None = None, size: Any = None) -> bool:
-    """Replaces a branch on the values of a transformer's mask, which only selects a kernel."""
-    return bool(is_causal)
+def _autocasting(device: torch.device) -> list[str]:
+    """Returns the device types on which autocast is enabled, for a model on `device`."""
+    available = filter(is_autocast_available, {"cpu", device.type})
+    return [kind for kind in available if torch.is_autocast_enabled(kind)]
 
 
 @contextmanager
@@ -65,17 +55,33 @@ def widen(tensor: Tensor) -> Tensor:
 
 
 class Portable(TorchFunctionMode):
-    """Rewrites the calls that ONNX Runtime cannot run, or would run differently.
+    """Rewrites the calls that cannot be traced, or that ONNX Runtime would not run like PyTorch.
 
-    Like any such mode, it also keeps PyTorch's transformers off their fused kernels.
+    Like any such mode, it affects only its own thread, and it keeps PyTorch's transformers off
+    their fused kernels.
     """
 
-    def __init__(self, observe: Callable[[str], None]) -> None:
+    def __init__(self, device: torch.device, diagnosis: Diagnosis, lengths: Lengths) -> None:
         super().__init__()
-        self._observe = observe
+        self._device = device
+        self._diagnosis = diagnosis
+        self._lengths = lengths
+        #: Whether the model enters autocast by itself.
+        self.has_autocast = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self._observe(getattr(func, "__name__", ""))
+        for device in _autocasting(self._device):
+            # The end of the model's autocast block restores the earlier state.
+            torch.set_autocast_enabled(device, False)
+            self.has_autocast = True
+        self._diagnosis.observe(getattr(func, "__name__", ""))
+        args, kwargs = self._lengths.restore(args, kwargs)
+        if func is Tensor.__len__ and (length := self._lengths.of(*args)):
+            self._diagnosis.observe(BATCH_LEN)
+            return length
+        if _torch_private.is_mask_check(func):
+            # The answer only selects a kernel, and this one applies the mask as it is.
+            return False
         args = [torch.float32 if arg is torch.bfloat16 else arg for arg in args]
         kwargs = dict(kwargs or {})
         if kwargs.get("dtype") is torch.bfloat16:

@@ -14,7 +14,7 @@ import inspect
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -22,19 +22,22 @@ import torch
 from torch import Tensor
 from torch.fx.experimental.symbolic_shapes import statically_known_true
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils import _pytree as pytree
 
-from downpour import _exact, _native, nn
+from downpour import _exact, _native, _torch_private, nn
 from downpour._export._columns import Ids, Input
 from downpour._export._diagnosis import Diagnosis, current_line
+from downpour._export._integers import replace_comparisons
+from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Portable, replacing, widen
 from downpour._mirror import ExactBuffer, Variable
 from downpour._model import AttachedModel
 from downpour._outputs import is_retrieval
+from downpour._torch_private import pytree
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn._interception import intercepting
 from downpour.nn._jagged import Jagged
 from downpour.nn._rows import EmbeddingModule
 
@@ -131,7 +134,7 @@ class Dense(torch.nn.Module):
 
     def __init__(self, attached: AttachedModel, example: Any, predict: Any) -> None:
         super().__init__()
-        model = getattr(attached.module, "_orig_mod", attached.module)
+        model = _torch_private.uncompiled(attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
         exact = [buffer for buffer in attached.mirror.exact_buffers if type(buffer) is ExactBuffer]
@@ -139,11 +142,10 @@ class Dense(torch.nn.Module):
         self.variables = {variable.name: variable for variable in variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
-        self._functions = [getattr(function, "forward", function) for function in self._predict]
-        self._functions += [module.forward for module in self.model.modules()]
+        function = getattr(self._predict[0], "forward", self._predict[0])
         arguments = example if type(example) is tuple else (example,)
         try:
-            bound = inspect.signature(self._functions[0]).bind(*arguments)
+            bound = inspect.signature(function).bind(*arguments)
         except TypeError as error:
             raise TypeError(f"example must be a tuple of the model's arguments: {error}") from None
         self._arguments: Json = {}
@@ -175,14 +177,16 @@ class Dense(torch.nn.Module):
         self._shared: set[str] = set()
         self.padded: set[str] = set()
         self._is_fused = False
+        self.lengths = Lengths()
         self.diagnosis = Diagnosis()
+        self.portable = Portable(attached.device, self.diagnosis, self.lengths)
         self.size = 0
 
     def _run(self, take: Callable[..., Any], look_up: Callable[..., Any]) -> dict[str, Tensor]:
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
         # The tracer wraps a module that has two names in a proxy, which shares its attributes.
         paths = {
-            id(module.definitions): name.replace("_orig_mod.", "")
+            id(module.definitions): _torch_private.uncompiled_path(name)
             for name, module in reversed(list(self.model.named_modules()))
             if isinstance(module, EmbeddingModule)
         }
@@ -194,36 +198,20 @@ class Dense(torch.nn.Module):
                 return _Batch(value, prefix, take)
             return take(_name("input", path), value)
 
-        def intercept(original: Callable[..., Any]) -> Callable[..., Any]:
-            def forward(module: Any, *args: Any, **kwargs: Any) -> Any:
-                if (path := paths.get(id(module.definitions))) is None:
-                    return original(module, *args, **kwargs)
-                calls[path] += 1
-                name = f"rows.{path}".rstrip(".") + (f"#{calls[path]}" if calls[path] > 1 else "")
-                bound = inspect.signature(original).bind(module, *args, **kwargs)
-                bound.apply_defaults()
-                rows = look_up(name, original, *bound.args).clone()
-                if isinstance(module, nn.EmbeddingBagCollection):
-                    return nn.KeyedTensor(module._names, module._dims, rows)
-                return rows
-
-            return forward
+        def intercept(forward: Callable[..., Any], module: Any, *args: Any, **kwargs: Any) -> Any:
+            if (path := paths.get(id(module.definitions))) is None:
+                return forward(module, *args, **kwargs)
+            calls[path] += 1
+            name = f"rows.{path}".rstrip(".") + (f"#{calls[path]}" if calls[path] > 1 else "")
+            bound = inspect.signature(forward).bind(module, *args, **kwargs)
+            bound.apply_defaults()
+            rows = look_up(name, forward, *bound.args).clone()
+            if isinstance(module, nn.EmbeddingBagCollection):
+                return nn.KeyedTensor(module._names, module._dims, rows)
+            return rows
 
         arguments = pytree.tree_map_with_path(part, self._arguments, is_leaf=_is_ids)
-        with ExitStack() as undo:
-            for kind in (nn.Embedding, nn.EmbeddingBag, nn.EmbeddingBagCollection):
-                undo.callback(setattr, kind, "forward", kind.forward)
-                kind.forward = intercept(kind.forward)  # type: ignore[method-assign]
-            # The built-in len() returns a plain integer, which would fix the batch size.
-            functions = map(inspect.unwrap, self._functions)
-            scopes = [getattr(function, "__globals__", {}) for function in functions]
-            for scope in scopes + self.diagnosis.len_scopes:
-                package = scope.get("__name__", "").partition(".")[0]
-                if "len" not in scope and package not in ("torch", "downpour"):
-                    scope["len"] = _len
-                    undo.callback(scope.pop, "len")
-            if not self._is_fused:
-                undo.enter_context(Portable(self.diagnosis.observe))
+        with intercepting(intercept), nullcontext() if self._is_fused else self.portable:
             result = self._predict[0](*arguments.values())
         if is_retrieval(result):
             score = (result["user"] * result["item"]).sum(1)
@@ -287,10 +275,9 @@ class Dense(torch.nn.Module):
             return rows
 
         outputs = self._run(take, look_up)
-        for name in (
-            name for name, given in handed if isinstance(given, Tensor) and given._version
-        ):
-            raise UsageError(f"model cannot be exported, because it changes {name} in place")
+        for name, given in handed:
+            if isinstance(given, Tensor) and _torch_private.version(given):
+                raise UsageError(f"model cannot be exported, because it changes {name} in place")
         if not outputs or not all(
             isinstance(output, Tensor) and output.ndim for output in outputs.values()
         ):
@@ -507,8 +494,8 @@ class Dense(torch.nn.Module):
         """Returns the IDs of the computed lookups, and then the model's outputs."""
         size = tensors[0].shape[0]
         for tensor in tensors:
-            torch._check(tensor.shape[0] == size)
-        self.diagnosis.watch(size)
+            _torch_private.assume(tensor.shape[0] == size)
+        self.lengths.begin_pass(size)
         computed = []
         given = {}
         for (name, source), tensor in zip(self.inputs.items(), tensors, strict=True):
@@ -538,7 +525,7 @@ class Dense(torch.nn.Module):
             return given[name]
 
         outputs = {}
-        with suppress(_IdsKnown):
+        with self.diagnosis.watching(size), suppress(_IdsKnown):
             outputs = self._run(partial(self._take, given), look_up)
         return (*computed, *(output.float() for output in outputs.values()))
 
@@ -570,7 +557,7 @@ def ids_output(lookup: str) -> str:
 
 def _is_same(argument: Any, value: Any) -> bool:
     """Returns True if `value` is `argument`, or a view with the same elements for each sample."""
-    is_view: bool = isinstance(value, Tensor) and value._base is argument
+    is_view: bool = isinstance(value, Tensor) and _torch_private.is_view_of(value, argument)
     if not is_view:
         return value is argument
     is_whole = value.is_contiguous() and value.numel() == argument.numel()
@@ -590,11 +577,6 @@ def _name(prefix: str, path: Any) -> str:
     return ".".join([prefix, *(str(entry).strip("[].'") for entry in path)])
 
 
-def _len(value: Any) -> Any:
-    value = value.numbers if isinstance(value, _Batch) else value
-    return value.shape[0] if isinstance(value, Tensor) and value.ndim else len(value)
-
-
 def convert(dense: Dense, outputs: list[str]) -> Any:
     """Returns a `ModelProto` whose inputs are those of `dense`, then its variables."""
     example = dense.example()
@@ -603,6 +585,7 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
     with sdpa_kernel(SDPBackend.MATH):
         # Given a module, torch.onnx.export would fix a batch size that cannot be dynamic.
         program = torch.export.export(dense, (tensors,), dynamic_shapes=shapes, strict=False)
+        _torch_private.disable_autocast(program)
         # The exporter's own attention is wrong for a sample whose keys are all masked, such as an
         # empty history (findings/onnx-masked-attention.sh).
         attention = torch.ops.aten.scaled_dot_product_attention.default
@@ -612,11 +595,18 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
     names = list(dense.inputs)
     outputs = [*map(ids_output, dense.computed), *outputs]
     converted: Any = torch.onnx.export(
-        program, (tensors,), input_names=names, output_names=outputs, verbose=False, optimize=False
+        program,
+        (tensors,),
+        input_names=names,
+        output_names=outputs,
+        dynamo=True,
+        verbose=False,
+        optimize=False,
     )
     # The optimizer folds constants, so the variables must have become inputs before it runs.
     _replace_variables(dense, program, converted.model.graph)
     converted.optimize()
+    replace_comparisons(converted.model.graph)
     for node in converted.model.graph.all_nodes():
         # These hold stack traces with the paths of this machine.
         node.metadata_props.clear()

@@ -29,6 +29,7 @@ from downpour.data._keys import Ids, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
+from downpour.nn._interception import interceptable
 from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
@@ -199,6 +200,7 @@ class Embedding(_SingleTable):
         return self.padding_idx is not None and self.padding_key is None
 
     @torch.compiler.disable
+    @interceptable
     def forward(self, input: Ids) -> Tensor:
         found = self.find(input)
         positions = found.positions
@@ -266,6 +268,7 @@ class EmbeddingBag(_SingleTable):
         self.include_last_offset = include_last_offset
 
     @torch.compiler.disable
+    @interceptable
     def forward(
         self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
     ) -> Tensor:
@@ -465,6 +468,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         ]
 
     @torch.compiler.disable
+    @interceptable
     def forward(self, features: Any) -> KeyedTensor:
         # A batch in which all maps are empty has no weights.
         is_optional = self._follows_input or (

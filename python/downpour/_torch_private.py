@@ -1,0 +1,156 @@
+"""Everything private to PyTorch that the package uses, and the oldest PyTorch that it supports.
+
+Any release may change these names. Each use says why no public name will do, and has a test in
+test_torch_private.py. That file also fails if another module uses such a name.
+
+PyTorch in turn reads some private members of our subclasses, which must define them themselves:
+
+- `Module._apply`, because no hook reports a conversion by `Module.to`.
+- `Module._save_to_state_dict` and `_load_from_state_dict`, because hooks only run around them, and
+  a table's parameter must be neither saved nor loaded.
+- `Optimizer._step_supports_amp_scaling`, without which a gradient scaler skips `step` after an
+  overflow. With it, the scaler sets the optimizer's `found_inf` and `grad_scale`.
+"""
+
+import sys
+import traceback
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+# Libraries register their containers with this module, such as the outputs of Transformers.
+from torch.utils import _pytree as pytree
+
+# PyTorch documents this class under its private name. No other mode sees the ATen operators.
+from torch.utils._python_dispatch import TorchDispatchMode
+
+__all__ = ["TorchDispatchMode", "pytree"]
+
+#: pyproject.toml declares the same version, but pip enforces it only with an extra.
+OLDEST = "2.8"
+
+if torch.__version__ < f"{OLDEST}.dev0":
+    raise ImportError(
+        f"Downpour needs PyTorch {OLDEST} or later, but {torch.__version__} is installed; run "
+        f"`pip install 'torch>={OLDEST}'`",
+        name="torch",
+    )
+
+
+def version(tensor: Tensor) -> int:
+    """Counts the writes in place. A comparison of values would wait for the device."""
+    return tensor._version
+
+
+def is_view_of(view: Tensor, base: object) -> bool:
+    """Returns whether `view` was made from `base`. Addresses cannot tell that of empty tensors."""
+    return view._base is base
+
+
+def is_checkpointing() -> bool:
+    """Returns True in the first pass of reentrant activation checkpointing.
+
+    That pass runs in an `autograd.Function`, which also disables forward-mode gradients.
+    `torch.no_grad()` does not, and no public state tells the two apart.
+    """
+    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Returns the argument of `torch.compile`, for which its wrapper has no accessor."""
+    return getattr(module, "_orig_mod", module)
+
+
+def uncompiled_path(path: str) -> str:
+    """Removes what `torch.compile` adds to a name, so that compiling renames no weights."""
+    return path.replace("_orig_mod.", "")
+
+
+def is_batch_norm(module: nn.Module) -> bool:
+    """The batch norms, including those of other libraries, share only a private base class."""
+    return isinstance(module, nn.modules.batchnorm._BatchNorm)
+
+
+def is_persistent(module: nn.Module, buffer: str) -> bool:
+    """Returns whether a state dict has the buffer. Calling `state_dict` would run its hooks."""
+    return buffer not in module._non_persistent_buffers_set
+
+
+def with_parameters(state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Replaces the parameters in the result of `Module.__getstate__`, whose keys are private."""
+    return {**state, "_parameters": dict(parameters)}
+
+
+def has_hooks(module: nn.Module) -> bool:
+    """Returns whether a pass runs hooks of the module or its parameters. PyTorch lists none."""
+    hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks)
+    return any(hooks) or any(parameter._backward_hooks for parameter in module.parameters())
+
+
+def remove_hooks(module: nn.Module, functions: Collection[Callable[..., Any]]) -> None:
+    """Removes forward pre-hooks and load hooks. A copy of a module has no handles for them."""
+    for hooks in (
+        module._load_state_dict_pre_hooks,
+        module._load_state_dict_post_hooks,
+        module._forward_pre_hooks,
+    ):
+        for key, hook in list(hooks.items()):
+            if getattr(hook, "hook", hook) in functions:
+                del hooks[key]
+
+
+def assume(condition: bool) -> None:
+    """Tells the tracer a fact about sizes. PyTorch documents this under its private name."""
+    torch._check(condition)
+
+
+def is_mask_check(function: object) -> bool:
+    """Returns whether this call is a transformer's test for a causal or left-aligned mask.
+
+    The tracer cannot follow these branches, and only the model could avoid them, with `is_causal`
+    and `mask_check`.
+    """
+    if function is not Tensor.__bool__:
+        return function is torch._nested_tensor_from_mask_left_aligned
+    code = nn.modules.transformer._detect_is_causal_mask.__code__
+    return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def disable_autocast(program: torch.export.ExportedProgram) -> None:
+    """Turns off the autocast blocks of a traced model, which no outer context can do."""
+    for module in program.graph_module.modules():
+        if isinstance(module, torch.fx.GraphModule):
+            for node in module.graph.nodes:
+                if getattr(node.target, "__name__", None) == "wrap_with_autocast":
+                    node.update_arg(2, False)
+            module.recompile()
+
+
+class Guards:
+    """Reads what a trace assumes about sizes. PyTorch reports that at its end, without a line."""
+
+    def __init__(self, size: torch.SymInt) -> None:
+        self._shapes = size.node.shape_env
+        self._seen: set[Any] = set()
+
+    def new_violation(self, sizes: Collection[int]) -> traceback.FrameSummary | None:
+        """Returns the origin of a new assumption that one of `sizes` violates."""
+        for guard in self._shapes.guards:
+            origin = guard.sloc.framework_loc
+            if isinstance(origin, traceback.FrameSummary) and self._is_new_violation(guard, sizes):
+                return origin
+        # PyTorch 2.8 keeps the conditions of operators apart from those of branches.
+        for check in self._shapes.deferred_runtime_asserts.get(None, ()):
+            if self._is_new_violation(check, sizes):
+                stack: traceback.StackSummary = check.stack.summary()
+                return stack[-1]
+        return None
+
+    def _is_new_violation(self, guard: Any, sizes: Collection[int]) -> bool:
+        if guard.expr in self._seen:
+            return False
+        self._seen.add(guard.expr)
+        results = [guard.expr.subs(dict.fromkeys(guard.expr.free_symbols, size)) for size in sizes]
+        return any(result.is_Atom and not result for result in results)

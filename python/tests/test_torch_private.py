@@ -1,0 +1,223 @@
+"""The private names of PyTorch behave as `downpour._torch_private` expects."""
+
+import copy
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.overrides import TorchFunctionMode
+from torch.torch_version import TorchVersion
+from torch.utils.checkpoint import checkpoint
+
+from downpour import _torch_private
+
+ROOT = Path(__file__).parents[2]
+
+
+def trace(function, *tensors):
+    class Traced(nn.Module):
+        def forward(self, tensors):
+            return function(*tensors)
+
+    shapes = [{0: torch.export.Dim.AUTO}] * len(tensors)
+    return torch.export.export(Traced(), (list(tensors),), dynamic_shapes=[shapes], strict=False)
+
+
+def test_oldest_version_is_declared_tested_and_documented():
+    oldest = _torch_private.OLDEST
+    assert set(re.findall(r'"torch>=(.*?)"', (ROOT / "pyproject.toml").read_text())) == {oldest}
+    assert f"\ntorch=={oldest}.0 " in (ROOT / "xtask/requirements/oldest.txt").read_text()
+    page = ROOT / "docs/getting-started/installation.md"
+    assert f"PyTorch {oldest} or later" in page.read_text()
+
+
+def test_older_version_is_refused(monkeypatch):
+    for version in (f"{_torch_private.OLDEST}.0a0+git1234", "2.100.0+cpu"):
+        monkeypatch.setattr(torch, "__version__", TorchVersion(version))
+        runpy.run_path(_torch_private.__file__)
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.7.1+cpu"))
+    with pytest.raises(ImportError, match=r"or later, but 2\.7\.1\+cpu is installed; run `pip"):
+        runpy.run_path(_torch_private.__file__)
+
+
+def test_pytree_names_the_leaves():
+    pytree = _torch_private.pytree
+    paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})
+    assert pytree.tree_leaves(paths) == ["['a'][0]"]
+
+
+def test_dispatch_mode_sees_operators():
+    class Names(_torch_private.TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            seen.append(func.__name__)
+            return func(*args, **(kwargs or {}))
+
+    seen = []
+    with Names():
+        torch.ones(1).sigmoid()
+    assert "sigmoid.default" in seen
+
+
+def test_version_counts_writes():
+    tensor = torch.ones(2)
+    assert _torch_private.version(tensor) == 0
+    tensor[:1].mul_(1)
+    assert _torch_private.version(tensor) == 1
+
+
+def test_view_knows_its_base():
+    base = torch.ones(0)
+    assert _torch_private.is_view_of(base[None][None], base)
+    assert not _torch_private.is_view_of(base.clone()[None], base)
+
+
+def test_checkpointing_differs_from_evaluation():
+    def forward(tensor):
+        seen.append(_torch_private.is_checkpointing())
+        return tensor * 2
+
+    seen = []
+    tensor = torch.ones(1, requires_grad=True)
+    checkpoint(forward, tensor, use_reentrant=True)
+    for mode in (torch.enable_grad, torch.no_grad, torch.inference_mode):
+        with mode():
+            forward(tensor)
+    assert seen == [True, False, False, False]
+
+
+def test_compiled_module_is_unwrapped():
+    module = nn.Linear(1, 1)
+    compiled = torch.compile(module, backend="eager")
+    assert _torch_private.uncompiled(compiled) is _torch_private.uncompiled(module) is module
+    assert list(map(_torch_private.uncompiled_path, compiled.state_dict())) == ["weight", "bias"]
+
+
+def test_batch_norms_are_recognized():
+    norms = [nn.BatchNorm1d(1), nn.SyncBatchNorm(1), nn.InstanceNorm1d(1)]
+    assert list(map(_torch_private.is_batch_norm, norms)) == [True, True, False]
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_persistent_buffers_are_recognized(persistent):
+    module = nn.Module()
+    module.register_buffer("mask", torch.ones(1), persistent)
+    assert _torch_private.is_persistent(module, "mask") == persistent
+
+
+def test_pickled_state_takes_other_parameters():
+    weight = nn.Parameter(torch.ones(1))
+    state = _torch_private.with_parameters(nn.Linear(1, 1).__getstate__(), {"weight": weight})
+    module = nn.Module()
+    module.__setstate__(state)
+    assert module.weight is weight
+
+
+def test_hooks_are_found():
+    module = nn.Embedding(1, 1)
+    for register in (
+        module.register_forward_hook,
+        module.register_forward_pre_hook,
+        module.register_full_backward_hook,
+        module.weight.register_hook,
+    ):
+        assert not _torch_private.has_hooks(module)
+        with register(print):
+            assert _torch_private.has_hooks(module)
+
+
+def test_hooks_are_removed_from_a_copy():
+    def hook(*arguments):
+        calls.append("removed")
+
+    calls = []
+    module = nn.Identity()
+    module.register_forward_pre_hook(hook)
+    module.register_forward_pre_hook(lambda *arguments: calls.append("kept"))
+    module.register_load_state_dict_pre_hook(hook)
+    module.register_load_state_dict_post_hook(hook)
+    module = copy.deepcopy(module)
+    _torch_private.remove_hooks(module, [hook])
+    module(1)
+    module.load_state_dict({})
+    assert calls == ["kept"]
+
+
+def test_module_calls_its_private_methods():
+    class Watched(nn.Module):
+        def _apply(self, *args, **kwargs):
+            calls.append("apply")
+
+        def _save_to_state_dict(self, destination, prefix, keep_vars):
+            destination[prefix + "entry"] = 1
+
+        def _load_from_state_dict(self, state_dict, prefix, *args):
+            *_, missing, _, errors = args
+            missing.append("absent")
+            errors.append(f"refused {list(state_dict)}")
+
+    calls = []
+    model = nn.Sequential(Watched()).double()
+    assert calls == ["apply"]
+    with pytest.raises(RuntimeError, match=r"(?s)Missing.*absent.*refused \['0.entry'\]"):
+        model.load_state_dict(model.state_dict())
+
+
+def test_scaler_leaves_an_overflow_to_the_optimizer():
+    class Scaling(torch.optim.SGD):
+        _step_supports_amp_scaling = True
+
+        def step(self):
+            return bool(self.found_inf), float(self.grad_scale)
+
+    weight = nn.Parameter(torch.ones(1))
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    scaler.scale(weight * torch.inf).backward()
+    assert scaler.step(Scaling([weight])) == (True, 4.0)
+
+
+def test_assumption_joins_two_sizes():
+    def forward(first, second):
+        _torch_private.assume(first.shape[0] == second.shape[0])
+        assert str(first.shape[0]) == str(second.shape[0])
+        return first + 1
+
+    trace(forward, torch.ones(4), torch.ones(4))
+
+
+def test_mask_checks_of_a_transformer_are_recognized():
+    class Branches(TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            if _torch_private.is_mask_check(func):
+                seen.append(func.__name__)
+            return func(*args, **(kwargs or {}))
+
+    seen = []
+    encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(2, 2, 2, batch_first=True), 1)
+    with Branches():
+        bool(encoder.eval()(torch.ones(1, 2, 2), torch.zeros(2, 2), torch.zeros(1, 2)).any())
+    assert seen == ["_nested_tensor_from_mask_left_aligned", "__bool__"]
+
+
+def test_autocast_of_a_trace_is_disabled():
+    matrix = torch.ones(4, 2)
+    program = trace(torch.autocast("cpu")(lambda rows: rows @ rows.T), matrix)
+    assert program.module()([matrix]).dtype == torch.bfloat16
+    _torch_private.disable_autocast(program)
+    assert program.module()([matrix]).dtype == torch.float32
+
+
+def test_guard_has_the_line_of_its_branch():
+    def forward(tensor):
+        guards = _torch_private.Guards(tensor.shape[0])
+        assert tensor.shape[0] < 1000
+        assert tensor.shape[0] < 10
+        assert guards.new_violation([2, 100]).line == "assert tensor.shape[0] < 10"
+        assert guards.new_violation([2, 100]) is None
+        square = tensor.view(2, 2)
+        assert guards.new_violation([2]) is not None
+        return square
+
+    trace(forward, torch.ones(4))
