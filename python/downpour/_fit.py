@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _outputs
+from downpour import _outputs, _torch_private
 from downpour._model import AttachedModel
 from downpour._step import Step
 from downpour._worker import Worker
@@ -99,7 +99,7 @@ def _optimizer(job: "Job", model: AttachedModel | None, module: torch.nn.Module)
 
 
 def _uncompiled(module: torch.nn.Module) -> object:
-    return getattr(module, "_orig_mod", module)
+    return _torch_private.uncompiled(module)
 
 
 class Run:

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _exact
+from downpour import _exact, _torch_private
 from downpour._device import Download, Floats, Upload, download, floats
 from downpour.errors import UsageError
 
@@ -26,8 +26,7 @@ class Variable:
     """A dense parameter or a buffer, and the variable that it mirrors."""
 
     def __init__(self, path: str, module: nn.Module, attribute: str) -> None:
-        # torch.compile adds this component to the names of a model.
-        self.path = path.replace("_orig_mod.", "")
+        self.path = _torch_private.uncompiled_path(path)
         self.name = "model/" + re.sub(r"[^A-Za-z0-9._/-]", "_", self.path)
         self.module, self.attribute = module, attribute
         #: The tensor's version counter after the last write, which reveals other changes.
@@ -69,7 +68,7 @@ class Variable:
         return None if written is None else floats(torch.from_numpy(written).to(self.tensor.dtype))
 
     def is_changed(self, current: Floats | None) -> bool:
-        if self.tensor._version != self.version:
+        if _torch_private.version(self.tensor) != self.version:
             return True
         if current is None or (expected := self._expected()) is None:
             return False
@@ -78,19 +77,25 @@ class Variable:
     def mark_as_shared(self) -> None:
         """Notes that the job has all changes of the tensor so far."""
         self._versioned = self.tensor
-        self.version = self._versioned._version
+        self.version = _torch_private.version(self._versioned)
         if self.momentum:
             self._snapshot = self._versioned.detach().clone()
 
     def is_touched(self) -> bool:
         """Returns whether a buffer was replaced or written, other than through `data`."""
-        return self._versioned is not self.tensor or self.tensor._version != self.version
+        return (
+            self._versioned is not self.tensor
+            or _torch_private.version(self.tensor) != self.version
+        )
 
     def is_assigned(self) -> Tensor:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
             return torch.tensor(False)
-        if self._versioned._version != self.version or self._snapshot.shape != self.tensor.shape:
+        if (
+            _torch_private.version(self._versioned) != self.version
+            or self._snapshot.shape != self.tensor.shape
+        ):
             return torch.tensor(True)
         # `Module.to` replaces the tensor too, by one with the same values.
         return self._snapshot.to(self.tensor).ne(self.tensor).any()
@@ -219,7 +224,7 @@ class Mirror:
                     if not tensor.is_floating_point():
                         raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
                     self.parameters.append(variable)
-                elif variable.attribute in module._non_persistent_buffers_set:
+                elif not _torch_private.is_persistent(module, variable.attribute):
                     continue
                 elif tensor.layout != torch.strided or tensor.is_complex():
                     self.exact_buffers.append(PackedBuffer(variable))
@@ -286,7 +291,8 @@ class Mirror:
         """
         changed = [one for one in self.parameters if one.is_changed(values.get(one))]
         for variable in changed:
-            variable.version, variable.written = variable.tensor._version, None
+            variable.version = _torch_private.version(variable.tensor)
+            variable.written = None
         if changed:
             raise UsageError(
                 f"parameter {changed[0].path} was changed in place, but its value lives on the "

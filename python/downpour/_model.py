@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _native, _outputs, _stamp
+from downpour import _check, _native, _outputs, _stamp, _torch_private
 from downpour._device import Floats, floats
 from downpour._environment import group_size
 from downpour._mirror import Definition, Mirror, Variable
@@ -92,7 +92,7 @@ class AttachedModel:
     @property
     def root(self) -> nn.Module:
         """The module without the wrapper of `torch.compile`."""
-        return getattr(self.module, "_orig_mod", self.module)
+        return _torch_private.uncompiled(self.module)
 
     @property
     def device(self) -> torch.device:
@@ -331,7 +331,9 @@ class AttachedModel:
 def _before_load(module: nn.Module, state: Mapping[str, Tensor], prefix: str, *_: Any) -> None:
     if (model := _models.get(id(module))) is not None and model.step.is_live:
         own = (key for key in state if key.startswith(prefix))
-        model.load_state({key[len(prefix) :].replace("_orig_mod.", ""): state[key] for key in own})
+        model.load_state(
+            {_torch_private.uncompiled_path(key[len(prefix) :]): state[key] for key in own}
+        )
 
 
 def _after_load(module: nn.Module, _: object) -> None:
@@ -352,19 +354,12 @@ def _begin_forward(module: nn.Module) -> None:
 
 def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
-    for hooks in (
-        module._load_state_dict_pre_hooks,
-        module._load_state_dict_post_hooks,
-        module._forward_pre_hooks,
-    ):
-        for key, hook in list(hooks.items()):
-            if getattr(hook, "hook", hook) in (_before_load, _after_load, _before_forward):
-                del hooks[key]
+    _torch_private.remove_hooks(module, (_before_load, _after_load, _before_forward))
 
 
 def _was_initialized(parameter: Tensor) -> bool:
     # DistributedDataParallel also writes to every parameter, when it broadcasts them.
-    return parameter._version > 0 and not group_size()
+    return _torch_private.version(parameter) > 0 and not group_size()
 
 
 def _reject_direct_use(_: Tensor) -> None:

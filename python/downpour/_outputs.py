@@ -12,10 +12,9 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from downpour import _check
+from downpour._torch_private import TorchDispatchMode, pytree
 from downpour.data._schema import Schema
 
 Kind = Literal["logits", "probabilities", "values"]

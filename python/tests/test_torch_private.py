@@ -26,6 +26,15 @@ def trace(function, *tensors):
     return torch.export.export(Traced(), (list(tensors),), dynamic_shapes=[shapes], strict=False)
 
 
+def test_no_other_module_uses_a_private_name():
+    members = {*vars(nn.Module()), "_base", "_version", "_orig_mod", "shape_env"} - {"training"}
+    imports = r"\btorch[\w.]*(\.| import (.*, )?)_[A-Za-z]"
+    private = re.compile(rf'{imports}|[."]({"|".join(members)})\b')
+    owner = Path(_torch_private.__file__)
+    for path in set(owner.parent.rglob("*.py")) - {owner}:
+        assert not list(filter(private.search, path.read_text().splitlines())), path
+
+
 def test_oldest_version_is_declared_tested_and_documented():
     oldest = _torch_private.OLDEST
     assert set(re.findall(r'"torch>=(.*?)"', (ROOT / "pyproject.toml").read_text())) == {oldest}

@@ -11,10 +11,9 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 from tqdm.auto import tqdm
 
-from downpour import _check, _environment, _native
+from downpour import _check, _environment, _native, _torch_private
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour._worker import Worker
@@ -275,7 +274,7 @@ class Loader:
         step = model.step
         loop = self._loop = self._start(model)
         smallest = self.options.batch_size if self.options.drop_last else 1
-        if trains and any(isinstance(module, _BatchNorm) for module in model.module.modules()):
+        if trains and any(map(_torch_private.is_batch_norm, model.module.modules())):
             smallest = max(smallest, min(2, self.options.batch_size))
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.

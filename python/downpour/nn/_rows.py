@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from downpour import _check, _device, _native, _stamp
+from downpour import _check, _device, _native, _stamp, _torch_private
 from downpour._stamp import Stamp
 from downpour._storage import Storage
 from downpour.data._keys import Keys
@@ -90,13 +90,13 @@ class TableRows:
         #: Whether `model.parameters()` includes the parameter.
         self._is_in_model = is_in_model
         #: The parameter's version counter, which only the program changes.
-        self._version = 0
+        self._known_version = 0
 
     def mark_as_unchanged(self) -> None:
-        self._version = self.parameter._version
+        self._known_version = _torch_private.version(self.parameter)
 
     def warn_if_changed(self) -> None:
-        if self._is_in_model and self.parameter._version != self._version:
+        if self._is_in_model and _torch_private.version(self.parameter) != self._known_version:
             self.mark_as_unchanged()
             warn_of_initialization(self.table.name)
 
@@ -143,15 +143,6 @@ class Found(NamedTuple):
     positions: Tensor
     #: The index of a row of zeros for padding, if any key was padding.
     padding: int | None
-
-
-def _is_checkpointing() -> bool:
-    """Returns True in the first pass of reentrant activation checkpointing.
-
-    That pass runs in an `autograd.Function`, which also disables forward-mode gradients.
-    `torch.no_grad()` does not.
-    """
-    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
 class _WatchedParameter(nn.Parameter):
@@ -245,7 +236,7 @@ class EmbeddingModule(nn.Module):
                 model.session.key_kinds.check(table, keys, argument, padding)
         in_training = self.training and model.trains
         records = in_training and torch.is_grad_enabled()
-        trains = records or (in_training and _is_checkpointing())
+        trains = records or (in_training and _torch_private.is_checkpointing())
         results = model.step.lookup(groups, trains, self)
         if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
             for attribute, definition in self.definitions.items():
@@ -293,11 +284,11 @@ class EmbeddingModule(nn.Module):
         state = {**super().__getstate__(), "attached_model": None}
         if self.attached_model is not None:
             state["copied_from"] = self.attached_model.session.name
-        state["_parameters"] = {
+        parameters = {
             name: type(rows)(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
         }
-        return state
+        return _torch_private.with_parameters(state, parameters)
 
     def _set_initial(self, rows: InitialRows) -> None:
         self.initial_rows = rows
