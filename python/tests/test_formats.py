@@ -3,7 +3,7 @@
 import json
 import threading
 import uuid
-from datetime import UTC, date, datetime
+from datetime import date, datetime, timezone
 from decimal import Decimal
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -142,7 +142,7 @@ def test_iceberg_partitions_come_from_the_manifest(catalog):
     columns = {
         "site": ["null", None, "a/b c%20"],
         "day": [date(2026, 1, 1), date(2026, 1, 2)],
-        "time": [datetime(2026, 1, 1, 2, 3, 4, 5, UTC)],
+        "time": [datetime(2026, 1, 1, 2, 3, 4, 5, timezone.utc)],
         "code": [Decimal("12.00")],
         "flag": [True],
         "blob": [b"\xff\x00"],
@@ -162,7 +162,7 @@ def test_iceberg_partitions_come_from_the_manifest(catalog):
 
 
 def test_iceberg_day_partitions_can_be_selected(catalog, tmp_path):
-    rows = clicks(0, 2, time=[datetime(2026, 1, day, 12, tzinfo=UTC) for day in [1, 2]])
+    rows = clicks(0, 2, time=[datetime(2026, 1, day, 12, tzinfo=timezone.utc) for day in [1, 2]])
     table = catalog.create_table("shop.web.t", rows.schema)
     table.update_spec().add_field("time", "day", "time_day").commit()
     for row in range(2):

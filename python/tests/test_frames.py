@@ -29,7 +29,9 @@ TYPES = pa.table(
         "gaps": [7, None, 8, 9],
         "flag": [True, False, None, True],
         "day": [datetime.date(2026, 1, day) for day in range(1, 5)],
-        "time": [datetime.datetime(2026, 1, 1, hour, tzinfo=datetime.UTC) for hour in range(4)],
+        "time": [
+            datetime.datetime(2026, 1, 1, hour, tzinfo=datetime.timezone.utc) for hour in range(4)
+        ],
         "tags": [["a", "b"], [], None, ["c"]],
         "shop": [{"city": "Oslo"}, None, {"city": None}, {"city": "Rome"}],
         "price": [0.5, None, 2.0, 3.0],

@@ -123,7 +123,7 @@ def test_a_topic_starts_at_its_end_or_at_a_time(broker, train, by_time):
     now = int(time.time())
     topic.send(ids(100), timestamp=(now - 60) * 1000)
     topic.send([100, 101], timestamp=now * 1000)
-    start = datetime.datetime.fromtimestamp(now, datetime.UTC) if by_time else "latest"
+    start = datetime.datetime.fromtimestamp(now, datetime.timezone.utc) if by_time else "latest"
     assert train(topic.path, start=start) == ([100, 101] if by_time else [])
     topic.send(ids(200, 300))
     assert train(topic.path, start=start) == ids(200, 300)

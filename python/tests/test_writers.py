@@ -6,7 +6,7 @@ Every file is compared with the samples that follow from the table's Python valu
 import math
 import random
 import uuid
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 
 import numpy as np
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.full
 PIECES = ["a", "b7", "NA", "null", " ", ",", ";", "\t", "'", '"', '""', "\\", '\\"', "\\n", "#"]
 LINE_BREAKS = ["\n", "\r\n", "\n\n", '"\n', "\n1,2\n"]
 SITES = ["plain", "a b", "x/y", "50%", "%41", "k=v", "a+b", "t:1#?", "[*]", "007", "NULL", None]
-START = datetime(2026, 1, 1, tzinfo=UTC)
+START = datetime(2026, 1, 1, tzinfo=timezone.utc)
 BOUNDARIES = [0.1, 0.3, 0.7]
 
 
