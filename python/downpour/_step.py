@@ -1,5 +1,6 @@
 """The training step of a model: its state, and every event that changes it."""
 
+import logging
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +21,8 @@ from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows
 
+_log = logging.getLogger("downpour")
+
 #: The interval in steps of the comparisons that are too slow for every step.
 _COMPARE_ALL_STEPS = 100
 
@@ -35,6 +38,60 @@ class State(Enum):
     PUSHED = auto()
     #: A training lookup has followed that push. Unless it leaves gradients, it was for a metric.
     PUSHED_AND_OPEN = auto()
+
+
+class _Backlog:
+    """The batches that a training loop has handed out and the program has yet to train.
+
+    A void batch must not change the model, because the job has its final one.
+    """
+
+    def __init__(self) -> None:
+        self.held = 0
+        #: How many of the latest held batches are void.
+        self._void = 0
+        #: Whether any void batch is more than the repetition of a trained one.
+        self.loses_data = False
+        self._has_trained = False
+        self._awaits_backward = False
+        #: Whether the current step has gradients of a void batch.
+        self.is_step_void = False
+
+    def add(self) -> None:
+        self.held += 1
+
+    def add_void(self, has_gradients: bool) -> None:
+        self.held += 1
+        self._void += 1
+        self.loses_data |= has_gradients
+
+    def limit(self, look_ahead: int) -> None:
+        """Forgets the batches that the program must have skipped, once it has shown its pace."""
+        if self._has_trained:
+            self.held = min(self.held, look_ahead)
+
+    def make_void(self, has_gradients: bool) -> None:
+        self._void = self.held
+        self.is_step_void = has_gradients
+        self.loses_data = has_gradients or self.held > 0
+
+    def note_forward(self) -> None:
+        self._awaits_backward = True
+
+    def note_backward(self) -> None:
+        if self._awaits_backward:
+            self.take()
+
+    def take(self) -> None:
+        """Counts the oldest batch as a part of the current step."""
+        self._has_trained = True
+        self._awaits_backward = False
+        if self.held:
+            self.is_step_void |= self.held <= self._void
+            self.held -= 1
+
+    def end_step(self) -> None:
+        self.is_step_void = False
 
 
 class Step:
@@ -55,6 +112,7 @@ class Step:
         self._embeddings = embeddings
         self._tables = tables
         self._state = State.DETACHED
+        self._backlog = _Backlog()
         self._pushes = 0
         self._last_loss: float | None = None
         #: The samples of this step, by the `id` of the module that has counted them.
@@ -113,6 +171,7 @@ class Step:
 
     def attach(self, values: Sequence[Floats]) -> None:
         self._state = State.READY
+        self._backlog = _Backlog()
         self._reported_frozen.clear()
         self.overwrite(values)
 
@@ -145,6 +204,7 @@ class Step:
         native = self.require_job()
         if trains:
             self._session.close_loop()
+            self._backlog = _Backlog()
             self._is_first_of_loop = True
             self._last_loss = None
             self._reported_frozen.clear()
@@ -178,20 +238,35 @@ class Step:
                 self._load(arrays["dense"], upload)
             upload.send()
             self._batch_rows = rows
+        if trains:
+            self._backlog.add()
 
-    def end_loop(self, is_restored: bool = False) -> None:
+    def count_held_batches(self, loop: Loop) -> int:
+        """Returns the number of batches that the program has fetched ahead and not trained yet."""
+        look_ahead = loop.native.look_ahead()
+        self._backlog.limit(look_ahead)
+        return min(self._backlog.held, look_ahead)
+
+    def add_void_batch(self) -> None:
+        """Notes that the program has got a batch whose step must be dropped."""
+        self._backlog.add_void(self.has_gradients)
+
+    def end_loop(self, loop: Loop, has_best_model: bool = False) -> None:
         """Loads the final dense weights of a training loop."""
+        if has_best_model:
+            self._backlog.limit(loop.native.look_ahead())
+            self._backlog.make_void(self.has_gradients)
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
-        self.refresh(keep_buffers=self.has_gradients and not is_restored and all(is_finite))
+        self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
 
     def leave_loop(self, loop: Loop) -> None:
         """Ends a loop after a `break`. No further batch will bring the last step's weights."""
         if self.is_live and self._session.is_training_with(loop) and self._state is State.PUSHED:
             loop.close()
-            self.end_loop()
+            self.end_loop(loop)
 
-    # The events of a forward pass.
+    # The events of a forward and a backward pass.
 
     def begin_forward(self, is_root: bool) -> None:
         """Stores assignments, which a step would push as a change once for each worker."""
@@ -216,7 +291,11 @@ class Step:
                 native.train_latest_batch()
         if trains:
             self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+            self._backlog.note_forward()
         return selections
+
+    def note_backward(self) -> None:
+        self._backlog.note_backward()
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the batch."""
@@ -230,6 +309,27 @@ class Step:
     def push(self, loss: Tensor | float | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
+        if not self.has_gradients:
+            # Frozen tables see no backward pass.
+            self._backlog.take()
+        if self._backlog.is_step_void:
+            self._drop(native)
+        else:
+            self._send(native, loss)
+
+    def _drop(self, native: _native.Job) -> None:
+        _log.log(
+            logging.WARNING if self._backlog.loses_data else logging.INFO,
+            "job %r has finished training with its validation, so the step for a batch that was "
+            "fetched or accumulated before then is dropped",
+            self._session.name,
+        )
+        self._end(State.READY)
+        self.forget_rows()
+        if (values := native.refresh()) is not None:
+            self.overwrite(values)
+
+    def _send(self, native: _native.Job, loss: Tensor | float | None) -> None:
         compares_all = self._pushes < 2 or self._pushes % _COMPARE_ALL_STEPS == 0
         with record_function("downpour::download"):
             transfer = Download()
@@ -271,6 +371,7 @@ class Step:
         self._batch_rows = None
         self._has_forward_begun = False
         self._samples.clear()
+        self._backlog.end_step()
         self._mirror.mark_buffers_as_shared()
         for rows in self._tables.values():
             rows.release()

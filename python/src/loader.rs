@@ -355,11 +355,25 @@ impl Loop {
         })
     }
 
+    /// Returns the number of batches that the program fetches beyond the one that it trains.
+    fn look_ahead(&self, py: Python<'_>) -> PyResult<usize> {
+        self.with(py, |_, shared| Ok(shared.state.lock().look_ahead()))
+    }
+
+    /// See [`StepState::postpone_validation`].
+    fn postpone_validation(&self, py: Python<'_>, held: usize) -> PyResult<bool> {
+        self.with(py, move |running, shared| {
+            let Running::Training(steps) = running else { return Ok(false) };
+            shared.state.lock().postpone_validation(steps, held)
+        })
+    }
+
     /// Reports the metrics of a validation, as a JSON object.
     fn validated(&self, py: Python<'_>, metrics: String) -> PyResult<()> {
-        self.with(py, move |running, _| {
+        self.with(py, move |running, shared| {
             let metrics: serde_json::Value = serde_json::from_str(&metrics).map_err(usage)?;
             let Running::Training(steps) = running else { return Ok(()) };
+            shared.state.lock().resume_loader()?;
             steps.validated(&metrics)
         })
     }
@@ -420,6 +434,7 @@ impl Loop {
                         "already_done": start.done, "epochs": start.epochs,
                         "finished_the_job": steps.finished_the_job(),
                         "best": summary.best, "stopped_early": summary.stopped_early,
+                        "has_best_model": steps.ends_on_best_model(),
                     })
                 }
                 Running::Evaluating(evaluating) => json!(evaluating.1.report()?),

@@ -145,6 +145,17 @@ class Lifecycle(RuleBasedStateMachine):
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
 
+    @rule(keys=some_keys)
+    def fetch_ahead_and_validate(self, keys):
+        validation = downpour.Validation(lambda: {"auc": 0.5})
+        options = {"epochs": 2, "seed": next(self.numbers), "validation": validation}
+        loader = self.job.loader({"key": keys * 2}, SCHEMA, len(keys), **options)
+        for batch, _ in itertools.pairwise(itertools.chain(loader, [None])):
+            self.counter.push(batch["key"])
+        if not self.is_frozen:
+            self.change({key: self.live.rows.get(key, 0) + 4 for key in keys})
+        self.record("own", self.job.save())
+
     def arrive(self, keys, **options):
         """Adds a file to the stream, and returns the stream."""
         folder = self.root / "stream"

@@ -18,6 +18,7 @@ from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour._worker import Worker
 from downpour.data._batch import Batch, move_floats
+from downpour.data._look_ahead import Events, Postponed, batches_of
 from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
 from downpour.data._source import Source
@@ -269,6 +270,9 @@ class Loader:
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
+        return batches_of(self._events())
+
+    def _events(self) -> Events:
         trains = self.train
         model = self._worker.require_model()
         step = model.step
@@ -299,6 +303,9 @@ class Loader:
                 if arrays is None:
                     break
                 if not arrays:
+                    held = step.count_held_batches(loop)
+                    if held and loop.native.postpone_validation(held):
+                        yield Postponed(step, held)
                     self._validate(loop, model)
                     continue
                 if not bar.disable:
@@ -330,9 +337,9 @@ class Loader:
             self._progressive = None
             loop.close()
         if starts_over and not self._report.get("skipped"):
-            yield from self
+            yield from self._events()
         elif trains:
-            self._finish(model)
+            self._finish(loop, model)
             if self.timing:
                 summary = f"job {self._session.name!r}: {self._report['timing_text']}"
                 _log.info("%s", summary)
@@ -352,7 +359,7 @@ class Loader:
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
         loop.native.validated(json.dumps(_plain(metrics)))
 
-    def _finish(self, model: AttachedModel) -> None:
+    def _finish(self, loop: Loop, model: AttachedModel) -> None:
         report = self._report
         self.best = report.get("best")
         self.timing = None if report.get("already_done") else report.get("timing")
@@ -376,7 +383,7 @@ class Loader:
             )
         else:
             self._session.saves.note_end_of_data(is_finisher=report["finished_the_job"])
-        model.step.end_loop(is_restored=self.best is not None)
+        model.step.end_loop(loop, has_best_model=report.get("has_best_model", False))
 
 
 class ScoredLoader(Loader):

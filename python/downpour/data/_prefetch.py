@@ -112,7 +112,7 @@ class Prefetched(Generic[OwnBatch]):
             raise
         finally:
             loop.close()
-        step.end_loop()
+        step.end_loop(loop)
         self.unfinished.finish(ahead)
         if ahead.error is not None:
             raise ahead.error

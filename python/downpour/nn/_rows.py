@@ -6,7 +6,7 @@ clipping expect it. That parameter has no rows between steps.
 """
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
@@ -246,7 +246,7 @@ class EmbeddingModule(nn.Module):
             tables = [model.tables[request.table] for request in group]
             rows = values.view(-1, tables[0].table.dim).to(next(self.parameters())).detach()
             if records and any(table.parameter.requires_grad for table in tables):
-                _track(rows, tables, keys, counts)
+                _track(rows, tables, keys, counts, model.step.note_backward)
                 if not model.shares_dense:
                     # DistributedDataParallel waits for a gradient of every registered parameter.
                     empty = [
@@ -338,11 +338,18 @@ class EmbeddingModule(nn.Module):
         )
 
 
-def _track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int]) -> None:
+def _track(
+    rows: Tensor,
+    tables: list[TableRows],
+    keys: Keys,
+    counts: list[int],
+    on_backward: Callable[[], None],
+) -> None:
     """Makes `rows` a leaf whose gradient goes to the parameters of its tables."""
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
+        on_backward()
         sizes = [*counts, len(leaf) - len(keys)]
         parts = zip(
             tables, leaf.detach().split(sizes), leaf.grad.detach().split(sizes), strict=False

@@ -389,6 +389,11 @@ impl Tasks {
         self.state().ledger.set_look_ahead(batches);
     }
 
+    /// Records a push between two epochs, which covers all batches but the latest `held`.
+    pub(crate) fn cover_released(&self, held: usize) {
+        self.state().ledger.cover_released(held);
+    }
+
     /// Fails if the caller has accumulated more than the job could hand to other workers.
     pub(crate) fn check_accumulation(&self) -> Result<()> {
         if self.state().ledger.tasks_without_push() <= ACCUMULATED_TASKS_MAX {

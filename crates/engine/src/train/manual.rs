@@ -8,11 +8,10 @@ use downpour_core::id::VariableId;
 use downpour_data::Encoded;
 use downpour_node::trace::Span;
 
-use super::OnNonFinite;
 use super::metrics_log::MetricsLogger;
 use super::pipeline::{Push, PushStats, clock_after};
 use super::step::{Context, GradientSource, NOT_FINITE};
-use super::traces;
+use super::{OnNonFinite, traces};
 use crate::Result;
 use crate::batch::{TableGradient, pull};
 use crate::job::{Every, Job, TrainProgress, with_session_error};
@@ -31,7 +30,7 @@ pub struct ManualLoop {
     grant: Option<StepInfo>,
     /// The current step's slot. It is declared before the ramp, which then reports its release.
     slot: Option<Slot>,
-    /// `None` if the workers run in lockstep.
+    /// `None` if the workers run in lockstep, or the others wait for a validation.
     ramp: Option<Ramp>,
     clock: u64,
     /// True until the first push.
@@ -65,28 +64,39 @@ impl Job {
     /// Fails if the cluster is unreachable.
     pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
         let (metrics, clock) = self.start_own_loop()?;
-        let context = Context::new(self, Some(metrics), on_nonfinite);
-        let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
         let takes_slots = !self.asynchrony().lock().is_lockstep;
         let ramp = async { takes_slots.then(|| Ramp::new(self.session(), 1)) };
-        Ok(ManualLoop {
+        let ramp = self.cluster().block_on(ramp)?;
+        Ok(ManualLoop { ramp, ..ManualLoop::new(self, metrics, on_nonfinite, clock)? })
+    }
+}
+
+impl ManualLoop {
+    /// Creates a loop that takes no slots, and leaves the job's optimizers as they are.
+    pub(super) fn new(
+        job: &Job,
+        metrics: MetricsLogger,
+        on_nonfinite: OnNonFinite,
+        clock: u64,
+    ) -> Result<Self> {
+        let context = Context::new(job, Some(metrics), on_nonfinite);
+        let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
+        Ok(Self {
             slot: None,
-            ramp: self.cluster().block_on(ramp)?,
-            job: self.clone(),
+            ramp: None,
+            job: job.clone(),
             context,
-            clocks: Clock::new(self.session()),
+            clocks: Clock::new(job.session()),
             grant: None,
             clock,
             adopt_job_clock: true,
-            dense: self.session().dense_cache(&dense)?,
+            dense: job.session().dense_cache(&dense)?,
             pulled: Arc::default(),
             span: None,
             returned: SystemTime::now(),
         })
     }
-}
 
-impl ManualLoop {
     /// Pulls rows for the current step, like [`Job::pull`]. The first call of a step may wait for
     /// other workers.
     ///

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::id::VariableId;
 
+use super::metrics_log::MetricsLogger;
 use super::{ManualLoop, OnNonFinite, Step, Steps};
 use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::{Job, Tasks};
@@ -94,6 +95,8 @@ struct Consumer {
     look_ahead: Option<usize>,
     /// Whether the loader has reached the end of its data.
     is_complete: bool,
+    /// While a validation is postponed, the most batches that the program has yet to train.
+    held: Option<usize>,
 }
 
 impl Consumer {
@@ -167,6 +170,7 @@ impl StepState {
                 fetched_at_start: None,
                 look_ahead: None,
                 is_complete: false,
+                held: None,
             }
         });
     }
@@ -218,8 +222,47 @@ impl StepState {
         }
     }
 
+    /// Returns the number of batches that the program fetches beyond the one that it trains.
+    #[must_use]
+    pub fn look_ahead(&self) -> usize {
+        self.consumer.as_ref().and_then(|consumer| consumer.look_ahead).unwrap_or(0)
+    }
+
+    /// Lets the program push the `held` batches that it has fetched ahead, before it answers
+    /// [`Event::Validate`](super::Event::Validate). Returns false if the validation need not wait.
+    ///
+    /// # Errors
+    /// Fails if a dense variable no longer exists.
+    pub fn postpone_validation(&mut self, steps: &Steps, held: usize) -> Result<bool> {
+        let consumer = self.consumer.as_mut();
+        let Some(consumer) = consumer.filter(|consumer| consumer.tasks.validates_whole_epochs())
+        else {
+            return Ok(false);
+        };
+        let metrics = MetricsLogger::disabled();
+        self.manual = Some(ManualLoop::new(&self.job, metrics, self.on_nonfinite, steps.clock)?);
+        self.loading = false;
+        consumer.held = Some(held);
+        Ok(true)
+    }
+
+    /// Gives the steps back to the loader, if a validation was postponed.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pause`] does.
+    pub fn resume_loader(&mut self) -> Result<()> {
+        if self.consumer.as_mut().and_then(|consumer| consumer.held.take()).is_none() {
+            return Ok(());
+        }
+        self.loading = true;
+        self.end_manual()
+    }
+
     /// Marks the end of a training loader, and drops its step.
     pub fn end_loader(&mut self) {
+        if let Err(error) = self.resume_loader() {
+            tracing::warn!("cannot tell the other workers that this one has paused: {error}");
+        }
         self.step = None;
         self.loading = false;
     }
@@ -392,8 +435,13 @@ impl StepState {
         let manual = self.manual()?;
         manual.push(samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
-        // This was the step of the batches that a loader had left with the program.
-        self.consumer = None;
+        if let Some(Consumer { tasks, held: Some(held), .. }) = &mut self.consumer {
+            *held = held.saturating_sub(1);
+            tasks.cover_released(*held);
+        } else {
+            // This was the step of the batches that a loader had left with the program.
+            self.consumer = None;
+        }
         Ok(weights)
     }
 

@@ -321,6 +321,15 @@ impl Steps {
         Ok(())
     }
 
+    /// Returns true if a loop that has reached its end has left the job with its best model.
+    #[must_use]
+    pub fn ends_on_best_model(&self) -> bool {
+        self.validator.as_ref().is_some_and(|Validator { options, view, .. }| {
+            let keeps_best = options.as_ref().is_some_and(Validation::keeps_best);
+            view.restore_due || (keeps_best && view.best.is_some())
+        })
+    }
+
     /// Returns the outcome of the job's validations so far, including those of earlier runs on the
     /// same data.
     #[must_use]

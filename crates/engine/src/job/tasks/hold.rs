@@ -163,6 +163,14 @@ impl Tasks {
         state.hold.is_validator() && !state.closed
     }
 
+    /// Returns true if the current validation should see the batches that were fetched ahead: it
+    /// lies between two epochs, or it chooses the final model.
+    pub(crate) fn validates_whole_epochs(&self) -> bool {
+        let is_last = self.epochs_done() >= self.plan().epochs;
+        let hold = &self.state().hold;
+        if is_last { hold.plan.is_some_and(|plan| plan.at_end) } else { !hold.is_unpredictable() }
+    }
+
     /// Returns true once the lease loop has ended or is about to.
     pub(crate) fn is_closed(&self) -> bool {
         self.state().closed

@@ -87,6 +87,11 @@ impl Ledger {
         done
     }
 
+    /// Records a push outside of any step, which covers the released batches but the latest `held`.
+    pub(super) fn cover_released(&mut self, held: usize) {
+        self.released.drain(..self.released.len().saturating_sub(held));
+    }
+
     /// Returns the number of whole tasks that wait for a push.
     pub(super) fn tasks_without_push(&self) -> usize {
         self.released.iter().chain(&self.waiting).filter(|batch| batch.ends_task).count()
