@@ -126,7 +126,7 @@ class _LabelScores:
                 _log.warning("%s", warning)
         if self._ranked:
             scores, labels, users = map(torch.cat, zip(*self._ranked, strict=True))
-            ranked = metrics._rank(scores, labels, users, self._cutoffs)
+            ranked = metrics.rank_by_user(scores, labels, users, self._cutoffs)
             report["coverage"] |= ranked.pop("coverage")
             report |= ranked
         return report

@@ -95,7 +95,7 @@ class Retrieval:
                 scores = (rows["user"][chunk] @ items.T).numpy()
             for query, user, own in zip(chunk.tolist(), users[chunk].tolist(), scores, strict=True):
                 ranking.add(own, sorted(relevant[query]), excluded.get(user, ()))
-        report = metrics._ranking_report(ranking, "users" if is_per_user else "rows")
+        report = metrics.ranking_report(ranking, "users" if is_per_user else "rows")
         if warnings or self._warnings:
             report["warnings"] = [*warnings, *self._warnings]
         return {"samples": len(queries), "items": len(items), **report}

@@ -176,15 +176,15 @@ def _at_k(metric: str, scores: Any, labels: Any, k: int, users: Ids) -> float:
         users = np.arange(len(scores)).repeat(scores.shape[1])
         scores = scores.ravel()
         labels = labels.ravel()
-    value: float | None = _rank(scores, labels, users, [k])[f"{metric}@{k}"]
+    value: float | None = rank_by_user(scores, labels, users, [k])[f"{metric}@{k}"]
     if value is None:
         message = f"{metric} is undefined, because no user has a relevant item"
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return math.nan if value is None else value
 
 
-def _rank(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -> dict[str, Any]:
-    """Ranks the samples of each user, and returns the metrics and their coverage."""
+def rank_by_user(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -> dict[str, Any]:
+    # `Job.evaluate` shares this. A docstring would put it into the API reference.
     scores = _column("scores", scores)
     labels = _column("labels", labels, len(scores))
     users = _users(users, len(scores))
@@ -197,9 +197,9 @@ def _rank(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -> dict[
     ranking = _native.Ranking(cutoffs)
     for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
         ranking.add(scores[rows], np.flatnonzero(labels[rows]).tolist(), ())
-    return _ranking_report(ranking, "users")
+    return ranking_report(ranking, "users")
 
 
-def _ranking_report(ranking: _native.Ranking, unit: str) -> dict[str, Any]:
+def ranking_report(ranking: _native.Ranking, unit: str) -> dict[str, Any]:
     values, coverage = json.loads(ranking.report())
     return {**values, "coverage": {name: coverage | {"unit": unit} for name in values}}

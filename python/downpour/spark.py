@@ -77,7 +77,8 @@ def run(
 
 def _check_slots(context: Any, workers: int) -> None:
     """Fails early, because Spark retries a stage that has too few slots for ten minutes."""
-    scala = context._jsc.sc()
+    # PySpark has no public way to count the slots.
+    scala = context._jsc.sc()  # noqa: SLF001
     profile = scala.resourceProfileManager().defaultResourceProfile()
     deadline = time.monotonic() + _REGISTRATION_TIMEOUT_S
     while (slots := scala.maxNumConcurrentTasks(profile)) < workers:

@@ -139,7 +139,7 @@ def test_probabilities_are_corrected_or_the_export_fails(run, tmp_path):
 
 @pytest.mark.full
 def test_the_rate_of_a_dataset_comes_with_its_batch(job, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(downpour.Dataset, "_has_sampled", False)
+    monkeypatch.setattr(downpour.Dataset, "has_sampled", False)
     model = Model()
     job.optimizer(model)
     [batch] = downpour.Dataset(traffic(500, 0), SCHEMA)

@@ -1,5 +1,6 @@
 """Explains a failed conversion by the line of the model that caused it, and says how to fix it."""
 
+import inspect
 import linecache
 import logging
 import re
@@ -62,7 +63,7 @@ def _format(path: str, number: int, function: str) -> str:
 
 def current_line() -> str:
     """Returns the line that the model is running, in the form of a traceback."""
-    return _model_line(traceback.walk_stack(sys._getframe()))
+    return _model_line(traceback.walk_stack(inspect.currentframe()))
 
 
 class _TraceError(Exception):

@@ -207,7 +207,7 @@ class Dense(torch.nn.Module):
             bound.apply_defaults()
             rows = look_up(name, forward, *bound.args).clone()
             if isinstance(module, nn.EmbeddingBagCollection):
-                return nn.KeyedTensor(module._names, module._dims, rows)
+                return nn.KeyedTensor(module.output_names, module.output_dims, rows)
             return rows
 
         arguments = pytree.tree_map_with_path(part, self._arguments, is_leaf=_is_ids)
@@ -437,11 +437,11 @@ class Dense(torch.nn.Module):
                     "key": key,
                     "pool": config.pooling,
                     # The example may have no entries of a map or vector, and then no weights.
-                    "weighted": module.is_weighted() or module._follows_input,
+                    "weighted": module.is_weighted() or module.follows_input,
                     "padding": None,
                 }
                 name = f"{origin}[{key}]"
-                weights = None if jagged._weights is None else f"{origin}[{key}_weights]"
+                weights = None if jagged.weights is None else f"{origin}[{key}_weights]"
                 ids = Ids(name, jagged.values, config.embedding_dim, name, weights, None)
                 found.append((part, ids if origin and self.derives_schema else None))
         return found

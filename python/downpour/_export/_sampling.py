@@ -20,7 +20,7 @@ def rate_to_correct(
 ) -> float | None:
     """Returns the rate for the prediction of the schema's label. `kinds` has each one's kind."""
     if schema is None:
-        if Dataset._has_sampled:
+        if Dataset.has_sampled:
             _log.warning(
                 "the export has no schema, so it does not correct for the `negative_sampling_rate` "
                 "of a Dataset; if the model was trained on it, pass one of its batches as `example`"

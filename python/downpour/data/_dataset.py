@@ -50,7 +50,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     """
 
     #: Whether this process has read sampled negatives, which no job knows of.
-    _has_sampled = False
+    has_sampled = False
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     ) -> None:
         self.schema = Schema(schema)
         self._source = self.schema.open(data)
-        Dataset._has_sampled |= sampling_rate(self.schema.spec) is not None
+        Dataset.has_sampled |= sampling_rate(self.schema.spec) is not None
         self._batch_size = _check.integer("batch_size", batch_size, 1)
         self._shuffle = bool(shuffle)
         self._seed = _check.integer("seed", seed, 0, 2**64 - 1)

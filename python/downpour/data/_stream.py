@@ -1,10 +1,28 @@
 """Data that grows."""
 
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Literal
 
 from downpour import _check, _native
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class _Options:
+    """The checked arguments of a `Stream`, as the native module takes them."""
+
+    starts_at_end: bool
+    start_ms: int | None
+    follow: bool
+    properties: dict[str, str]
+    schema_registry: str | None
+    skip_rewrites: bool
+    max_delay: str
+    max_malformed: float
+    window: str
+    max_log_loss: float | None
+    min_auc: float | None
 
 
 class Stream:
@@ -70,26 +88,26 @@ class Stream:
             raise ValueError(f"start must be 'earliest', 'latest' or a datetime, got {start!r}")
         if schema_registry is not None:
             _check.instance("schema_registry", schema_registry, str)
-        self._options = {
-            "starts_at_end": start == "latest",
-            "start_ms": start_ms,
-            "follow": bool(follow),
-            "properties": {name: _property(value) for name, value in (properties or {}).items()},
-            "schema_registry": schema_registry,
-            "skip_rewrites": bool(skip_rewrites),
-            "max_delay": _check.instance("max_delay", max_delay, str, "a time such as '500ms'"),
-            "max_malformed": _check.number("max_malformed", max_malformed, 0, 1),
-            "window": _check.instance("window", window, str, "a time such as '5m'"),
-            "max_log_loss": max_log_loss and _check.number("max_log_loss", max_log_loss, 0),
-            "min_auc": min_auc and _check.number("min_auc", min_auc, 0, 1),
-        }
+        self._options = _Options(
+            starts_at_end=start == "latest",
+            start_ms=start_ms,
+            follow=bool(follow),
+            properties={name: _property(value) for name, value in (properties or {}).items()},
+            schema_registry=schema_registry,
+            skip_rewrites=bool(skip_rewrites),
+            max_delay=_check.instance("max_delay", max_delay, str, "a time such as '500ms'"),
+            max_malformed=_check.number("max_malformed", max_malformed, 0, 1),
+            window=_check.instance("window", window, str, "a time such as '5m'"),
+            max_log_loss=max_log_loss and _check.number("max_log_loss", max_log_loss, 0),
+            min_auc=min_auc and _check.number("min_auc", min_auc, 0, 1),
+        )
 
     def __repr__(self) -> str:
         # The options may contain passwords.
         return f"<downpour.Stream {self.path!r}>"
 
     def open(self, job: _native.Job) -> _native.Paths:
-        return _native.stream_paths(job, self.path, self._options)
+        return _native.stream_paths(job, self.path, asdict(self._options))
 
 
 def _property(value: object) -> str:

@@ -402,7 +402,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         super().__init__(list(distinct.values()), device, dtype)
         self._is_weighted = is_weighted
         #: Whether weights are used whenever the input has them.
-        self._follows_input = False
+        self.follows_input = False
         uses = []
         for config in configs:
             pooling = _check.choice("pooling", config.pooling, ("sum", "mean", "sqrtn"))
@@ -410,11 +410,11 @@ class EmbeddingBagCollection(EmbeddingModule):
                 raise TypeError("feature_names must be a list of strings, got one string")
             uses += [(name, config, pooling) for name in config.feature_names or [config.name]]
         features = [name for name, _, _ in uses]
-        self._dims = [config.embedding_dim for _, config, _ in uses]
-        self._names = [
+        self.output_dims = [config.embedding_dim for _, config, _ in uses]
+        self.output_names = [
             f"{f}@{config.name}" if features.count(f) > 1 else f for f, config, _ in uses
         ]
-        self.output_dim = sum(self._dims)
+        self.output_dim = sum(self.output_dims)
         #: The output index, feature and pooling of each use, by dimension and table.
         self._groups: dict[int, dict[str, list[tuple[int, str, str]]]] = {}
         for index, (feature, config, pooling) in enumerate(uses):
@@ -446,7 +446,7 @@ class EmbeddingBagCollection(EmbeddingModule):
             for feature in pooled
         ]
         module = cls(configs, is_weighted=any(feature.weighted for feature in features))
-        module._follows_input = not module._is_weighted
+        module.follows_input = not module._is_weighted
         return module
 
     def embedding_bag_configs(self) -> list[EmbeddingBagConfig]:
@@ -471,7 +471,7 @@ class EmbeddingBagCollection(EmbeddingModule):
     @interceptable
     def forward(self, features: Any) -> KeyedTensor:
         # A batch in which all maps are empty has no weights.
-        is_optional = self._follows_input or (
+        is_optional = self.follows_input or (
             self._is_weighted and isinstance(features, SparseFeatures)
         )
         jagged = Jagged(features, None if is_optional else self._is_weighted)
@@ -491,11 +491,11 @@ class EmbeddingBagCollection(EmbeddingModule):
                 pooled = pool(found, starts, "sum", weights).view(*lengths.shape, dim)
                 pooled = pooled.transpose(0, 1)
             pooled = pooled.reshape(jagged.batch_size, len(names) * dim)
-            if list(indices) == list(range(len(self._names))):
-                return KeyedTensor(self._names, self._dims, pooled)
+            if list(indices) == list(range(len(self.output_names))):
+                return KeyedTensor(self.output_names, self.output_dims, pooled)
             parts.update(zip(indices, pooled.split(dim, 1), strict=True))
         values = torch.cat([parts[index] for index in range(len(parts))], 1)
-        return KeyedTensor(self._names, self._dims, values)
+        return KeyedTensor(self.output_names, self.output_dims, values)
 
     def extra_repr(self) -> str:
         return ", ".join(f"{table.name!r}: {table.dim}" for table in self.definitions.values())

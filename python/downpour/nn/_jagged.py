@@ -141,8 +141,8 @@ class Jagged:
                 f"{len(self._ids)}"
             )
         name = "weights_or_none" if hasattr(features, "weights_or_none") else "weights"
-        self._weights: Tensor | None = _field(features, name)
-        if is_weighted is not None and is_weighted != (self._weights is not None):
+        self.weights: Tensor | None = _field(features, name)
+        if is_weighted is not None and is_weighted != (self.weights is not None):
             has = "no weights" if is_weighted else "weights"
             raise ValueError(f"features has {has}, but the module has is_weighted={is_weighted}")
 
@@ -169,7 +169,7 @@ class Jagged:
 
     def is_one_hot(self, names: Sequence[str]) -> bool:
         """Returns whether every bag of these features has one ID, without a weight."""
-        return self._weights is None and bool((self.lengths(names) == 1).all())
+        return self.weights is None and bool((self.lengths(names) == 1).all())
 
     def coefficients(
         self, names: Sequence[str], poolings: Sequence[str], found: Found, sizes: Tensor
@@ -180,9 +180,9 @@ class Jagged:
         """
         lengths = self.lengths(names)
         device = found.rows.device
-        if self._weights is not None:
-            check_weights("features.weights", self._weights, [self._starts[-1]])
-            weights = torch.cat([self._weights[span] for span in self._spans(names)]).to(device)
+        if self.weights is not None:
+            check_weights("features.weights", self.weights, [self._starts[-1]])
+            weights = torch.cat([self.weights[span] for span in self._spans(names)]).to(device)
         elif set(poolings) == {"sum"} or lengths.max(initial=0) <= 1:
             return None
         else:
