@@ -411,6 +411,16 @@ impl Coordinator for Service {
         Ok(Response::new(v1::MarkInitializedResponse {}))
     }
 
+    async fn attach(&self, request: Request<v1::AttachRequest>) -> RpcResult<v1::AttachResponse> {
+        let request = self.for_job(request, |request| request.job).await?;
+        let upload = match self.propose(Body::Attach(request)).await? {
+            Reply::Done => None,
+            Reply::ViewVersion(version) => Some(version),
+            _ => return Err(mismatch()),
+        };
+        Ok(Response::new(v1::AttachResponse { upload }))
+    }
+
     async fn label_job(
         &self,
         request: Request<v1::LabelJobRequest>,

@@ -9,6 +9,7 @@
 //!
 //! - [`nodes`]: registering servers and marking them dead.
 //! - [`jobs`]: jobs, variables and labels.
+//! - [`attachments`]: the names of attachments, and their uploads.
 //! - [`sessions`]: client sessions.
 //! - [`task_queues`]: task queues.
 //! - [`routes`]: the effect of server failures and restarts on each shard.
@@ -23,6 +24,7 @@
 //!
 //! [`snapshot`] encodes the state, and [`size`] keeps that encoding within one message.
 
+mod attachments;
 mod barriers;
 pub mod checkpoints;
 pub mod command;
@@ -287,6 +289,7 @@ impl State {
             Command::MarkInitialized(job, session, variables) => {
                 self.mark_initialized(job, session, &variables)
             }
+            Command::Attach(job, attach) => self.attach(job, attach),
             Command::LabelJob(job, change) => self.label_job(job, change),
             Command::OpenSession(job, opening) => self.open_session(job, opening),
             Command::CloseSessions(sessions) => self.close_sessions(&sessions),

@@ -1,5 +1,6 @@
 //! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
+pub mod attachment;
 mod checkpoints;
 pub mod clock;
 pub mod delta;
@@ -404,6 +405,8 @@ pub fn job_view<'a>(
         variables: view.variables.iter().map(Into::into).collect(),
         shards: shards.map(|(shard, route)| shard_route(shard, route)).collect(),
         sessions: Some((&view.sessions).into()),
+        attachments: (!is_default(&view.requests.attachments))
+            .then(|| (&view.requests.attachments).into()),
         checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
         restore: view.requests.restore.as_ref().map(Into::into),
         rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
@@ -445,6 +448,7 @@ impl TryFrom<v1::JobView> for JobView {
                 .collect::<Result<_, _>>()?,
             sessions: view.sessions.unwrap_or_default().try_into()?,
             requests: JobRequests {
+                attachments: view.attachments.unwrap_or_default().try_into()?,
                 checkpoint: view.checkpoint.map(Into::into),
                 restore: view.restore.map(Into::into),
                 rollbacks: view.rollbacks.into_iter().map(Into::into).collect(),

@@ -1,6 +1,7 @@
 //! Request handlers for gRPC and framed TCP.
 
 pub(crate) mod accept;
+mod attachments;
 pub(crate) mod clock;
 pub(crate) mod decode_limits;
 pub(crate) mod frames;

@@ -10,6 +10,7 @@
 //! [acknowledge](Shard::acked) it, and the push [settles](Shard::settle). Seeing a higher epoch
 //! from any source ends the primary epoch immediately.
 
+mod attachments;
 mod clocks;
 mod eviction;
 mod learner;
@@ -39,6 +40,7 @@ use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
+pub(crate) use attachments::WriteRefused;
 pub use clocks::{AdvanceOutcome, ClockReport, ClockStatus};
 pub use eviction::EvictionReason;
 pub use learner::{Learner, Proposal, SnapshotTransfer};
@@ -687,6 +689,8 @@ impl Shard {
             | Body::Define(_)
             | Body::Evict(_)
             | Body::TimeMark(_)
+            | Body::WriteAttachment(_)
+            | Body::FreeAttachment(_)
             | Body::LimitCounters(_) => false,
             // A clock update unblocks other workers only if it raises the minimum clock.
             Body::ClockUpdate(..) => self.state.clock_table().min_clock() > min_clock,
@@ -768,6 +772,7 @@ impl Shard {
         {
             self.append(Body::Close(view.sessions.clone()));
         }
+        self.free_unused_attachments();
         self.decide();
     }
 }

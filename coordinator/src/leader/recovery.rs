@@ -226,6 +226,7 @@ async fn roll_back(
         warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
             "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
     }
+    let catalog = Catalog::new(open(uri, Access::Read).await?);
     let command = RollbackShards {
         job: id.0,
         uri: uri.into(),
@@ -234,7 +235,7 @@ async fn roll_back(
         instead_of: unusable.map(|_| checkpoint.into()),
         epoch_min: epoch_after(&manifest).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
-        labels: manifest.labels.clone(),
+        labels: catalog.restorable_labels(&manifest).await?,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
         task_queue: manifest.task_queue.as_ref().map(Into::into),
     };

@@ -138,7 +138,7 @@ pub async fn command(
         spec: Some((&spec).into()),
         variables: variables.iter().map(Into::into).collect(),
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
-        labels: manifest.labels.clone(),
+        labels: catalog.restorable_labels(manifest).await?,
         high_water: manifest.sessions.high_water,
         request: Some(checkpoint_spec),
         replace,

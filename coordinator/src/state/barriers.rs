@@ -48,6 +48,7 @@ impl State {
         let Some(mut open) = self.job_mut(id).checkpoints.open.take() else { return };
         self.cluster.capture(&self.cluster.jobs[&id], &mut open);
         self.job_mut(id).checkpoints.open = Some(open);
+        self.reconcile_attachments(id);
     }
 }
 

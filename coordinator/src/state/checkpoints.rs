@@ -288,6 +288,7 @@ impl State {
             rollback_progress: RollbackProgress::default(),
         };
         self.cluster.jobs.insert(id, Arc::new(job));
+        self.reconcile_attachments(id);
         self.set_task_queue(id, task_queue);
         Ok(Reply::Created { job: id, created: true })
     }
@@ -333,6 +334,7 @@ impl Job {
     ) -> Option<CheckpointRef> {
         let (open, request) =
             self.checkpoints.open.take().zip(self.view_mut().requests.checkpoint.take())?;
+        self.view_mut().requests.attachments.saving.clear();
         let checkpoint_ref =
             CheckpointRef::new(&request.uri, &*self.view.spec.name, &*request.checkpoint);
         let ended = v1::EndedCheckpoint {

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Location;
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::{
@@ -23,6 +24,7 @@ use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::task_queue::{
     Advance, CURSOR_BYTES_MAX, Plan, StreamSettings, TaskQueue,
 };
+use downpour_proto::convert::attachment::parse_name;
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -60,7 +62,7 @@ pub struct LoggedCommand {
     /// The command.
     #[prost(
         oneof = "Body",
-        tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
+        tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
                 23, 24, 25, 26, 27, 28, 29, 60, 61, 62, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
@@ -154,6 +156,8 @@ pub enum Body {
     AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
     #[prost(message, tag = "62")]
     AcceptQuality(v1::AcceptQualityRequest),
+    #[prost(message, tag = "65")]
+    Attach(v1::AttachRequest),
     #[prost(message, tag = "70")]
     SetConsistency(v1::SetConsistencyRequest),
     #[prost(message, tag = "120")]
@@ -338,6 +342,8 @@ pub enum Command {
     DefineVariables(JobId, SessionId, Vec<VariableSpec>),
     /// Records that a session has pushed the initial values of these variables.
     MarkInitialized(JobId, SessionId, Vec<VariableId>),
+    /// Makes a label name an attachment, or begins its upload.
+    Attach(JobId, Attach),
     /// Sets or removes a job label.
     LabelJob(JobId, LabelChange),
     /// Opens a client session in a job.
@@ -448,6 +454,16 @@ pub struct InSyncChange {
     pub diverged: bool,
 }
 
+/// See [`v1::AttachRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Attach {
+    pub session: SessionId,
+    pub key: String,
+    pub name: AttachmentName,
+    pub uploaded: Option<u64>,
+}
+
 /// See [`v1::LabelJobRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -516,10 +532,26 @@ impl TryFrom<Body> for Command {
                 session(request.session)?,
                 request.variables.into_iter().map(VariableId).collect(),
             ),
+            Body::Attach(request) => {
+                check_name("key", &request.key)?;
+                let attach = Attach {
+                    session: session(request.session)?,
+                    key: request.key,
+                    name: parse_name(&request.name)?,
+                    uploaded: request.uploaded,
+                };
+                Command::Attach(job(request.job)?, attach)
+            }
             Body::LabelJob(request) => {
                 let id = job(request.job)?;
                 check_name("key", &request.key)?;
                 bounded("value", &request.value, LABEL_VALUE_BYTES_MAX)?;
+                if AttachmentName::parse(&request.value).is_some() {
+                    return Err(Invalid::new(
+                        "value",
+                        "names an attachment, so it requires Attach",
+                    ));
+                }
                 let v1::LabelJobRequest { key, value, expected, .. } = request;
                 Command::LabelJob(id, LabelChange { key, value, expected })
             }

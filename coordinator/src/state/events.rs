@@ -88,6 +88,9 @@ impl State {
                 let uri = &spec.uri;
                 ("job", format!("job {job} restored from checkpoint {checkpoint} in {uri}"))
             }
+            Command::Attach(job, attach) => {
+                ("job", format!("attachment {} of job {} written", attach.key, name(job)?))
+            }
             Command::LabelJob(job, change) => {
                 ("job", format!("label {} of job {} written", change.key, name(job)?))
             }

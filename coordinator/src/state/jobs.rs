@@ -237,6 +237,7 @@ impl State {
             } else {
                 labels.insert(change.key, change.value.clone());
             }
+            self.reconcile_attachments(id);
         }
         Ok(Reply::Labeled { changed: true, value: change.value })
     }
@@ -261,7 +262,7 @@ fn blocks(spec: &VariableSpec) -> u64 {
     }
 }
 
-fn check_open(job: &Job, session: SessionId) -> Result<(), Rejection> {
+pub(super) fn check_open(job: &Job, session: SessionId) -> Result<(), Rejection> {
     if job.sessions.contains_key(&session) {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::placement::replacement;
 use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId, VariableId};
@@ -174,7 +175,7 @@ impl State {
     /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
     /// rolled back to this checkpoint, in one command or several, the labels and the task queue are
     /// rolled back too. A shard that was saved when its server stopped loses nothing, so it does
-    /// not count.
+    /// not count. The labels that name attachments are rolled back with shard 0 instead.
     pub(super) fn roll_back(&mut self, plan: RollbackPlan) -> Outcome {
         let RollbackPlan {
             job: id,
@@ -248,8 +249,11 @@ impl State {
         );
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();
         job.view_mut().requests.add_rollback(Rollback { shards: epochs, ..from });
+        if routes.contains_key(&ATTACHMENT_SHARD) {
+            job.roll_back_attachments(&labels);
+        }
         if all {
-            job.labels = labels;
+            job.roll_back_plain_labels(labels);
         }
         for (shard, route) in routes {
             job.view_mut().shards[shard.0 as usize] = route;
@@ -257,6 +261,7 @@ impl State {
         job.view_mut().version = version;
         job.revoke_initializers();
         self.abort_checkpoint(id, "a shard was rolled back to an older checkpoint", None);
+        self.reconcile_attachments(id);
         if all {
             // Workers may have pushed to some shards since their rollback, and raised their floors.
             self.set_task_queue(id, task_queue.map(|queue| queue.with_new_run(version)));

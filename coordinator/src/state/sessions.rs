@@ -57,6 +57,7 @@ impl State {
             }
             view.version = version;
             self.no_longer_awaited(id, session);
+            self.reconcile_attachments(id);
         }
         Ok(Reply::Done)
     }

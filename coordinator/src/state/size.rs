@@ -1,5 +1,6 @@
 //! Limits the size of the state, so that a snapshot always fits into one message.
 
+use downpour_core::cluster::attachment::AttachmentsInUse;
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::protocol::task_queue::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan,
@@ -22,6 +23,8 @@ pub(super) const SHARD_BYTES: usize = 96;
 const MOVE_BYTES: usize = 72;
 pub(super) const VARIABLE_BYTES: usize = 800;
 pub(super) const SESSION_BYTES: usize = 320;
+/// The name of an attachment in a view, with the session and version of an upload.
+pub(super) const ATTACHMENT_BYTES: usize = 128;
 const REQUEST_BYTES: usize = 320;
 const LABEL_BYTES: usize = 16;
 /// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
@@ -62,7 +65,9 @@ fn rollback_bytes(rollback: &Rollback) -> usize {
 
 impl Job {
     fn bytes_max(&self) -> usize {
+        let AttachmentsInUse { labeled, saving, uploads } = &self.view.requests.attachments;
         JOB_BYTES
+            + (labeled.len() + saving.len() + uploads.len()) * ATTACHMENT_BYTES
             + self.view.shards.len() * SHARD_BYTES
             + self.view.shards.iter().filter(|route| route.moving.is_some()).count() * MOVE_BYTES
             + self.view.variables.len() * VARIABLE_BYTES

@@ -1,3 +1,4 @@
+mod attachments;
 pub(crate) mod barriers;
 pub(crate) mod checkpoints;
 mod consistency;

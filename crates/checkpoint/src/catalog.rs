@@ -423,6 +423,9 @@ impl Catalog {
         manifest: Manifest,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<(), Error> {
+        for name in manifest.attachments() {
+            self.attachment(&manifest.job.name, name).await?;
+        }
         let chain = self.chain(manifest).await?;
         let tracker = Tracker::new(self.chain_bytes(&chain)?, progress);
         let shards = chain.last().map_or(0, |manifest| manifest.job.shards);
@@ -574,6 +577,7 @@ impl Catalog {
                 Some((by, _)) => needed.push((name.clone(), by.clone())),
             }
         }
+        self.delete_unused_attachments(job, &listed).await?;
         Ok(needed)
     }
 

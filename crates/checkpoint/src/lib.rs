@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod attachment;
 pub mod catalog;
 pub mod chain;
 mod checksum;

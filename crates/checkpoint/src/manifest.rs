@@ -6,8 +6,9 @@
 //!
 //! The checksum covers the exact bytes of the `manifest` value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_range};
 use downpour_core::protocol::consistency::Consistency;
@@ -175,6 +176,12 @@ impl Manifest {
     #[must_use]
     pub fn approved(&self) -> Option<CheckpointName> {
         CheckpointName::new(self.stream()?.quality.approved.as_ref()?.checkpoint.as_str()).ok()
+    }
+
+    /// Returns the attachments that the labels name.
+    #[must_use]
+    pub fn attachments(&self) -> BTreeSet<AttachmentName> {
+        AttachmentName::among(self.labels.values())
     }
 
     /// Serializes the manifest to its stored form.

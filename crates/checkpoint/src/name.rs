@@ -5,6 +5,7 @@
 //! <store>/<job>/<checkpoint>/manifest.json
 //! <store>/<job>/<checkpoint>/deleted                             deletion marker
 //! <store>/<job>/downpour-writer-000004.json                      claim of writer epoch 4
+//! <store>/<job>/downpour-attachment-sha256-9f86…0a08-4           attachment of 4 bytes
 //! ```
 //!
 //! A file name includes the primary epoch, so a stale primary never writes to the same name as its
@@ -25,6 +26,9 @@ pub const MANIFEST: &str = "manifest.json";
 
 /// The name of the deletion marker, whose presence invalidates a checkpoint.
 pub const DELETED: &str = "deleted";
+
+/// What precedes the name of an attachment in the name of its file.
+pub(crate) const ATTACHMENT_PREFIX: &str = "downpour-attachment-";
 
 /// Maximum length of a checkpoint name.
 pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;

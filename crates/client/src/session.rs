@@ -1,10 +1,12 @@
 //! A session: one client's membership in a job.
 
+mod attachments;
 pub(crate) mod barrier;
 pub(crate) mod bulk;
 pub(crate) mod clock;
 pub(crate) mod initial_values;
 mod optimizers;
+mod primaries;
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! The cluster as the coordinator describes it: views, placement and rebalancing.
 
+pub mod attachment;
 pub mod checkpoint;
 pub mod placement;
 pub mod priority;

@@ -245,7 +245,7 @@ impl Methods for Service {
             "/downpour.v1.Shard/Push" => {
                 Box::pin(async move { Ok(grpc(PUSH).streaming(self, request).await) })
             }
-            // A scan request has no lists, and the generated server rejects unknown methods.
+            // Other requests have no lists, and the generated server rejects unknown methods.
             _ => ShardServer::new(self).call(request),
         }
     }

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::host::hosted::ShardKey;
 use crate::host::membership::Current;
 use crate::host::server_state::Process;
-use crate::rpc::{pull, push};
+use crate::rpc::{attachments, pull, push};
 
 /// Approximate size of a scan's page, in bytes. Pushes to the shard wait while a page is read.
 const SCAN_PAGE_BYTES: usize = 512 << 10;
@@ -53,6 +53,22 @@ impl Shard for Service {
         let replies =
             push::serve(Arc::clone(&self.process), Arc::clone(&self.current), caller, requests);
         Ok(Response::new(Box::pin(replies)))
+    }
+
+    async fn write_attachment(
+        &self,
+        request: Request<v1::WriteAttachmentRequest>,
+    ) -> Result<Response<v1::WriteAttachmentResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        attachments::write(&self.current, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_attachment(
+        &self,
+        request: Request<v1::ReadAttachmentRequest>,
+    ) -> Result<Response<v1::ReadAttachmentResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        attachments::read(&self.current, request.get_ref()).map(Response::new)
     }
 
     async fn scan(

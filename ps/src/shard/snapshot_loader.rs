@@ -59,6 +59,11 @@ impl Loader {
             (Chunk::Metadata(metadata), Stage::Empty | Stage::Complete) => self.start(metadata)?,
             (Chunk::Sessions(sessions), Stage::Sessions) => self.load_sessions(sessions)?,
             (Chunk::Contribution(one), Stage::Sessions) => self.load_contribution(one)?,
+            (Chunk::Attachment(chunk), Stage::Sessions) => {
+                if !self.state.attachments.append(chunk.try_into()?) {
+                    return Err(Invalid::new("attachment.index", "is out of order"));
+                }
+            }
             (Chunk::Keys(keys), Stage::Sessions | Stage::Parameters) => {
                 self.stage = Stage::Parameters;
                 self.state.restore_keys(&keys)?;

@@ -35,6 +35,7 @@ use thiserror::Error;
 
 pub use self::resolve::Staleness;
 use crate::shard::snapshot_loader::check_in_history;
+use crate::storage::attachments::Attachments;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
@@ -73,6 +74,8 @@ pub struct ShardState {
     clock_table: ClockTable,
     /// The contributions to the open round.
     contributions: Contributions,
+    /// The job's attachments on shard 0.
+    pub(crate) attachments: Attachments,
     /// See [`ShardState::reserved_bytes`].
     reserved_bytes: u64,
     snapshots: Snapshots,
@@ -167,6 +170,7 @@ impl ShardState {
             rollback_epoch: PrimaryEpoch(0),
             clock_table: ClockTable::default(),
             contributions: Contributions::default(),
+            attachments: Attachments::default(),
             reserved_bytes: 0,
             snapshots: Snapshots::default(),
         }
@@ -220,14 +224,14 @@ impl ShardState {
         self.tables().map(|(_, table)| table.rows()).sum()
     }
 
-    /// Returns the memory used by all rows and blocks, in bytes.
+    /// Returns the memory used by all rows, blocks and attachments, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let bytes = |variable: &VariableState| match &variable.parameters {
             Parameters::Table(table) => table.bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        self.variables.iter().map(bytes).sum()
+        self.variables.iter().map(bytes).sum::<u64>() + self.attachments.bytes()
     }
 
     /// Returns the approximate size of a full snapshot, in bytes.
@@ -237,7 +241,7 @@ impl ShardState {
             Parameters::Table(table) => table.snapshot_bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        self.variables.iter().map(bytes).sum()
+        self.variables.iter().map(bytes).sum::<u64>() + self.attachments.bytes()
     }
 
     /// Applies the next record of the log.
@@ -292,6 +296,16 @@ impl ShardState {
             Body::Evict(evict) => self.evict(evict, lsn)?,
             Body::TimeMark(mark) => self.mark(*mark, lsn)?,
             Body::LimitCounters(limit) => self.limit_counters(*limit, lsn)?,
+            Body::WriteAttachment(chunk) => {
+                if !self.attachments.append(chunk.clone()) {
+                    return Err(ApplyError::Mismatch(lsn));
+                }
+                ApplyStats::default()
+            }
+            Body::FreeAttachment(name) => {
+                self.attachments.free(*name);
+                ApplyStats::default()
+            }
         };
         if let Body::Push(_) | Body::EndRound(_) | Body::Evict(_) = record.body {
             self.changed = lsn;
@@ -321,6 +335,7 @@ impl ShardState {
             dedup_table: &self.dedup_table,
             clock_table: &self.clock_table,
             contributions: &self.contributions,
+            attachments: &self.attachments,
         };
         let range = self.snapshots.open(newer_than, metadata);
         for variable in &mut self.variables {
@@ -434,6 +449,7 @@ impl ShardState {
         self.changed = self.last();
         (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
         (self.contributions, self.reserved_bytes) = Default::default();
+        self.attachments = Attachments::default();
         true
     }
 

@@ -1,6 +1,7 @@
 //! Each test is named after the rule in docs/internals/protocol.md that it checks.
 
 mod assignment;
+mod attachments;
 mod clocks;
 mod eviction;
 pub(crate) mod fixture;

@@ -32,7 +32,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const PEAK_DECAY_DIVISOR: u64 = 128;
 /// One push may use `1 / HEADROOM_DIVISOR` of the remaining headroom, because other pushes are
 /// admitted concurrently.
-const HEADROOM_DIVISOR: u64 = 8;
+pub(crate) const HEADROOM_DIVISOR: u64 = 8;
 /// Once the limit is reached, retained records may use `1 / RECORDS_DIVISOR` of it.
 const RECORDS_DIVISOR: u64 = 128;
 /// Maximum number of example keys in a report of rejected keys.

@@ -2,6 +2,7 @@
 //! the record and the rows that it names.
 
 use bytes::Bytes;
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::optimizer::{PushRate, StepScalars};
 use downpour_core::model::spec::Variable;
@@ -9,6 +10,7 @@ use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -51,6 +53,10 @@ pub enum Body {
     TimeMark(v1::TimeMark),
     /// Limits the admission counters of a table to the memory that its servers have.
     LimitCounters(v1::LimitCounters),
+    /// Adds the next chunk of an attachment. Shard 0 only.
+    WriteAttachment(AttachmentChunk),
+    /// Removes an attachment that the job no longer uses. Shard 0 only.
+    FreeAttachment(AttachmentName),
 }
 
 /// The end of a round, as resolved by the primary. Each variable that received contributions takes
@@ -198,8 +204,9 @@ impl Record {
             Body::Define(_) => RECORD_BYTES,
             Body::RolledBack | Body::TimeMark(_) | Body::LimitCounters(_) => 0,
             Body::Evict(evict) => evict.keys.len(),
+            Body::WriteAttachment(chunk) => chunk.data.len(),
             Body::Close(closed) => closed.open.len() * size_of::<SessionId>(),
-            Body::ClockUpdate(..) | Body::Leave(..) => 0,
+            Body::ClockUpdate(..) | Body::Leave(..) | Body::FreeAttachment(_) => 0,
             Body::ModeChange(mode_change) => {
                 RECORD_BYTES * (1 + mode_change.consistency.variables.len())
             }
@@ -480,6 +487,8 @@ impl From<&Record> for v1::Record {
             Body::Evict(evict) => v1::record::Body::Evict(evict.clone()),
             Body::TimeMark(mark) => v1::record::Body::TimeMark(*mark),
             Body::LimitCounters(limit) => v1::record::Body::LimitCounters(*limit),
+            Body::WriteAttachment(chunk) => v1::record::Body::WriteAttachment(chunk.clone().into()),
+            Body::FreeAttachment(name) => v1::record::Body::FreeAttachment(name.to_string()),
         };
         v1::Record {
             lsn: record.lsn.0,
@@ -548,6 +557,8 @@ impl TryFrom<v1::Record> for Record {
             }
             v1::record::Body::TimeMark(mark) => Body::TimeMark(mark),
             v1::record::Body::LimitCounters(limit) => Body::LimitCounters(limit),
+            v1::record::Body::WriteAttachment(chunk) => Body::WriteAttachment(chunk.try_into()?),
+            v1::record::Body::FreeAttachment(name) => Body::FreeAttachment(parse_name(&name)?),
         };
         let lsn = Lsn(record.lsn);
         let previous = Lsn(record.previous_lsn);

@@ -20,12 +20,14 @@ use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, SessionState};
 use downpour_core::protocol::lineage::Lineage;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert::attachment::AttachmentChunk;
 use downpour_proto::tensor::{KEY_BYTES, put_floats};
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
 
 use crate::storage::arena::{Arena, HEADER_WORDS, stamp_of};
+use crate::storage::attachments::Attachments;
 use crate::storage::rounds::{self, Contributions};
 
 /// Maximum number of session states per chunk. Each has at most
@@ -270,6 +272,8 @@ struct OpenSnapshot {
     /// them.
     contributions: Contributions,
     last_contributor: SessionId,
+    /// The chunks of attachments that have not been returned yet.
+    attachments: VecDeque<AttachmentChunk>,
     /// The removed keys and admission counts that have not been returned yet.
     keys: VecDeque<v1::SnapshotKeys>,
     /// The number of variables in the snapshot, and how many of them have been read completely.
@@ -290,6 +294,7 @@ pub(crate) struct MetadataSource<'a> {
     pub(crate) dedup_table: &'a DedupTable,
     pub(crate) clock_table: &'a ClockTable,
     pub(crate) contributions: &'a Contributions,
+    pub(crate) attachments: &'a Attachments,
 }
 
 /// The interface through which a snapshot reads a shard's parameters.
@@ -327,6 +332,7 @@ impl Snapshots {
             dedup_table,
             clock_table,
             contributions,
+            attachments,
         } = state;
         let range = SnapshotRange { id: SnapshotId(self.last_id), at: lineage.last(), newer_than };
         let epoch = |&(epoch, previous): &(PrimaryEpoch, Lsn)| v1::SnapshotEpoch {
@@ -353,6 +359,7 @@ impl Snapshots {
             sessions_done: false,
             contributions: contributions.clone(),
             last_contributor: SessionId(0),
+            attachments: attachments.chunks().collect(),
             keys: keys.into(),
             read: 0,
             rows: 0,
@@ -384,6 +391,9 @@ impl Snapshots {
         if let Some((session, kept)) = snapshot.contributions.after(snapshot.last_contributor) {
             snapshot.last_contributor = session;
             return Ok(Chunk::Contribution(rounds::to_proto(session, kept)));
+        }
+        if let Some(chunk) = snapshot.attachments.pop_front() {
+            return Ok(Chunk::Attachment(chunk.into()));
         }
         if let Some(rest) = snapshot.keys.front_mut() {
             let bytes = bytes_max.max(1).next_multiple_of(KEY_BYTES);

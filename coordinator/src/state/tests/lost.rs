@@ -10,7 +10,7 @@ use crate::state::command::JobRestore;
 use crate::state::deletions::CheckpointRef;
 use crate::state::lost::{LastReplica, LostShard, RollbackPlan, ShardRecovery, lost, place};
 
-const A: &str = "19700101T000000-000-00000001";
+pub(super) const A: &str = "19700101T000000-000-00000001";
 const B: &str = "19700101T000000-001-00000002";
 
 fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
@@ -45,7 +45,7 @@ impl Machine {
     }
 
     /// Loses the only shard and returns the command that rolls it back to [`A`].
-    fn lose(&mut self) -> Command {
+    pub(super) fn lose(&mut self) -> Command {
         let last = self.route().primary.unwrap();
         self.restart(last);
         let recoveries = place(self.state.cluster(), &lost(self.state.cluster()));

@@ -321,6 +321,15 @@ impl Coordinators {
         Ok((reply.changed, reply.value))
     }
 
+    /// Makes a label name an attachment, or else returns the upload that this requires.
+    pub(crate) async fn attach(&self, request: &v1::AttachRequest) -> Result<Option<u64>, Error> {
+        let reply = self.call("attach", |mut member| {
+            let request = request.clone();
+            async move { member.attach(request).await }
+        });
+        Ok(reply.await?.upload)
+    }
+
     /// Opens a session in a job. [`crate::Session`] calls this and keeps the session alive.
     ///
     /// # Errors

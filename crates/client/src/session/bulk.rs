@@ -1,7 +1,6 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
@@ -9,16 +8,13 @@ use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
 use downpour_core::routing::shard_of;
-use downpour_proto::access::Role;
 use downpour_proto::tensor::Keys;
-use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
-use downpour_proto::v1::{self, shard_client::ShardClient};
-use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
+use downpour_proto::v1;
 
 use crate::push::assignment::Assignment;
 use crate::push::{PushBatch, PushTicket};
 use crate::session::Session;
+use crate::session::primaries::{Primaries, Primary};
 use crate::{Error, RejectionKind};
 
 /// Approximate number of floats in one push of an assignment.
@@ -27,10 +23,6 @@ const PUSH_FLOATS: usize = 1 << 18;
 const PUSHES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of keys that one request looks up. The shard waits meanwhile.
 const LOOKUP_KEYS_MAX: usize = 1 << 14;
-/// The timeout of one request for a page, for a server that hangs with its connection open.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a failed request for a page is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Session {
     /// Overwrites rows or blocks, and waits until every in-sync replica has them. An assignment of
@@ -127,7 +119,7 @@ impl Session {
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
         let session = self.clone();
-        let servers = HashMap::new();
+        let servers = Primaries::default();
         Scan { session, variable, shard: 0, cursor: 0, count: None, keys: Bytes::new(), servers }
     }
 
@@ -219,7 +211,7 @@ pub struct Scan {
     count: Option<v1::Storage>,
     /// The keys that a count looks up.
     keys: Bytes,
-    servers: HashMap<ServerRef, ShardClient<Channel>>,
+    servers: Primaries,
 }
 
 impl Scan {
@@ -280,53 +272,19 @@ impl Scan {
     }
 
     async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
-        let started = Instant::now();
-        let deadline = self.session.deadline();
-        loop {
-            if let Some(ended) = self.session.ended() {
-                return Err(ended);
-            }
-            let problem = match timeout(ATTEMPT_TIMEOUT, self.request()).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(problem)) => problem,
-                Err(_) => "request timed out".into(),
+        let send = |mut primary: Primary| {
+            let request = v1::ScanRequest {
+                job: self.session.job().0,
+                incarnation: primary.server.incarnation.0,
+                shard: self.shard,
+                epoch: primary.epoch.0,
+                variable: self.variable.0,
+                cursor: self.cursor,
+                count: self.count,
+                keys: self.keys.clone(),
             };
-            if started.elapsed() > deadline {
-                let last = format!("shard {}: {problem}", self.shard);
-                return Err(Error::Deadline { what: "scan", timeout: deadline, last });
-            }
-            self.session.watched().refresh();
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn request(&mut self) -> Result<v1::ScanResponse, String> {
-        let state = self.session.state();
-        let route = state.route(ShardId(self.shard));
-        let server = route.primary.ok_or("no primary (see `psctl status`)")?;
-        let mut client = match self.servers.get(&server) {
-            Some(client) => client.clone(),
-            None => {
-                let address = state.address(server).ok_or("the server's address is unknown")?;
-                let channel =
-                    grpc::channel(address, Role::Server).map_err(|invalid| invalid.to_string())?;
-                let client = ShardClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                self.servers.entry(server).or_insert(client).clone()
-            }
+            async move { primary.client.scan(request).await }
         };
-        let request = v1::ScanRequest {
-            job: self.session.job().0,
-            incarnation: server.incarnation.0,
-            shard: self.shard,
-            epoch: route.epoch.0,
-            variable: self.variable.0,
-            cursor: self.cursor,
-            count: self.count,
-            keys: self.keys.clone(),
-        };
-        let response = client.scan(request).await;
-        Ok(response
-            .map_err(|status| format!("server {server}: {}", status.message()))?
-            .into_inner())
+        self.servers.call(&self.session, "scan", ShardId(self.shard), send).await
     }
 }

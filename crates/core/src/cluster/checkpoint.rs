@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use crate::cluster::attachment::AttachmentsInUse;
 use crate::id::{Lsn, PrimaryEpoch, SessionId, ShardId};
 
 /// The coordinator's current requests to a job's primaries and workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRequests {
+    /// The attachments that the servers must keep.
+    pub attachments: AttachmentsInUse,
     /// The checkpoint in progress, if any.
     pub checkpoint: Option<CheckpointSpec>,
     /// The checkpoint that the job was restored from, if any.

@@ -12,9 +12,11 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::Access;
+use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId};
+use downpour_proto::convert::attachment::AttachmentChunk;
 use downpour_proto::transport::threads;
 use downpour_proto::v1::WorkKind;
 use tokio::sync::SemaphorePermit;
@@ -134,7 +136,7 @@ async fn load(
         anyhow::Ok((catalog, chain))
     };
     let (catalog, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
-    let Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
+    let newest @ Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
     ensure!(
         job.shards == view.spec.shards && job.seed == view.spec.seed,
         "the checkpoint's shard count or seed differs from the job's"
@@ -154,7 +156,20 @@ async fn load(
         let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
     }
-    Ok(loader.finish()?)
+    let mut state = loader.finish()?;
+    if shard == ATTACHMENT_SHARD {
+        // The job does not use an attachment that the coordinator has found damaged.
+        let mut names = newest.attachments();
+        names.retain(|&name| view.requests.attachments.is_stored(name));
+        for name in names {
+            let reading = catalog.attachment(&job.name, name);
+            let content = release_if_stalled(permit, STALL_TIMEOUT, reading).await?;
+            for index in 0..name.chunks() {
+                state.attachments.append(AttachmentChunk::of(name, &content, index));
+            }
+        }
+    }
+    Ok(state)
 }
 
 /// Awaits `work`, releasing `permit` if it takes longer than `time_limit`.

@@ -21,12 +21,14 @@ use downpour_checkpoint::manifest::ShardEntry;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Extent};
 use downpour_checkpoint::write::ShardWriter;
+use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::priority::Priority;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 use downpour_node::trace::Span;
 use downpour_proto::transport::threads;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::v1::{self, WorkKind};
 use futures::StreamExt as _;
 use futures::stream::{self, FuturesUnordered};
@@ -200,6 +202,9 @@ async fn save(
     let started = Instant::now();
     let shard = hosted.key.shard;
     let entry = store(server, hosted, view, (spec, catalog), epoch, span).await?;
+    if shard == ATTACHMENT_SHARD {
+        save_attachments(hosted, view, (spec, catalog)).await?;
+    }
     committed(hosted, epoch, entry.lsn).await?;
     let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
     span.int("downpour.rows", rows).int("downpour.bytes", bytes);
@@ -218,6 +223,28 @@ async fn save(
     reported.context("cannot report the saved shard to the coordinator")?;
     info!(job = %hosted.key.job, %shard, checkpoint = spec.checkpoint, %lsn, bytes, rows,
         seconds = started.elapsed().as_secs_f64(), "saved shard to checkpoint");
+    Ok(())
+}
+
+/// Saves those of the checkpoint's attachments that the location lacks. Only a full checkpoint
+/// reads the others, to replace a damaged one.
+async fn save_attachments(
+    hosted: &Hosted,
+    view: &JobView,
+    (spec, catalog): (&CheckpointSpec, &Catalog),
+) -> anyhow::Result<()> {
+    let job = &view.spec.name;
+    let is_incremental = !spec.newer_than.is_empty();
+    for &name in &view.requests.attachments.saving {
+        if is_incremental && catalog.check_attachment(job, name).await.is_ok() {
+            continue;
+        }
+        let chunks = hosted.shard.lock().state().attachments.get(name).to_vec();
+        if chunks.len() as u64 != name.chunks() {
+            bail!("this server does not have attachment {name}");
+        }
+        catalog.save_attachment(job, name, &chunks).await?;
+    }
     Ok(())
 }
 
@@ -387,6 +414,10 @@ fn read(
         }
         let started = Instant::now();
         let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
+        if matches!(chunk, Chunk::Attachment(_)) {
+            // The file leaves it out, so it must not count toward the pace.
+            continue;
+        }
         let bytes = chunk.encoded_len();
         if writer.write_piece(chunk, &mut extents)? {
             return Ok(Batch { writer, extents, is_last: true });

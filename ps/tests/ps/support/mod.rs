@@ -207,6 +207,13 @@ impl Coordinator for Service {
         Err(Status::unimplemented("scripted"))
     }
 
+    async fn attach(
+        &self,
+        _: Request<v1::AttachRequest>,
+    ) -> Result<Response<v1::AttachResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
     async fn label_job(
         &self,
         _: Request<v1::LabelJobRequest>,

@@ -230,6 +230,10 @@ impl Coordinator for Member {
         respond(DeleteJobResponse {})
     }
 
+    async fn attach(&self, _: Request<AttachRequest>) -> RpcResult<AttachResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn label_job(&self, _: Request<LabelJobRequest>) -> RpcResult<LabelJobResponse> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

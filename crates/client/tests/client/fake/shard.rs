@@ -34,6 +34,20 @@ impl Shard for Server {
         Err(Status::unimplemented("scans are tested against real servers"))
     }
 
+    async fn write_attachment(
+        &self,
+        _: Request<v1::WriteAttachmentRequest>,
+    ) -> Result<Response<v1::WriteAttachmentResponse>, Status> {
+        Err(Status::unimplemented("attachments are tested against real servers"))
+    }
+
+    async fn read_attachment(
+        &self,
+        _: Request<v1::ReadAttachmentRequest>,
+    ) -> Result<Response<v1::ReadAttachmentResponse>, Status> {
+        Err(Status::unimplemented("attachments are tested against real servers"))
+    }
+
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
         let request = request.into_inner();
         validate::pull_request(&request)?;

@@ -204,6 +204,8 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Shard/Pull" PullRequest
             "Shard/Push" PushRequest
             "Shard/Scan" ScanRequest
+            "Shard/ReadAttachment" ReadAttachmentRequest
+            "Shard/WriteAttachment" WriteAttachmentRequest
             "Clock/Advance" AdvanceRequest
             "Clock/EndRound" EndRoundRequest
             "Clock/ReportSlots" ReportSlotsRequest
@@ -216,6 +218,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Coordinator/CloseSession" CloseSessionRequest
             "Coordinator/DefineVariables" DefineVariablesRequest
             "Coordinator/MarkInitialized" MarkInitializedRequest
+            "Coordinator/Attach" AttachRequest
             "Coordinator/LabelJob" LabelJobRequest
             "Coordinator/DefineTaskQueue" DefineTaskQueueRequest
             "Coordinator/AdvanceTaskQueue" AdvanceTaskQueueRequest

@@ -1,0 +1,93 @@
+//! The names of a job's attachments (docs/internals/protocol.md 8.14).
+//!
+//! A label names an attachment only while shard 0 has all of it, or is loading it.
+
+use std::collections::BTreeMap;
+
+use downpour_core::cluster::attachment::{ATTACHMENT_SHARD, AttachmentName, AttachmentsInUse};
+use downpour_core::id::JobId;
+
+use super::command::{Attach, LabelChange};
+use super::jobs::check_open;
+use super::size::ATTACHMENT_BYTES;
+use super::{Job, Outcome, Rejection, Reply, State};
+
+/// Maximum number of unfinished uploads per job.
+const UPLOADS_MAX: usize = 1024;
+
+impl State {
+    /// Sets the label if the attachment is stored. Otherwise, replies with the view version at
+    /// which the session's upload began.
+    pub(super) fn attach(&mut self, id: JobId, attach: Attach) -> Outcome {
+        let Attach { session, key, name, uploaded } = attach;
+        let version = self.cluster.version;
+        let job = self.job(id)?;
+        check_open(job, session)?;
+        // Later checkpoints may take this shard from their base, so no server would save the file.
+        let is_stopped = job.checkpoints.stopped.iter().any(|stopped| {
+            stopped.shard == ATTACHMENT_SHARD.0 && !stopped.unchanged_since.is_empty()
+        });
+        if is_stopped {
+            let problem = format!("the server of shard {ATTACHMENT_SHARD} is stopping");
+            return Err(Rejection::RetryLater(problem));
+        }
+        let used = &job.view.requests.attachments;
+        let upload = used.uploads.get(&(session, name)).copied();
+        if used.is_stored(name) || (upload.is_some() && upload == uploaded) {
+            self.label_job(id, LabelChange { key, value: name.to_string(), expected: None })?;
+            return Ok(Reply::Done);
+        }
+        if let Some(began) = upload {
+            return Ok(Reply::ViewVersion(began));
+        }
+        if used.uploads.len() == UPLOADS_MAX {
+            let problem = format!("job {id} already has {UPLOADS_MAX} unfinished uploads");
+            return Err(Rejection::RetryLater(problem));
+        }
+        self.check_size_limit(ATTACHMENT_BYTES)?;
+        let view = self.job_mut(id).view_mut();
+        view.requests.attachments.uploads.insert((session, name), version);
+        view.version = version;
+        Ok(Reply::ViewVersion(version))
+    }
+
+    /// Updates the view after a change of the job's labels, sessions or open checkpoint.
+    pub(super) fn reconcile_attachments(&mut self, id: JobId) {
+        let version = self.cluster.version;
+        let Some(job) = self.cluster.job(id) else { return };
+        let labeled = AttachmentName::among(job.labels.values());
+        let captured = job.checkpoints.open.iter().flat_map(|open| &open.labels);
+        let saving = AttachmentName::among(captured.map(|label| &label.value));
+        let mut uploads = job.view.requests.attachments.uploads.clone();
+        uploads.retain(|(session, name), _| {
+            job.sessions.contains_key(session) && !labeled.contains(name)
+        });
+        let used = AttachmentsInUse { labeled, saving, uploads };
+        if used != job.view.requests.attachments {
+            let view = self.job_mut(id).view_mut();
+            view.requests.attachments = used;
+            view.version = version;
+        }
+    }
+}
+
+impl Job {
+    /// Returns the labels that name attachments to their `saved` values, and voids all uploads,
+    /// because shard 0 is rolled back.
+    pub(super) fn roll_back_attachments(&mut self, saved: &BTreeMap<String, String>) {
+        self.labels.retain(|_, value| !is_name(value));
+        self.labels.extend(saved.clone().into_iter().filter(|(_, value)| is_name(value)));
+        self.view_mut().requests.attachments.uploads.clear();
+    }
+
+    /// Returns all other labels to their `saved` values.
+    pub(super) fn roll_back_plain_labels(&mut self, mut saved: BTreeMap<String, String>) {
+        saved.retain(|_, value| !is_name(value));
+        let current = std::mem::replace(&mut self.labels, saved);
+        self.labels.extend(current.into_iter().filter(|(_, value)| is_name(value)));
+    }
+}
+
+fn is_name(value: &str) -> bool {
+    AttachmentName::parse(value).is_some()
+}

@@ -1,0 +1,75 @@
+//! Tests of the names of attachments (docs/internals/protocol.md 8.14).
+
+use downpour_core::cluster::attachment::{AttachmentName, AttachmentsInUse};
+
+use super::checkpoints::{ended, saved, start};
+use super::lost::A;
+use super::*;
+use crate::state::command::Attach;
+
+const OLD: AttachmentName = AttachmentName { sha256: [1; 32], bytes: 1 };
+const NEW: AttachmentName = AttachmentName { sha256: [2; 32], bytes: 1 };
+const UNFINISHED: AttachmentName = AttachmentName { sha256: [3; 32], bytes: 1 };
+
+/// Returns the upload that is due, or `None` if the label was set.
+fn attach(
+    machine: &mut Machine,
+    session: SessionId,
+    name: AttachmentName,
+    uploaded: Option<u64>,
+) -> Option<u64> {
+    let attach = Attach { session, key: "graph".into(), name, uploaded };
+    match machine.apply(Command::Attach(JOB, attach)).unwrap() {
+        Reply::ViewVersion(version) => Some(version),
+        _ => None,
+    }
+}
+
+fn upload(machine: &mut Machine, session: SessionId, name: AttachmentName) {
+    let began = attach(machine, session, name, None);
+    assert!(began.is_some() && !used(machine).is_stored(name));
+    assert_eq!(attach(machine, session, name, began), None);
+}
+
+fn used(machine: &Machine) -> &AttachmentsInUse {
+    &machine.state.cluster().job(JOB).unwrap().view.requests.attachments
+}
+
+#[test]
+fn attachment_stays_for_a_label_a_checkpoint_or_an_upload() {
+    let (mut machine, _) = Machine::with_job(2, 1);
+    let kept = |machine: &Machine| [OLD, NEW, UNFINISHED].map(|name| used(machine).contains(name));
+    let session = machine.open(JOB);
+    upload(&mut machine, session, OLD);
+    assert_eq!(attach(&mut machine, session, OLD, None), None, "it is not uploaded again");
+    machine.apply(start(A)).unwrap();
+    upload(&mut machine, session, NEW);
+    attach(&mut machine, session, UNFINISHED, None);
+    assert_eq!(kept(&machine), [true; 3]);
+    let sent = v1::AttachmentsInUse::from(used(&machine));
+    assert_eq!(AttachmentsInUse::try_from(sent).as_ref(), Ok(used(&machine)));
+    machine.apply(ended(A, "given up")).unwrap();
+    assert_eq!(kept(&machine), [false, true, true]);
+    machine.apply(Command::CloseSessions(vec![(JOB, session)])).unwrap();
+    assert_eq!(kept(&machine), [false, true, false]);
+}
+
+#[test]
+fn rollback_restores_attachment_labels_and_voids_uploads() {
+    let (mut machine, _) = Machine::with_job(2, 1);
+    let session = machine.open(JOB);
+    upload(&mut machine, session, OLD);
+    for command in [start(A), saved(A, 1, 9), ended(A, "")] {
+        machine.apply(command).unwrap();
+    }
+    upload(&mut machine, session, NEW);
+    let began = attach(&mut machine, session, UNFINISHED, None);
+    let Command::Rollback(mut plan) = machine.lose() else { panic!() };
+    plan.labels.insert("graph".into(), OLD.to_string());
+    machine.apply(Command::Rollback(plan)).unwrap();
+    // The second request repeats one whose response was lost.
+    for _ in 0..2 {
+        assert!(attach(&mut machine, session, UNFINISHED, began) > began);
+    }
+    assert_eq!(used(&machine).labeled, [OLD].into());
+}

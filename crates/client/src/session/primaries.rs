@@ -1,0 +1,88 @@
+//! Single requests to the primary of a shard, outside of training.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
+use downpour_proto::access::Role;
+use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
+use downpour_proto::v1::shard_client::ShardClient;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::Error;
+use crate::session::Session;
+
+/// The timeout of one attempt, for a server that hangs with its connection open.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before a failed request is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The target of one attempt.
+pub(super) struct Primary {
+    pub(super) client: ShardClient<Channel>,
+    pub(super) server: ServerRef,
+    pub(super) epoch: PrimaryEpoch,
+}
+
+/// The connections of a series of requests.
+#[derive(Default)]
+pub(super) struct Primaries(HashMap<ServerRef, ShardClient<Channel>>);
+
+impl Primaries {
+    /// Repeats an idempotent request until the shard's primary answers or refuses it, the session
+    /// ends, or its deadline passes.
+    pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &mut self,
+        session: &Session,
+        what: &'static str,
+        shard: ShardId,
+        send: impl Fn(Primary) -> F,
+    ) -> Result<T, Error> {
+        let started = Instant::now();
+        let deadline = session.deadline();
+        loop {
+            if let Some(ended) = session.ended() {
+                return Err(ended);
+            }
+            let problem = match self.connect(session, shard) {
+                Ok(primary) => {
+                    let server = primary.server;
+                    match timeout(ATTEMPT_TIMEOUT, send(primary)).await {
+                        Ok(Ok(response)) => return Ok(response.into_inner()),
+                        Ok(Err(status)) => match Error::permanent(what, &status) {
+                            Some(error) => return Err(error),
+                            None => format!("server {server}: {}", status.message()),
+                        },
+                        Err(_) => "request timed out".into(),
+                    }
+                }
+                Err(problem) => problem,
+            };
+            if started.elapsed() > deadline {
+                let last = format!("shard {shard}: {problem}");
+                return Err(Error::Deadline { what, timeout: deadline, last });
+            }
+            session.watched().refresh();
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn connect(&mut self, session: &Session, shard: ShardId) -> Result<Primary, String> {
+        let state = session.state();
+        let route = state.route(shard);
+        let server = route.primary.ok_or("no primary (see `psctl status`)")?;
+        let client = match self.0.get(&server) {
+            Some(client) => client.clone(),
+            None => {
+                let address = state.address(server).ok_or("the server's address is unknown")?;
+                let channel =
+                    grpc::channel(address, Role::Server).map_err(|invalid| invalid.to_string())?;
+                let client = ShardClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                self.0.entry(server).or_insert(client).clone()
+            }
+        };
+        Ok(Primary { client, server, epoch: route.epoch })
+    }
+}

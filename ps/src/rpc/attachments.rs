@@ -1,0 +1,79 @@
+//! Writes and reads the chunks of attachments.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
+use downpour_core::id::{Incarnation, JobId, PrimaryEpoch};
+use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
+use downpour_proto::v1;
+use tonic::Status;
+
+use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::membership::Current;
+use crate::host::server_state::ServerState;
+use crate::shard::WriteRefused;
+
+pub(super) async fn write(
+    current: &Current,
+    request: v1::WriteAttachmentRequest,
+) -> Result<v1::WriteAttachmentResponse, Status> {
+    let chunk = AttachmentChunk::try_from(request.chunk.unwrap_or_default())?;
+    let name = chunk.name;
+    let (server, hosted) = find(current, request.job, request.incarnation)?;
+    if server.log_is_full() {
+        return Err(not_served());
+    }
+    let basis = (PrimaryEpoch(request.epoch), request.view_version);
+    let contact = server.lease.contact();
+    let headroom = server.headroom();
+    let written = server.with(&hosted, |shard| {
+        if hosted.frozen.load(Ordering::Relaxed) {
+            return Err(WriteRefused::NotServed);
+        }
+        let headroom = headroom.min(server.peers.headroom(shard));
+        shard.write_attachment(basis, chunk, contact, headroom)
+    });
+    let (ticket, chunks) = written.map_err(|refused| match refused {
+        WriteRefused::NotServed => not_served(),
+        WriteRefused::Unused => Status::not_found(format!("the upload of {name} has ended")),
+        WriteRefused::MemoryLimit => Status::failed_precondition(format!(
+            "a server of shard {ATTACHMENT_SHARD} has no memory for {} bytes; add servers or raise \
+             their memory limit",
+            name.bytes
+        )),
+    })?;
+    hosted.settled(&ticket, || server.lease.contact()).await.map_err(|_| not_served())?;
+    Ok(v1::WriteAttachmentResponse { chunks })
+}
+
+pub(super) fn read(
+    current: &Current,
+    request: &v1::ReadAttachmentRequest,
+) -> Result<v1::ReadAttachmentResponse, Status> {
+    let name = parse_name(&request.name)?;
+    let (server, hosted) = find(current, request.job, request.incarnation)?;
+    let shard = hosted.shard.lock();
+    let state = shard.read(PrimaryEpoch(request.epoch), server.lease.contact());
+    let chunks = state.map_err(|_| not_served())?.attachments.get(name);
+    let data = chunks.get(request.index as usize).cloned();
+    let data =
+        data.ok_or_else(|| Status::not_found(format!("the job has no attachment {name}")))?;
+    Ok(v1::ReadAttachmentResponse { data })
+}
+
+fn find(
+    current: &Current,
+    job: u64,
+    incarnation: u64,
+) -> Result<(Arc<ServerState>, Arc<Hosted>), Status> {
+    let server = current.load_full();
+    let server = server.filter(|server| server.me.incarnation == Incarnation(incarnation));
+    let key = ShardKey { job: JobId(job), shard: ATTACHMENT_SHARD };
+    let hosted = server.as_ref().and_then(|server| server.hosted(key));
+    server.zip(hosted).ok_or_else(not_served)
+}
+
+fn not_served() -> Status {
+    Status::unavailable("the shard is busy, or is not served here in this epoch")
+}
