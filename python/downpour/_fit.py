@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _outputs, _torch_private
+from downpour import _export, _outputs, _torch_private
 from downpour._model import AttachedModel
 from downpour._step import Step
 from downpour._worker import Worker
@@ -78,7 +78,9 @@ def fit(
     if not module.training:
         module.train()
     loss = loss or SchemaLoss(module, model, loader.schema, outputs)
-    history = run.train(loader, optimizer, loss)
+    with closing(iter(loader)) as read:
+        batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
+        history = run.train(loader, batches, optimizer, loss)
     if model.batch is None and not isinstance(data, Stream):
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         for batch in islice(Dataset(data, loader.schema, shard=False), 1):
@@ -124,10 +126,14 @@ class Run:
         return dataclasses.replace(validation, evaluate=evaluate)
 
     def train(
-        self, loader: Loader, optimizer: Optimizer, loss_of: Callable[[Batch], Tensor]
+        self,
+        loader: Loader,
+        batches: Iterator[Batch],
+        optimizer: Optimizer,
+        loss_of: Callable[[Batch], Tensor],
     ) -> dict[str, Any]:
         batch_size = loader.options.batch_size
-        with torch.enable_grad(), closing(iter(loader)) as batches:
+        with torch.enable_grad():
             for batch in batches:
                 optimizer.zero_grad()
                 loss = loss_of(batch)

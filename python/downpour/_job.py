@@ -550,6 +550,7 @@ class Job:
         min_count: int = 0,
         data: Data | None = None,
         sampled: bool = False,
+        weights_only: bool = False,
         register: str | None = None,
         alias: str | None = None,
     ) -> dict[str, Any]:
@@ -564,7 +565,7 @@ class Job:
             path: A directory or an `s3://` URI, which must be empty or not exist.
             example: The arguments of the model for a batch of at least 2 samples, as a tuple or a
                 `Batch`. Default: the example, `predict` and `outputs` of the previous call, or else
-                a batch of the last training loader. Without any, the export has no new network.
+                a batch of the last training loader. Without any, the stored network is exported.
             predict: A function to call with `example` in place of the model, such as
                 `lambda batch: model(batch.ids(), batch.numbers)`. If the result is a dictionary
                 with the vectors `user` and `item`, the export is a retrieval model, whose `score`
@@ -577,10 +578,12 @@ class Job:
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
             min_count: Leaves out the rows of keys that occur less often in `data`, unless they are
-                imported or frozen.
-            data: The data for `min_count` and for the drift profile, as for `loader`. Default: that
-                of the last training loader.
+                imported or frozen. Without `data`, rows that only earlier data had stay too.
+            data: The data for `min_count`, the drift profile and the comparison with the training
+                model, as for `loader`. Default: that of the last training loader.
             sampled: Whether the given `data` is sampled, as for `evaluate`.
+            weights_only: Leaves out the network. The export can then start another job, but cannot
+                score.
             register: The name of an MLflow model, to which the export is added as a version.
             alias: An alias for that version, such as "champion".
 
@@ -589,8 +592,10 @@ class Job:
             name of each prediction to a sentence that says how it is computed.
 
         Raises:
-            UsageError: The model cannot be converted to ONNX, or `register` or `alias` is invalid.
-            CheckpointError: The checkpoint cannot be read, or the export cannot be written.
+            UsageError: The model cannot be converted to ONNX or cannot score raw rows, or
+                `register` or `alias` is invalid.
+            CheckpointError: The checkpoint cannot be read, the export cannot be written, or there
+                is neither an example nor a stored network.
         """
         source = None
         if data is not None:
@@ -602,6 +607,7 @@ class Job:
             "min_count": _check.integer("min_count", min_count, 0, 65535),
             "data": None if source is None else source.paths,
             "sampled": bool(sampled),
+            "weights_only": bool(weights_only),
             "register": None if register is None else _check.instance("register", register, str),
             "alias": None if alias is None else _check.instance("alias", alias, str),
         }

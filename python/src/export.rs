@@ -64,6 +64,7 @@ pub(crate) struct Request {
     min_count: u16,
     data: Option<Vec<String>>,
     sampled: bool,
+    weights_only: bool,
     /// The dense network, as JSON.
     graph: Option<String>,
     register: Option<String>,
@@ -123,6 +124,7 @@ impl Request {
             min_count: self.min_count,
             data: self.data.clone(),
             sampled: self.sampled,
+            weights_only: self.weights_only,
             graph: self.graph.as_deref().map(from_str).transpose()?,
             ..Options::default()
         })

@@ -394,8 +394,14 @@ impl Job {
         })
     }
 
-    fn store_graph(&self, py: Python<'_>, graph: String) -> PyResult<()> {
-        self.with_job(py, move |job| job.store_graph(&graph))
+    fn store_graph(&self, py: Python<'_>, graph: Option<&str>) -> PyResult<()> {
+        let graph = raise(py, graph.map(serde_json::from_str).transpose().map_err(usage))?;
+        self.with_job(py, move |job| job.store_graph(graph.as_ref()))
+    }
+
+    /// Returns true if the job stores a network for which the user gave arguments.
+    fn has_custom_graph(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with_job(py, |job| Ok(job.graph()?.is_some_and(|graph| !graph.automatic)))
     }
 
     fn consistency(&self, py: Python<'_>) -> PyResult<String> {

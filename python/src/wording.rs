@@ -25,6 +25,7 @@ pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
         Setting::AllowUnlearnable => "allow_unlearnable=True",
         Setting::ExportData => "`data`",
         Setting::Labels => "`label`",
+        Setting::WeightsOnly => "weights_only=True",
         Setting::MinCount => "min_count",
         Setting::ModelOption(_)
         | Setting::WarmStartOverlap

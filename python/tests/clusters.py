@@ -264,6 +264,6 @@ def counts(job: downpour.Job, keys: Any = KEYS) -> list[float]:
     return job.table("t").read(torch.as_tensor(keys))[:, 0].tolist()
 
 
-def export(job: downpour.Job, path: Path) -> str:
+def export(job: downpour.Job, path: Path, predict: Any = None) -> str:
     """Exports a `Counter`, which stores its network. Returns the name of the checkpoint."""
-    return job.export(path, example=(torch.arange(4),))["checkpoint"]
+    return job.export(path, example=(torch.arange(4),), predict=predict)["checkpoint"]

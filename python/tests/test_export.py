@@ -122,15 +122,53 @@ def train(job, model, data, seed=0):
         optimizer.step()
 
 
-def test_export_without_example_has_the_weights(job, tmp_path, caplog):
+def test_export_states_what_it_costs_and_keeps_earlier_days(cluster, job, tmp_path):
+    schema = {"dim": 4, "key": [{"column": "user"}]}
+    table = Embedding("user", 4, init=INIT)
+    model = Model(lambda self, batch: self.user(batch["user"]).sum(1), user=table)
+    optimizer = job.optimizer(model)
+    days = [tmp_path / "1.parquet", tmp_path / "2.parquet"]
+    for day, users in zip(days, ["aaab", "cccd"], strict=True):
+        pyarrow.parquet.write_table(pa.table({"user": list(users)}), day)
+        for batch in job.loader(day, schema):
+            step(optimizer, model(batch))
+    assert job.export(tmp_path / "exact")["prediction_change"] is None
+
+    def changes(name, users):
+        rows = {"user": list(users)}
+        return score(tmp_path / name, rows, "output") - score(tmp_path / "exact", rows, "output")
+
+    with cluster.open(job.name) as opened:
+        [warning] = opened.export(tmp_path / "latest", min_count=2)["warnings"]
+        assert 'kept the rows that do not occur in it, in table "user" (2 rows)' in warning
+        assert changes("latest", "abcd").bool().tolist() == [False, False, False, True]
+        assert not opened.export(tmp_path / "both", min_count=2, data=days)["warnings"]
+        assert changes("both", "abcd").bool().tolist() == [False, True, False, True]
+
+        [warning] = opened.export(tmp_path / "blind", unseen="zero")["warnings"]
+        assert 'does not cover the zeros for unseen keys of table "user"' in warning
+        summary = opened.export(tmp_path / "zero", unseen="zero", data={"user": ["a", "e"]})
+        change = changes("zero", "e").abs().item()
+        assert summary["prediction_change"] == pytest.approx([change / 2, change])
+        assert change > 0
+        assert not summary["warnings"]
+
+
+def test_export_without_a_network_must_ask_for_weights(job, tmp_path):
     model = nn.Sequential(Embedding("item", 4), nn.Linear(4, 1))
     optimizer = job.optimizer(model)
     model(torch.tensor([3, 2**40])).sum().backward()
     optimizer.step()
-    job.export(tmp_path / "model")
+    with pytest.raises(downpour.errors.CheckpointError, match=r"no network.*weights_only=True"):
+        job.export(tmp_path / "model")
+    with pytest.raises(subprocess.CalledProcessError):
+        export_again(job, tmp_path)
+    assert not (tmp_path / "again").exists()
+    with pytest.raises(ValueError, match="example needs the network"):
+        job.export(tmp_path / "model", torch.arange(2), weights_only=True)
+    assert not job.export(tmp_path / "model", weights_only=True)["warnings"]
     spec = json.loads((tmp_path / "model/features.json").read_text())
     assert "onnx" not in spec
-    assert "network is not exported" in caplog.text
     rows = (tmp_path / "model" / spec["tables"]["item"]["file"]).read_bytes()
     assert job.table("item").read([3, 2**40]).tobytes() in rows
     dense = (tmp_path / "model/dense.safetensors").read_bytes()
@@ -220,7 +258,7 @@ def test_checkpoints_have_buffers_of_every_type(cluster, job, tmp_path):
 
 
 @pytest.mark.full
-def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
+def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path):
     def forward(self, ids):
         x = self.top(self.user(ids))
         columns = [x[:, 0] - 9, 1 / (1 + x[:, 1].exp()), x[:, 2:].softmax(1)[:, 0]]
@@ -246,8 +284,8 @@ def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
             if prediction["sigmoid"]
         ] == expected
     # The schema has hashed these IDs, so they are not a raw column.
-    job.export(tmp_path / "tensors", batch["user"])
-    assert "cannot score raw rows, because the IDs of rows.user" in caplog.text
+    with pytest.raises(downpour.UsageError, match=r"score raw rows, because the IDs of rows\.user"):
+        job.export(tmp_path / "tensors", batch["user"])
 
 
 @pytest.mark.full
@@ -353,7 +391,8 @@ def test_local_dense_weights_are_exported_but_not_stored(job, tmp_path, caplog):
     actual = score(tmp_path / "model", {"input": [7]}, "output")
     assert_close(actual, model.eval()(torch.tensor([7])))
     assert "not stored with the job" in caplog.text
-    assert not (export_again(job, tmp_path) / "dense.onnx").exists()
+    with pytest.raises(subprocess.CalledProcessError):
+        export_again(job, tmp_path)
 
 
 @pytest.mark.full
@@ -467,9 +506,9 @@ def test_ctrl_c_stops_an_export_and_removes_its_files(job, tmp_path, caplog):
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with caplog.at_level(logging.INFO, "downpour"), pytest.raises(KeyboardInterrupt):
-            job.export(tmp_path / "model", rows="int8")
+            job.export(tmp_path / "model", rows="int8", weights_only=True)
     finally:
         signal.signal(signal.SIGINT, handler)
         caplog.handler.removeFilter(interrupt_at_progress)
     assert not list(tmp_path.iterdir())
-    assert job.export(tmp_path / "model")["rows"] == 100_000
+    assert job.export(tmp_path / "model", weights_only=True)["rows"] == 100_000

@@ -60,7 +60,7 @@ def test_a_trained_model_can_be_opened_exported_and_used_for_a_warm_start(cluste
     train(model, optimizer)
     name, saved = job.save(tmp_path / "checkpoints"), model.eval()(PROBE)
     train(model.train(), optimizer)
-    job.export(tmp_path / "export")
+    job.export(tmp_path / "export", weights_only=True)
     latest, jobs = model.eval()(PROBE), cluster.jobs()
     assert not torch.equal(saved, latest)
     with cluster.open(job.name) as opened:
@@ -85,7 +85,7 @@ def test_a_trained_model_can_be_opened_exported_and_used_for_a_warm_start(cluste
 def test_a_warm_start_refuses_a_damaged_export(cluster, job, tmp_path):
     model = Net()
     train(model, job.optimizer(model))
-    job.export(tmp_path / "export")
+    job.export(tmp_path / "export", weights_only=True)
     table = tmp_path / "export" / "table-1.safetensors"
     table.write_bytes(table.read_bytes()[:-4] + b"\x40" * 4)
     with pytest.raises(downpour.ModelError, match=r"table-1\.safetensors: the checksum"):

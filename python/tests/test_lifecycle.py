@@ -50,7 +50,7 @@ def test_an_export_keeps_imported_rows_and_refuses_new_lists(cluster, job, tmp_p
     with cluster.job(f"{job.name}-next", shards=2, warm_start=tmp_path / "model") as warm:
         day = write_day(tmp_path / "next.parquet", [4, 4])
         train(model, warm.optimizer(model), warm.loader(day, SCHEMA))
-        exported = warm.export(tmp_path / "next", min_count=2)
+        exported = warm.export(tmp_path / "next", min_count=2, data=day)
         assert (exported["rows"], exported["dropped_rows"]) == (3, 1)
 
 
@@ -107,7 +107,7 @@ def test_a_warm_start_takes_the_seed_and_the_frozen_state(cluster, job, tmp_path
     job.optimizer(model)
     psctl(cluster, "job", "set", job.name, "--variable", "t", "--freeze")
     job.save(tmp_path / "checkpoints")
-    job.export(tmp_path / "export")
+    job.export(tmp_path / "export", weights_only=True)
     for source in (f"job:{job.name}", tmp_path / "checkpoints", tmp_path / "export"):
         caplog.clear()
         with cluster.job(f"{job.name}-warm", shards=1, seed=5, warm_start=source) as warm:

@@ -84,7 +84,7 @@ def test_server_that_stops_last_saves_its_later_writes(tmp_path):
         job.table("t").write([written], [[6.0, 6.0]])
         cluster.stop(cluster.servers[1])
     run_psctl("checkpoint", "verify", location, JOB)
-    run_psctl("export", JOB, "--from", location, "--to", tmp_path / "export")
+    run_psctl("export", JOB, "--from", location, "--to", tmp_path / "export", "--weights-only")
     with Cluster(tmp_path) as cluster:
         assert counts(cluster.job(location)) == [5 + (key == written) for key in KEYS]
 

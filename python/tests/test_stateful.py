@@ -56,9 +56,14 @@ class Model:
     rows: dict[int, int]
     #: The number of the stream's files that the job has read.
     streamed: int = 0
+    #: Whether the stored network negates the counts.
+    negated: bool = False
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
+
+    def scores(self):
+        return [-count if self.negated else count for count in self.counts()]
 
 
 class Lifecycle(RuleBasedStateMachine):
@@ -252,11 +257,13 @@ class Lifecycle(RuleBasedStateMachine):
             self.cluster.psctl("checkpoint", "create", JOB, "--to", self.root / location)
             self.record(location, current(self.root / location))
 
-    @rule()
-    def export(self):
+    @rule(negated=st.booleans())
+    def export(self, negated):
         path = self.root / f"export-{next(self.numbers)}"
-        self.record("own", export(self.job, path))
-        assert scores(path) == self.live.counts()
+        self.live = replace(self.live, negated=negated)
+        predict = (lambda key: -self.counter(key)) if negated else None
+        self.record("own", export(self.job, path, predict))
+        assert scores(path) == self.live.scores()
 
     @rule(location=locations, age=st.integers(0, 5))
     def restore(self, location, age):
@@ -295,7 +302,7 @@ class Lifecycle(RuleBasedStateMachine):
         self.join(fresh=True, warm_start=self.own / JOB if warm else None)
         self.live = Model(next(self.numbers), self.model_in("own").rows if warm else {})
         self.train(KEYS[:2])
-        self.export()
+        self.export(negated=warm)
 
     @rule()
     def kill_follower(self):
@@ -357,16 +364,16 @@ class Lifecycle(RuleBasedStateMachine):
         wait_until(self.follower.counts)
         # This returns after a poll, so the follower has seen the last action.
         self.follower.order("unpin")
-        assert self.follower.counts() == self.served.counts()
+        assert self.follower.counts() == self.served.scores()
         assert len(list(self.follower.scratch.iterdir())) == 1
 
     def check_files(self, location):
-        expected = self.model_in(location).counts()
+        expected = self.model_in(location)
         with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
-            assert counts(restored) == expected
+            assert counts(restored) == expected.counts()
         path = self.root / "checked"
         run_psctl("export", JOB, "--from", self.root / location, "--to", path)
-        assert scores(path) == expected
+        assert scores(path) == expected.scores()
         shutil.rmtree(path)
 
 
@@ -375,15 +382,16 @@ def scores(path):
 
 
 @pytest.fixture(autouse=True)
-def _convert_the_network_once(monkeypatch):
-    """Every export has the same network, whose conversion would take half of the test's time."""
+def _convert_each_network_once(monkeypatch):
+    """The exports have only two networks, whose conversions would take half of the test's time."""
     build = _graph.build
-    built = []
+    built = {}
 
-    def build_once(*arguments):
-        if not built:
-            built.append(build(*arguments))
-        return built[0]
+    def build_once(model, example, predict, outputs):
+        negated = predict is not None
+        if negated not in built:
+            built[negated] = build(model, example, predict, outputs)
+        return built[negated]
 
     monkeypatch.setattr(_graph, "build", build_once)
 

@@ -72,6 +72,8 @@ pub enum Setting<'a> {
     ExportData,
     /// The number of occurrences that a row needs to be exported.
     MinCount,
+    /// The request for an export without a network.
+    WeightsOnly,
     /// The label columns of a suggested schema.
     Labels,
     /// The column of an import's IDs.
@@ -139,6 +141,7 @@ impl Setting<'_> {
             Self::AllowUnlearnable => "`CheckOptions::allow_unlearnable`",
             Self::MaxMalformed => "`Streaming::max_malformed`",
             Self::ExportData => "`Options::data`",
+            Self::WeightsOnly => "`Options::weights_only`",
             Self::MinCount => "`Options::min_count`",
             Self::Labels => "`labels`",
             Self::IdColumn => "`VectorFiles::id_column`",

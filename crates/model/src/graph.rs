@@ -31,6 +31,10 @@ pub struct Graph {
     /// The graph that runs before the lookups, if the model computes IDs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ids: Option<IdGraph>,
+    /// Whether the graph is a Python model's `forward` on a batch, which needs no arguments from
+    /// the user. Training on a stream replaces only such a graph.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
 }
 
 impl Graph {

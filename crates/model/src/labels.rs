@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::manifest::{BEST_LABEL, IMPORTS_LABEL, STARTED_OVER_LABEL};
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::{BEST_LABEL, IMPORTS_LABEL, Manifest, STARTED_OVER_LABEL};
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
 use serde::de::DeserializeOwned;
@@ -23,7 +25,7 @@ use crate::{Error, ModelSpec, Result};
 /// models only one can start.
 pub static DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
 /// The dense network of a Python model.
-pub static GRAPH: Label<Graph> = Label::json("graph");
+pub static GRAPH: Attached<Graph> = Attached(Label::json("graph"));
 /// The paths of the latest training data, which exports profile.
 pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 /// For each feature, whether any training data had lists for it.
@@ -75,6 +77,48 @@ impl<T> Clone for Label<T> {
 }
 
 impl<T> Copy for Label<T> {}
+
+/// A label for a `T` of any size. Its text is the name of an attachment, which holds the value.
+/// In checkpoints of version 0.1, the text is the value itself.
+pub struct Attached<T>(Label<T>);
+
+impl<T> Attached<T> {
+    /// Returns the label that holds the attachment's name.
+    #[must_use]
+    pub fn label(&self) -> Label<String> {
+        Label::plain(self.0.key)
+    }
+
+    /// Converts a value to the attachment's content.
+    #[must_use]
+    pub fn encode(&self, value: &T) -> Vec<u8> {
+        self.0.print(Some(value)).into()
+    }
+
+    /// Converts the attachment's content to its value.
+    ///
+    /// # Errors
+    /// Fails if this version cannot read the content.
+    pub fn decode(&self, content: &[u8]) -> Result<T> {
+        self.0.parse(&String::from_utf8_lossy(content))
+    }
+
+    /// Returns the content in a checkpoint, or `None` if the label is not set.
+    ///
+    /// # Errors
+    /// Fails if the attachment's file is damaged or cannot be read.
+    pub async fn saved_content(
+        &self,
+        catalog: &Catalog,
+        manifest: &Manifest,
+    ) -> std::result::Result<Option<Vec<u8>>, downpour_checkpoint::Error> {
+        let Some(text) = self.0.text(&manifest.labels) else { return Ok(None) };
+        Ok(Some(match AttachmentName::parse(text) {
+            Some(name) => catalog.attachment(&manifest.job.name, name).await?.into(),
+            None => text.into(),
+        }))
+    }
+}
 
 /// The labels in a job's status or in a checkpoint's manifest.
 pub trait LabelMap {

@@ -1,5 +1,6 @@
 //! Writes a self-contained model from a checkpoint (docs/reference/export-format.md).
 
+mod cost;
 mod destination;
 mod exporter;
 mod sample;
@@ -25,6 +26,7 @@ use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA, r
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use self::cost::Uncounted;
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
 use crate::onnx::proto::TensorProto;
@@ -33,6 +35,9 @@ use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin,
 
 pub(crate) const PROFILE_FILE: &str = "profile.json";
 const ONNX_FILE: &str = "dense.onnx";
+/// The problem of a checkpoint without a [stored graph](stored_graph).
+pub(crate) const NO_NETWORK: &str = "the job has stored no network, so the model cannot score. In \
+    Python, `job.export(path, example=batch)` stores it, and so does `job.fit` on a stream";
 /// Memory limit for sorting a table's rows. Larger tables spill to disk.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
@@ -50,7 +55,8 @@ pub struct Options {
     /// The row of keys that the export does not have.
     pub unseen: Unseen,
     /// Drops the rows of keys that occur fewer times than this in `data`, unless they are imported
-    /// or frozen. 0 keeps all rows.
+    /// or frozen. 0 keeps all rows. Without `data`, the rows that the latest training data lacks
+    /// stay too, because their counts are unknown.
     pub min_count: u16,
     /// The data to profile and count. `None` stands for the job's training data, if it can be read.
     /// With an empty list, the export has no profile.
@@ -59,6 +65,8 @@ pub struct Options {
     pub sampled: bool,
     /// The dense network. Default: the one stored with the job, or that of a built-in model.
     pub graph: Option<Graph>,
+    /// Leaves out the network. Otherwise, a model that cannot score raw rows is an error.
+    pub weights_only: bool,
     /// Called as the export advances.
     pub progress: Option<Progress>,
     /// Interrupts the export when it is canceled.
@@ -85,10 +93,10 @@ pub struct Summary {
     pub check_difference: Option<f32>,
     /// The number of rows in the profile.
     pub profile_rows: u64,
-    /// The mean and the largest change of those rows' predictions that rounding and dropping rows
-    /// caused.
+    /// The mean and the largest difference between those rows' predictions and the training
+    /// model's, if the export rounds rows, drops rows or gives zeros to unseen keys.
     pub prediction_change: Option<[f32; 2]>,
-    /// What the export lacks, and how to add it.
+    /// What the export lacks or could not measure, and how to add it.
     pub warnings: Vec<String>,
 }
 
@@ -113,8 +121,8 @@ impl Options {
 /// Exports a checkpoint to an empty directory, such as [`Destination::staging`].
 ///
 /// # Errors
-/// Fails if the checkpoint is damaged, a file cannot be written, `options.data` cannot be read, or
-/// the ONNX graph disagrees with the training model.
+/// Fails if the checkpoint is damaged, a file cannot be written, `options.data` cannot be read, the
+/// model cannot score raw rows, or its ONNX graph disagrees with the training model.
 pub async fn write(
     catalog: &Catalog,
     manifest: Manifest,
@@ -127,8 +135,12 @@ pub async fn write(
     let trained_on = TRAINING_DATA.get(&manifest.labels)?;
     let mut single_valued = LIST_FEATURES.get(&manifest.labels)?.unwrap_or_default();
     single_valued.retain(|_, is_list| !*is_list);
-    if options.graph.is_none() {
-        options.graph = stored_graph(&manifest)?;
+    if options.weights_only {
+        options.graph = None;
+    } else if options.graph.is_none() {
+        let problem = format!("{NO_NETWORK}. To export without it, pass {}", Setting::WeightsOnly);
+        let absent = || Error::model(format!("checkpoint {}", manifest.checkpoint), problem);
+        options.graph = Some(stored_graph(catalog, &manifest).await?.ok_or_else(absent)?);
     }
     let chain = catalog.chain(manifest.clone()).await?;
     let report = options.progress.clone();
@@ -162,7 +174,7 @@ pub async fn write(
         checkpoint: manifest.checkpoint.to_string(),
         created_ms: manifest.created_ms,
         seed: manifest.job.seed,
-        unseen: options.unseen,
+        unseen: Unseen::Initial,
         row_type: RowType::F32,
         tables: tables.collect(),
         frozen: frozen.collect(),
@@ -178,9 +190,9 @@ pub async fn write(
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.
-pub(crate) fn stored_graph(manifest: &Manifest) -> Result<Option<Graph>> {
-    if let Some(graph) = GRAPH.get(&manifest.labels)? {
-        return Ok(Some(graph));
+pub(crate) async fn stored_graph(catalog: &Catalog, manifest: &Manifest) -> Result<Option<Graph>> {
+    if let Some(content) = GRAPH.saved_content(catalog, manifest).await? {
+        return Ok(Some(GRAPH.decode(&content)?));
     }
     let Some(model) = DESCRIPTION.get(&manifest.labels)? else { return Ok(None) };
     let shapes = manifest.variables.iter().filter_map(|variable| match &variable.spec.shape {
@@ -190,7 +202,7 @@ pub(crate) fn stored_graph(manifest: &Manifest) -> Result<Option<Graph>> {
     Ok(builtin::graph(&model, &shapes.collect()))
 }
 
-/// An export that has its dense variables and its tables, in 32-bit floats.
+/// An export that has its dense variables and its tables. It starts as the training model.
 struct Staged {
     directory: PathBuf,
     features: Features,
@@ -216,23 +228,31 @@ impl Staged {
             _ if self.options.min_count == 0 => BTreeMap::new(),
             (Some(model), Some(data)) => data.count_keys(model, &self.options)?,
             _ => {
-                let problem =
-                    "rare rows cannot be counted, because the model cannot score raw rows";
+                let problem = "rare rows cannot be counted, because that takes a network and data";
                 return Err(Error::model(Setting::MinCount, problem));
             }
         };
-        let is_lossy = self.options.rows != RowType::F32 || !counts.is_empty();
-        if is_lossy {
+        let is_converted = self.options.rows != RowType::F32 || !counts.is_empty();
+        if is_converted {
             self.convert_tables(&counts)?;
         }
+        self.features.unseen = self.options.unseen;
+        let is_lossy = is_converted || self.options.unseen != Unseen::Initial;
         if let (Some(exact), Some(mut data)) = (exact, data) {
             self.summary.warnings.extend(data.correct_for_sampling(&exact, &self.options)?);
             let model = Predictor::open(&self.export()?)?;
-            let (profile, change) = data.profile(&model, is_lossy.then_some(&exact))?;
-            (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
+            let sample = data.add_computed_features(&model)?;
+            if is_lossy {
+                self.summary.prediction_change = cost::prediction_change(&exact, &model, sample)?;
+                self.summary.warnings.extend(cost::blind_spots(&exact, &model, sample));
+            }
+            let profile = data.profile(&model)?;
+            self.summary.profile_rows = profile.rows;
             self.write_json(PROFILE_FILE, &profile)?;
+        } else if is_lossy {
+            self.summary.warnings.push(cost::unmeasured(&self.options));
         }
-        self.seal(is_lossy)?;
+        self.seal(is_converted)?;
         Ok(self.summary)
     }
 
@@ -240,16 +260,9 @@ impl Staged {
         Ok(Export::staged(&self.directory, &self.features)?)
     }
 
-    /// Writes and checks `dense.onnx`. Returns the model if it can score raw rows.
+    /// Writes and checks `dense.onnx`. Returns the model, unless only weights are exported.
     fn add_network(&mut self) -> Result<Option<Predictor>> {
-        let Some(graph) = self.options.graph.take() else {
-            self.summary.warnings.push(
-                "the export has weights but no dense.onnx, so it cannot score rows. Built-in models \
-                 have one, and Python models after `job.export(path, example=batch)`"
-                    .into(),
-            );
-            return Ok(None);
-        };
+        let Some(graph) = self.options.graph.take() else { return Ok(None) };
         let dense = self.export()?.dense()?;
         let weight = |name: &String| {
             let absent =
@@ -277,8 +290,8 @@ impl Staged {
                 Ok(Some(model))
             }
             Err(Error::Model { problem, .. }) => {
-                self.summary.warnings.push(format!("the export cannot score raw rows: {problem}"));
-                Ok(None)
+                let fix = format!("To export without the network, pass {}", Setting::WeightsOnly);
+                Err(Error::model("the model cannot score raw rows", format!("{problem}. {fix}")))
             }
             Err(error) => Err(error),
         }
@@ -289,6 +302,7 @@ impl Staged {
     fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
         let export = self.export()?;
         let mut imported = export.imported()?;
+        let mut uncounted = Uncounted::new(&self.options);
         let total = self.summary.tables.len() as u64;
         for (done, written) in (0..).zip(&mut self.summary.tables) {
             self.options.advance("converted", done, total, "tables")?;
@@ -298,15 +312,23 @@ impl Staged {
             let is_frozen = self.features.frozen.contains_key(&written.name);
             let counts = counts.get(&written.name).filter(|_| !is_frozen);
             let imported = imported.remove(&written.name).unwrap_or_default();
-            let keep = |row: usize| {
-                counts.is_none_or(|counts| counts[row] >= self.options.min_count)
-                    || imported.binary_search(&table.keys()[row]).is_ok()
+            let count = |row: usize| {
+                let is_imported = imported.binary_search(&table.keys()[row]).is_ok();
+                counts.filter(|_| !is_imported).map(|counts| counts[row])
+            };
+            let absent = (0..table.keys().len()).filter(|&row| count(row) == Some(0));
+            uncounted.add(&written.name, absent.count());
+            let keep = |row: usize| match count(row) {
+                None => true,
+                Some(0) => uncounted.are_kept(),
+                Some(count) => count >= self.options.min_count,
             };
             let rows = table.convert(&path, self.options.rows, keep)?;
             self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;
             self.features.tables.entry(written.name.clone()).and_modify(|table| table.rows = rows);
         }
         self.features.row_type = self.options.rows;
+        self.summary.warnings.extend(uncounted.warning());
         Ok(())
     }
 

@@ -226,7 +226,7 @@ impl Follower {
                 new.files.iter().map(|file| Some(file.newer_than).filter(|&lsn| lsn != Lsn::ZERO));
             starts.eq(old.files.iter().map(|file| Some(file.lsn)))
                 && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
-                && GRAPH.text(&old.labels) == GRAPH.text(&new.labels)
+                && GRAPH.label().text(&old.labels) == GRAPH.label().text(&new.labels)
         });
         Ok(follows.then(|| chain.split_off(1)))
     }
@@ -253,21 +253,22 @@ impl Follower {
     }
 
     async fn export(&self, catalog: &Catalog, target: &Manifest) -> Result<Predictor> {
-        let mut options = Options { data: Some(Vec::new()), ..Options::default() };
+        let graph = export::stored_graph(catalog, target).await?;
+        let mut options = Options { data: Some(Vec::new()), graph, ..Options::default() };
         if let Some(shared) = self.current.as_ref().map(|model| &model.shared) {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
             // A Python model's network may be in the export only. Another life may have a different
             // network with the same shapes.
             let own = || (shared.features.life == target.life).then(|| shared.graph.clone());
-            options.graph = export::stored_graph(target)?.or_else(own);
+            options.graph = options.graph.or_else(own);
+        }
+        let object = format!("checkpoint {}", target.checkpoint);
+        if options.graph.is_none() {
+            return Err(Error::model(object, export::NO_NETWORK));
         }
         // The mapped tables outlive their directory.
         let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
-        let summary = export::write(catalog, target.clone(), directory.path(), options).await?;
-        let object = format!("checkpoint {}", target.checkpoint);
-        if !summary.scores_raw_rows {
-            return Err(Error::model(object, summary.warnings.join("; ")));
-        }
+        export::write(catalog, target.clone(), directory.path(), options).await?;
         let current = self.current.clone();
         blocking(move || {
             let mut model = Predictor::load_verifying(&directory.path().to_string_lossy(), 0)?;

@@ -94,8 +94,7 @@ impl Predictor {
         let invalid = |problem: &str| Error::model(export.name(), problem);
         let Some(onnx) = &features.onnx else {
             return Err(invalid(
-                "the export has no dense network. Export a Python model with `job.export(path, \
-                 example=batch)`, and a built-in model with this version's `psctl export`",
+                "the export has only weights and no dense network; export the whole model",
             ));
         };
         let schema = features

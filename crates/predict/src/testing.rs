@@ -22,6 +22,7 @@ use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable,
 use downpour_data::{Salt, Schema};
 use downpour_model::ModelSpec;
 use downpour_model::labels::{DESCRIPTION, GRAPH};
+use downpour_proto::convert::attachment::name_of;
 use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use serde_json::json;
 
@@ -98,9 +99,13 @@ impl TinyJob {
         let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
         let schema = Schema::parse(SCHEMA).expect("a valid schema");
         let model = ModelSpec { network: None, schema: Some(schema) };
+        let network = GRAPH.encode(&graph());
+        let attachment = name_of(&network);
+        let saved = self.catalog.save_attachment(JOB, attachment, &[network.into()]).await;
+        saved.expect("the attachment is written");
         let labels = [
             (DESCRIPTION.key().into(), DESCRIPTION.print(Some(&model))),
-            (GRAPH.key().into(), GRAPH.print(Some(&graph()))),
+            (GRAPH.label().key().into(), attachment.to_string()),
         ];
         let manifest = Manifest {
             life: String::new(),

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::export::{Destination, Options, Summary};
 use crate::onnx::Check;
 use crate::testing::{self, JOB, ROWS, TinyJob};
-use crate::{Follower, Graph, Predictor, Report, Result, RowType, probe};
+use crate::{Follower, Graph, Predictor, Report, Result, RowType, Unseen, probe};
 
 type Sample<'a> = (Option<&'a str>, &'a [&'a str], Option<f64>);
 
@@ -207,6 +207,7 @@ async fn rare_rows_are_dropped_and_count_as_unseen() {
     let (model, summary) = fixture.export("model", options).await.unwrap();
     assert_eq!((summary.rows, summary.dropped_rows, summary.profile_rows), (2, 3, 4));
     assert!(summary.prediction_change.unwrap()[1] > 0.1);
+    assert!(summary.warnings[0].contains(r#"table "tags" (1 row)"#), "{:?}", summary.warnings);
     assert_logits(&model, [1.45, 0.25, -0.1, 0.0], 1e-6);
     let without_data = Options { min_count: 2, ..Options::default() };
     assert!(
@@ -217,6 +218,33 @@ async fn rare_rows_are_dropped_and_count_as_unseen() {
             .to_string()
             .contains("Options::data")
     );
+}
+
+#[tokio::test]
+async fn export_says_when_its_sample_cannot_show_a_change() {
+    let fixture = Fixture::new().await;
+    let rounded = |options| Options { rows: RowType::Int8, ..options };
+    let of_user = |user: &str| fixture.data([(user.into(), Some(1.0))].into_iter());
+    let options = Options { unseen: Unseen::Zero, ..rounded(of_user("ada")) };
+    let (_, summary) = fixture.export("known", options).await.unwrap();
+    assert!(summary.prediction_change.is_some() && summary.warnings.is_empty(), "{summary:?}");
+    let (_, summary) = fixture.export("unknown", rounded(of_user("grace"))).await.unwrap();
+    assert!(summary.warnings[0].contains(r#"rounded rows of table "user""#), "{summary:?}");
+    let (_, summary) = fixture.export("no-data", rounded(Options::default())).await.unwrap();
+    assert!(summary.warnings[1].contains("effect on predictions is unknown"), "{summary:?}");
+}
+
+#[tokio::test]
+async fn model_that_cannot_score_exports_only_its_weights() {
+    let fixture = Fixture::new().await;
+    let mut graph = testing::graph();
+    graph.inputs[1].source = crate::onnx::Source::Argument;
+    let options = Options { graph: Some(graph), ..Options::default() };
+    let path = fixture.path("model");
+    let error = fixture.job.export(&path, options.clone()).await.unwrap_err().to_string();
+    assert!(error.contains("weights_only") && !path.exists(), "{error}");
+    fixture.job.export(&path, Options { weights_only: true, ..options }).await.unwrap();
+    assert!(load(&path).unwrap_err().to_string().contains("only weights"));
 }
 
 #[tokio::test]

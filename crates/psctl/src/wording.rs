@@ -5,6 +5,7 @@ use downpour_core::setting::Setting;
 pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
     let words = match setting {
         Setting::ExportData => "--data",
+        Setting::WeightsOnly => "--weights-only",
         Setting::MinCount => "--min-count",
         Setting::Labels => "--label",
         Setting::IdColumn => "--id-column",

@@ -4,7 +4,9 @@ import json
 import logging
 import os
 import tempfile
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +15,7 @@ from tqdm.auto import tqdm
 from downpour import _check, _native
 from downpour._export import _graph
 from downpour._worker import Worker
+from downpour.data._batch import Batch
 from downpour.errors import CheckpointError, DownpourError, UsageError
 
 if TYPE_CHECKING:
@@ -20,8 +23,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("downpour")
 
-#: The coordinators' limit on the length of a label.
-_LABEL_BYTES_MAX = 448 << 10
+_EXAMPLE_HINT = "pass `example` to job.export, and `predict` unless the model takes a Batch"
 
 
 def export(
@@ -39,14 +41,17 @@ def export(
         )
     if worker.model is not None and not worker.model.step.is_open:
         job.refresh()
-    network, notes = _network(worker, given)
+    graph = None
+    notes: dict[str, str] = {}
+    if options["weights_only"]:
+        _check_weights_only(given, options)
+    elif _has_example(worker) or any(value is not None for value in given):
+        graph, notes = _convert(worker, given)
+        _store(worker, graph)
     # The system's temporary directory may be too small for a checkpoint.
     parents = Path(directory).parents if directory else ()
     parent = next((folder for folder in parents if folder.exists()), tempfile.gettempdir())
     with closing(_native.Scratch(str(parent))) as scratch:
-        graph = None if network is None else json.dumps(network, separators=(",", ":"))
-        if graph is not None:
-            _store(worker, graph)
         location = job.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
         source = {
             "location": location,
@@ -60,9 +65,40 @@ def export(
             except CheckpointError as error:
                 raise CheckpointError(f"cannot export job {job.name!r}: {error}") from None
     exported: dict[str, Any] = json.loads(result)
+    if graph is None and worker.model is not None and not options["weights_only"]:
+        exported["warnings"].append(
+            "the export has the network that the job stored earlier, because no loader has trained "
+            f"this model; if it has changed, {_EXAMPLE_HINT}"
+        )
     for warning in exported["warnings"]:
         _log.warning("%s", warning)
-    return exported if network is None else exported | {"predictions": notes}
+    return exported if graph is None else exported | {"predictions": notes}
+
+
+def storing_network(worker: Worker, batches: Iterable[Batch]) -> Iterator[Batch]:
+    """Yields the batches of a stream, and stores the network as soon as the model has an example.
+
+    A stream has no end at which to export, and a server that follows the job needs the network.
+    """
+    remaining = iter(batches)
+    if not _has_example(worker):
+        yield from islice(remaining, 1)
+    if _has_example(worker):
+        _store_for_followers(worker)
+    yield from remaining
+
+
+def _store_for_followers(worker: Worker) -> None:
+    if worker.require_model().exported is None and worker.session.native.has_custom_graph():
+        _log.info("the job keeps the network of an earlier job.export; export again if it changes")
+        return
+    try:
+        graph, _ = _convert(worker, (None, None, None))
+    except Exception as error:
+        # Training does not need the network.
+        _log.warning("`downpour-serve --follow` and `psctl export` lack this network: %s", error)
+    else:
+        _store(worker, graph)
 
 
 class _Progress:
@@ -98,13 +134,22 @@ def _is_in_use(path: str) -> bool:
     return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 
-def _network(
-    worker: Worker, given: tuple[Any, ...]
-) -> tuple[dict[str, Any] | None, dict[str, str]]:
-    """Converts the model. A failure is only a warning if the caller did not ask for a network."""
+def _check_weights_only(given: tuple[Any, ...], options: dict[str, Any]) -> None:
+    names = ("example", "predict", "outputs", "data", "register", "min_count")
+    values = (*given, options["data"], options["register"], options["min_count"] or None)
+    for name, value in zip(names, values, strict=True):
+        if value is not None:
+            raise ValueError(f"{name} needs the network, which weights_only=True leaves out")
+
+
+def _has_example(worker: Worker) -> bool:
+    model = worker.model
+    return model is not None and (model.batch is not None or model.exported is not None)
+
+
+def _convert(worker: Worker, given: tuple[Any, ...]) -> tuple[str, dict[str, str]]:
+    """Returns the model's network as JSON, and a sentence on each of its predictions."""
     is_requested = any(value is not None for value in given)
-    if worker.model is None and not is_requested:
-        return None, {}
     model = worker.require_model()
     earlier = model.exported or (None, None, None)
     example, predict, outputs = (
@@ -112,23 +157,22 @@ def _network(
         if given[0] is not None
         else (old if new is None else new for new, old in zip(given, earlier, strict=True))
     )
-    if example is None and model.batch is not None:
+    if example is None:
+        if model.batch is None:
+            raise UsageError("`example` is required, because no loader has trained this model")
         example = model.as_input(model.batch)
     try:
-        if example is None:
-            raise UsageError("`example` is required, because no loader has trained this model")
-        built = _graph.build(model, example, predict, outputs)
+        network, notes = _graph.build(model, example, predict, outputs)
     except Exception as error:
-        if is_requested or model.exported:
+        if is_requested or model.exported or isinstance(error, (DownpourError, ImportError)):
             raise
-        _log.warning(
-            "the model's network is not exported (%s); pass `example`, and `predict` unless the "
-            "model takes a Batch",
-            error,
-        )
-        return None, {}
-    model.exported = (example, predict, outputs) if is_requested else model.exported
-    return built
+        raise UsageError(
+            f"the model cannot be converted with a batch of its loader ({error}); {_EXAMPLE_HINT}"
+        ) from error
+    if is_requested:
+        model.exported = (example, predict, outputs)
+    automatic = isinstance(example, Batch) and predict is None and outputs is None
+    return json.dumps(network | {"automatic": automatic}), notes
 
 
 def _store(worker: Worker, network: str) -> None:
@@ -138,17 +182,15 @@ def _store(worker: Worker, network: str) -> None:
     local = [*model.module.parameters(), *model.module.buffers()] if not model.shares_dense else []
     if any(id(tensor) not in model.table_of and tensor.numel() for tensor in local):
         cause = "its dense weights are not on the servers"
-    elif len(network) > _LABEL_BYTES_MAX:
-        cause = f"it takes {len(network)} bytes, and the limit is {_LABEL_BYTES_MAX}"
     try:
-        worker.session.native.store_graph("" if cause else network)
+        worker.session.native.store_graph(None if cause else network)
     except DownpourError as error:
         cause = str(error)
-        worker.session.native.store_graph("")
+        worker.session.native.store_graph(None)
     if cause:
         _log.warning(
-            "the network is not stored with the job, because %s; this export is complete, but "
-            "`psctl export` cannot use later checkpoints, and `downpour-serve --follow` needs "
-            "--model and updates only the weights that are on the servers",
+            "the network is not stored with the job, because %s; only job.export can export the "
+            "model, and `downpour-serve --follow` needs --model and updates only the weights that "
+            "are on the servers",
             cause,
         )

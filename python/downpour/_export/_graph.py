@@ -84,11 +84,11 @@ def build(
         for name, feature in ids.features.items():
             inputs[name].description["parts"][0]["features"] = [feature]
     network["inputs"] = [{"name": name, **source.description} for name, source in inputs.items()]
-    _warn_of_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
+    _refuse_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
     return network | ({"check": check} if check else {}), notes
 
 
-def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
+def _refuse_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
     causes = []
     for source in inputs:
         if source["kind"] == "argument":
@@ -101,7 +101,7 @@ def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
         else "Pass a Batch as `example`, and a function that calls the model with it as `predict`"
     )
     if causes:
-        _log.warning("the export cannot score raw rows, because %s. %s", "; ".join(causes), fix)
+        raise UsageError(f"the export cannot score raw rows, because {'; '.join(causes)}. {fix}")
 
 
 def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:

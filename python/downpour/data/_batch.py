@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -199,3 +200,16 @@ def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
         for name, value in vars(owner).items():
             if isinstance(value, Tensor) and value.is_floating_point():
                 upload.add(value, device, partial(setattr, owner, name))
+
+
+def example_batch(schema: Schema, arrays: dict[str, Any]) -> Batch:
+    """Repeats a single sample, because an export would take a batch size of 1 for a constant."""
+    if arrays["size"] > 1:
+        return Batch(schema, arrays)
+    doubled = arrays | {"size": 2, "lengths": arrays["lengths"].repeat(2)}
+    for name in ("numbers", "labels", "weights", "users"):
+        doubled[name] = np.tile(arrays[name], 2)
+    for name in ("values", "value_weights"):
+        bags = np.split(arrays[name], arrays["lengths"].cumsum())
+        doubled[name] = np.concatenate([np.tile(bag, 2) for bag in bags])
+    return Batch(schema, doubled)

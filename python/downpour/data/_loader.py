@@ -1,6 +1,5 @@
 """Iterates over the engine's training and evaluation loops."""
 
-import copy
 import json
 import logging
 import math
@@ -17,7 +16,7 @@ from downpour import _check, _environment, _native, _torch_private
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour._worker import Worker
-from downpour.data._batch import Batch, move_floats
+from downpour.data._batch import Batch, example_batch, move_floats
 from downpour.data._look_ahead import Events, Postponed, batches_of
 from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
@@ -292,7 +291,7 @@ class Loader:
             disable=hidden if self.options.progress is None else not self.options.progress,
         )
         has_bar = not bar.disable
-        longest = 1
+        longest = 0
         if isinstance(self.source, Stream):
             self._progressive = ProgressiveValidation(model, self.schema, loop)
         try:
@@ -321,7 +320,7 @@ class Loader:
                     self._progressive.expect(batch, arrays)
                 if trains and arrays["size"] > longest:
                     # The training loop may replace the attributes of the batch that it gets.
-                    model.batch = copy.copy(batch)
+                    model.batch = example_batch(self.schema, arrays)
                     longest = arrays["size"]
                 device = self.options.device
                 move = None if device is None else partial(move_floats, batch, device)

@@ -246,7 +246,15 @@ impl<'a> Bench<'a> {
             Some(self.psctl(&["checkpoint", "create", JOB, "--to", &location])?);
         let restore = ["checkpoint", "restore", &location, JOB, "--as", "restored"];
         report.restore_s = Some(self.psctl(&restore)?);
-        report.export_s = Some(self.psctl(&["export", JOB, "--from", &location, "--to", &export])?);
+        report.export_s = Some(self.psctl(&[
+            "export",
+            JOB,
+            "--from",
+            &location,
+            "--to",
+            &export,
+            "--weights-only",
+        ])?);
         Ok(())
     }
 

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 
 use downpour_client::Coordinators;
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::JobId;
-use downpour_model::labels::Label;
+use downpour_model::labels::{Attached, Label};
 
 use super::{Job, resume};
 use crate::Result;
@@ -49,6 +50,33 @@ impl Labels<'_> {
     ) -> Result<Option<T>> {
         let mut known = self.all()?;
         self.block_on(update(self.coordinators(), self.id(), &mut known, label, change))
+    }
+
+    /// Like [`Labels::get`], for a value in an attachment.
+    pub(crate) fn get_attached<T>(self, attached: &Attached<T>) -> Result<Option<T>> {
+        let session = self.job.session();
+        let mut freed = None;
+        while let Some(text) = self.get(attached.label())? {
+            let Some(name) = AttachmentName::parse(&text) else {
+                return Ok(Some(attached.decode(text.as_bytes())?));
+            };
+            match self.block_on(async { Ok(session.attachment(name).await) })? {
+                // Another worker has replaced the value since the label was read.
+                Err(downpour_client::Error::NotFound { .. }) if freed != Some(name) => {
+                    freed = Some(name);
+                }
+                content => return Ok(Some(attached.decode(&content?)?)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`Labels::set`], for a value in an attachment.
+    pub(crate) fn set_attached<T>(self, attached: &Attached<T>, value: Option<&T>) -> Result<()> {
+        let Some(value) = value else { return self.set(attached.label(), None) };
+        let session = self.job.session();
+        let request = session.attach(attached.label().key(), attached.encode(value).into());
+        self.block_on(async { Ok(request.await.map(drop)?) })
     }
 
     fn all(self) -> Result<HashMap<String, String>> {

@@ -4,6 +4,7 @@
 use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
+use downpour_model::graph::Graph;
 use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES};
 use downpour_model::{ModelSpec, Network};
 
@@ -72,14 +73,27 @@ impl Job {
         self.store_model(&ModelSpec { network, schema: Some(schema.clone()) })
     }
 
-    /// Stores the dense network of a model that is not built in, as JSON, so that it is in later
-    /// checkpoints (`docs/reference/export-format.md`). An empty string removes it.
+    /// Stores the dense network of a model that is not built in, so that it is in later checkpoints
+    /// (`docs/reference/export-format.md`). `None` removes it.
     ///
     /// # Errors
-    /// Fails if the network is too large for a label, or if the coordinators are unreachable.
-    pub fn store_graph(&self, graph: &str) -> Result<()> {
-        let graph = (!graph.is_empty()).then(|| GRAPH.parse(graph)).transpose()?;
-        self.labels().despite_stop().set(GRAPH, graph.as_ref())
+    /// Fails if the servers have no memory for it, or if the cluster is unreachable.
+    pub fn store_graph(&self, graph: Option<&Graph>) -> Result<()> {
+        // A check depends on its example. Storing only another check would make every following
+        // server load the whole model again.
+        let unchecked = |graph: Graph| Graph { check: None, ..graph };
+        if self.graph()?.map(unchecked) == graph.cloned().map(unchecked) {
+            return Ok(());
+        }
+        self.labels().despite_stop().set_attached(&GRAPH, graph)
+    }
+
+    /// Returns the network that [`Job::store_graph`] has stored.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn graph(&self) -> Result<Option<Graph>> {
+        self.labels().despite_stop().get_attached(&GRAPH)
     }
 
     /// Returns true if the job has at least one table or dense variable.

@@ -14,7 +14,7 @@ use super::{Job, data_id, resume};
 use crate::Result;
 use crate::spec::Paths;
 
-/// Maximum length of [`TRAINING_DATA`]. The job's labels must also have room for its network.
+/// Maximum length of [`TRAINING_DATA`]. Every manifest repeats the job's labels.
 const DATA_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of files in [`RUN_FILES`], for the same reason.

@@ -182,31 +182,17 @@ impl Data {
             .collect())
     }
 
-    /// Profiles the sample and its scores. If the model was made smaller, also returns the mean and
-    /// the largest difference from the predictions of the `exact` one.
-    pub(super) fn profile(
-        mut self,
-        model: &Predictor,
-        exact: Option<&Predictor>,
-    ) -> Result<(Profile, Option<[f32; 2]>)> {
-        let score = |model: &Predictor, sample: &[Encoded]| {
-            sample.iter().map(|batch| model.run(&[batch])).collect::<Result<Vec<_>>>()
-        };
-        let extended = self.sample.into_iter().map(|batch| model.with_computed_features(batch));
+    /// Adds the IDs that the model computes to the sample, and returns it.
+    pub(super) fn add_computed_features(&mut self, model: &Predictor) -> Result<&[Encoded]> {
+        let extended = self.sample.drain(..).map(|batch| model.with_computed_features(batch));
         self.sample = extended.collect::<Result<_>>()?;
-        let mut scores = score(model, &self.sample)?;
-        let mut changes = Vec::new();
-        for (a, b) in
-            scores.iter().zip(exact.map_or(Ok(Vec::new()), |exact| score(exact, &self.sample))?)
-        {
-            for (at, _) in model.outputs().iter().enumerate().filter(|(_, output)| !output.optional)
-            {
-                changes.extend(a.values[at].iter().zip(&b.values[at]).map(|(a, b)| (a - b).abs()));
-            }
-        }
-        let mean = changes.iter().sum::<f32>() / changes.len() as f32;
-        let change = changes.into_iter().reduce(f32::max).map(|largest| [mean, largest]);
+        Ok(&self.sample)
+    }
 
+    /// Profiles the sample, which must have its computed features, and its scores.
+    pub(super) fn profile(mut self, model: &Predictor) -> Result<Profile> {
+        let scores = self.sample.iter().map(|batch| model.run(&[batch]));
+        let mut scores = scores.collect::<Result<Vec<_>>>()?;
         let effective_rows = round_weights(&mut self.sample);
         let sampled_rows: usize = self.sample.iter().map(Encoded::rows).sum();
         let scale = self.files.summary().rows as f64 / sampled_rows as f64;
@@ -228,6 +214,6 @@ impl Data {
         let (scores, novel_scores) = scores.split_at(self.sample.len());
         let sample = count(&self.sample, scores);
         let novel = count(&novel, novel_scores);
-        Ok((profile.with_counts(sample, novel, &lookups, effective_rows), change))
+        Ok(profile.with_counts(sample, novel, &lookups, effective_rows))
     }
 }

@@ -68,12 +68,16 @@ pub(crate) struct Args {
     /// Drop the rows of keys that occur fewer than N times in --data, unless imported or frozen
     #[arg(long, value_name = "N", default_value_t = 0)]
     min_count: u16,
-    /// Data for the drift profile and for --min-count [default: the job's latest training data]
+    /// Data for the drift profile, the prediction change and --min-count [default: the job's latest
+    /// training data, and then --min-count keeps the rows that it lacks]
     #[arg(long, value_name = "PATH", num_args = 1..)]
     data: Option<Vec<String>>,
     /// Take --data as sampled at the schema's `negative_sampling_rate`, and not as complete
     #[arg(long, requires = "data")]
     sampled: bool,
+    /// Leave out the network. Such an export can start another job, but cannot score
+    #[arg(long, conflicts_with_all = ["register", "min_count", "data"])]
+    weights_only: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -88,6 +92,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         min_count: args.min_count,
         data: args.data.clone(),
         sampled: args.sampled,
+        weights_only: args.weights_only,
         progress: Some(Arc::new(move |verb, done, total, unit| shown.set(verb, done, total, unit))),
         ..Options::default()
     };
@@ -147,6 +152,7 @@ fn properties(exported: &Exported) -> Vec<(&str, String)> {
     let summary = &exported.summary;
     let check = match summary.check_difference {
         Some(difference) => format!("matches the training model within {difference:.1e}"),
+        None if !summary.scores_raw_rows => "none, because the export has only weights".into(),
         None => "none, because the job recorded no results to compare with".into(),
     };
     let mut lines =

@@ -30,6 +30,7 @@ pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
         Setting::AllowUnlearnable => "--allow-unlearnable",
         Setting::ExportData
         | Setting::MinCount
+        | Setting::WeightsOnly
         | Setting::Labels
         | Setting::IdColumn
         | Setting::IdFile
