@@ -29,7 +29,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 __all__ = ["TorchDispatchMode", "pytree"]
 
 #: pyproject.toml declares the same version, but pip enforces it only with an extra.
-OLDEST = "2.8"
+OLDEST = "2.10"
 
 if torch.__version__ < f"{OLDEST}.dev0":
     raise ImportError(
@@ -107,13 +107,12 @@ def assume(condition: bool) -> None:
 
 
 def is_mask_check(function: object) -> bool:
-    """Returns whether this call is a transformer's test for a causal or left-aligned mask.
+    """Returns whether this call is a transformer's test for a causal mask.
 
-    The tracer cannot follow these branches, and only the model could avoid them, with `is_causal`
-    and `mask_check`.
+    The tracer cannot follow that branch, and only the model could avoid it, with `is_causal`.
     """
     if function is not Tensor.__bool__:
-        return function is torch._nested_tensor_from_mask_left_aligned
+        return False
     code = nn.modules.transformer._detect_is_causal_mask.__code__
     return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
 
@@ -141,11 +140,6 @@ class Guards:
             origin = guard.sloc.framework_loc
             if isinstance(origin, traceback.FrameSummary) and self._is_new_violation(guard, sizes):
                 return origin
-        # PyTorch 2.8 keeps the conditions of operators apart from those of branches.
-        for check in self._shapes.deferred_runtime_asserts.get(None, ()):
-            if self._is_new_violation(check, sizes):
-                stack: traceback.StackSummary = check.stack.summary()
-                return stack[-1]
         return None
 
     def _is_new_violation(self, guard: Any, sizes: Collection[int]) -> bool:

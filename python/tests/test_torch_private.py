@@ -47,8 +47,8 @@ def test_older_version_is_refused(monkeypatch):
     for version in (f"{_torch_private.OLDEST}.0a0+git1234", "2.100.0+cpu"):
         monkeypatch.setattr(torch, "__version__", TorchVersion(version))
         runpy.run_path(_torch_private.__file__)
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.7.1+cpu"))
-    with pytest.raises(ImportError, match=r"or later, but 2\.7\.1\+cpu is installed; run `pip"):
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.9.1+cpu"))
+    with pytest.raises(ImportError, match=r"or later, but 2\.9\.1\+cpu is installed; run `pip"):
         runpy.run_path(_torch_private.__file__)
 
 
@@ -196,7 +196,7 @@ def test_assumption_joins_two_sizes():
     trace(forward, torch.ones(4), torch.ones(4))
 
 
-def test_mask_checks_of_a_transformer_are_recognized():
+def test_mask_check_of_a_transformer_is_recognized():
     class Branches(TorchFunctionMode):
         def __torch_function__(self, func, types, args=(), kwargs=None):
             if _torch_private.is_mask_check(func):
@@ -207,7 +207,7 @@ def test_mask_checks_of_a_transformer_are_recognized():
     encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(2, 2, 2, batch_first=True), 1)
     with Branches():
         bool(encoder.eval()(torch.ones(1, 2, 2), torch.zeros(2, 2), torch.zeros(1, 2)).any())
-    assert seen == ["_nested_tensor_from_mask_left_aligned", "__bool__"]
+    assert seen == ["__bool__"]
 
 
 def test_autocast_of_a_trace_is_disabled():
