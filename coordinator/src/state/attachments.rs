@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use downpour_core::cluster::attachment::{ATTACHMENT_SHARD, AttachmentName, AttachmentsInUse};
 use downpour_core::id::JobId;
 
-use super::command::{Attach, LabelChange};
+use super::command::LabelChange;
+use super::command::attaching::Attach;
 use super::jobs::check_open;
 use super::size::ATTACHMENT_BYTES;
 use super::{Job, Outcome, Rejection, Reply, State};

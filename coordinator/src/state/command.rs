@@ -4,6 +4,7 @@
 //! messages, so the log follows the compatibility rules of the wire contract. [`Command`] is the
 //! validated form, which handlers check before proposing and the state machine applies.
 
+pub mod attaching;
 pub mod deleting;
 mod restoring;
 pub mod saving;
@@ -24,7 +25,6 @@ use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::task_queue::{
     Advance, CURSOR_BYTES_MAX, Plan, StreamSettings, TaskQueue,
 };
-use downpour_proto::convert::attachment::parse_name;
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -343,7 +343,7 @@ pub enum Command {
     /// Records that a session has pushed the initial values of these variables.
     MarkInitialized(JobId, SessionId, Vec<VariableId>),
     /// Makes a label name an attachment, or begins its upload.
-    Attach(JobId, Attach),
+    Attach(JobId, attaching::Attach),
     /// Sets or removes a job label.
     LabelJob(JobId, LabelChange),
     /// Opens a client session in a job.
@@ -454,16 +454,6 @@ pub struct InSyncChange {
     pub diverged: bool,
 }
 
-/// See [`v1::AttachRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub struct Attach {
-    pub session: SessionId,
-    pub key: String,
-    pub name: AttachmentName,
-    pub uploaded: Option<u64>,
-}
-
 /// See [`v1::LabelJobRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -532,16 +522,7 @@ impl TryFrom<Body> for Command {
                 session(request.session)?,
                 request.variables.into_iter().map(VariableId).collect(),
             ),
-            Body::Attach(request) => {
-                check_name("key", &request.key)?;
-                let attach = Attach {
-                    session: session(request.session)?,
-                    key: request.key,
-                    name: parse_name(&request.name)?,
-                    uploaded: request.uploaded,
-                };
-                Command::Attach(job(request.job)?, attach)
-            }
+            Body::Attach(request) => Command::Attach(job(request.job)?, request.try_into()?),
             Body::LabelJob(request) => {
                 let id = job(request.job)?;
                 check_name("key", &request.key)?;

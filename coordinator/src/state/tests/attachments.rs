@@ -5,7 +5,7 @@ use downpour_core::cluster::attachment::{AttachmentName, AttachmentsInUse};
 use super::checkpoints::{ended, saved, start};
 use super::lost::A;
 use super::*;
-use crate::state::command::Attach;
+use crate::state::command::attaching::Attach;
 
 const OLD: AttachmentName = AttachmentName { sha256: [1; 32], bytes: 1 };
 const NEW: AttachmentName = AttachmentName { sha256: [2; 32], bytes: 1 };

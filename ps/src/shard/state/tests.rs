@@ -2,6 +2,7 @@ use downpour_core::id::{PrimaryEpoch, SessionId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
 use downpour_core::model::spec::{TableSpec, VariableSpec};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::v1;
 
 use super::*;
