@@ -92,13 +92,14 @@ class Variable:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
             return torch.tensor(False)
+        tensor = self.tensor
         if (
             _torch_private.version(self._versioned) != self.version
-            or self._snapshot.shape != self.tensor.shape
+            or self._snapshot.shape != tensor.shape
         ):
             return torch.tensor(True)
         # `Module.to` replaces the tensor too, by one with the same values.
-        return self._snapshot.to(self.tensor).ne(self.tensor).any()
+        return self._snapshot.to(tensor).ne(tensor).any()
 
     def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
@@ -346,14 +347,14 @@ class Mirror:
 
     def store_deferred_assignments(self) -> dict[Variable, Floats]:
         """Stores what `before_forward` has left on a device, and returns it."""
-        return self._store_finite(download(self._deferred))
+        return self._store_finite(download(self._deferred)) if self._deferred else {}
 
     def _store_assigned(self, buffers: Sequence[Variable]) -> dict[Variable, Floats]:
         if self._store is None or not buffers:
             return {}
         is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
-        assigned = download({buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]})
-        return self._store_finite(assigned)
+        assigned = {buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]}
+        return self._store_finite(download(assigned)) if assigned else {}
 
     def _store_finite(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:
         stored = {}

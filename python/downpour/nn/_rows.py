@@ -208,8 +208,14 @@ class EmbeddingModule(nn.Module):
         return self
 
     @property
+    def _first_parameter(self) -> Tensor:
+        # Every lookup needs this, and `parameters()` takes much longer.
+        parameter: Tensor = getattr(self, next(iter(self.definitions)))
+        return parameter
+
+    @property
     def rows_device(self) -> torch.device:
-        return next(self.parameters()).device
+        return self._first_parameter.device
 
     def _lengths(self, lengths: NDArray[np.int64]) -> Tensor:
         """Returns the `[features, batch]` lengths of bags on the module's device, flattened."""
@@ -244,7 +250,7 @@ class EmbeddingModule(nn.Module):
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [model.tables[request.table] for request in group]
-            rows = values.view(-1, tables[0].table.dim).to(next(self.parameters())).detach()
+            rows = values.view(-1, tables[0].table.dim).to(self._first_parameter).detach()
             if records and any(table.parameter.requires_grad for table in tables):
                 _track(rows, tables, keys, counts, model.step.note_backward)
                 if not model.shares_dense:
