@@ -90,10 +90,11 @@ class Ranker(torch.nn.Module):
     def __init__(self, factor):
         super().__init__()
         self.table = downpour.nn.Embedding("key", 2, init=downpour.init.Normal(std=0.5))
+        self.bias = torch.nn.Parameter(torch.zeros(1))
         self.factor = factor
 
     def forward(self, batch):
-        return self.table(batch["key"]).sum(1) * self.factor
+        return self.table(batch["key"]).sum(1) * self.factor + self.bias
 
 
 def test_fit_on_a_stream_stores_the_network_for_a_follower(tmp_path):

@@ -92,6 +92,8 @@ class _Batch(Batch):
         self._prefix = prefix
         self._take = take
         self.epoch = batch.epoch
+        # A stream must not take an export's passes for those that train a batch.
+        self.number = None
         self.sparse = take(prefix + "sparse", batch.sparse)
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
         for name in ("labels", "weights", "users"):
