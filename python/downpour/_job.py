@@ -601,16 +601,16 @@ class Job:
         if data is not None:
             schema = self.schema
             source = schema.open(data, has_labels=False) if schema else Source("data", data)
-        options = {
-            "rows": _check.choice("rows", rows, ("f32", "fp16", "int8")),
-            "unseen": _check.choice("unseen", unseen, ("initial", "zero")),
-            "min_count": _check.integer("min_count", min_count, 0, 65535),
-            "data": None if source is None else source.paths,
-            "sampled": bool(sampled),
-            "weights_only": bool(weights_only),
-            "register": None if register is None else _check.instance("register", register, str),
-            "alias": None if alias is None else _check.instance("alias", alias, str),
-        }
+        options = _export.Options(
+            rows=_check.choice("rows", rows, ("f32", "fp16", "int8")),
+            unseen=_check.choice("unseen", unseen, ("initial", "zero")),
+            min_count=_check.integer("min_count", min_count, 0, 65535),
+            data=None if source is None else source.paths,
+            sampled=bool(sampled),
+            weights_only=bool(weights_only),
+            register=None if register is None else _check.instance("register", register, str),
+            alias=None if alias is None else _check.instance("alias", alias, str),
+        )
         if alias is not None and register is None:
             raise ValueError("alias names a registered version, so it requires `register`")
         if register is not None:

@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,8 +27,22 @@ _log = logging.getLogger("downpour")
 _EXAMPLE_HINT = "pass `example` to job.export, and `predict` unless the model takes a Batch"
 
 
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The checked arguments of `Job.export` that the native module takes."""
+
+    rows: str
+    unseen: str
+    min_count: int
+    data: tuple[str, ...] | None
+    sampled: bool
+    weights_only: bool
+    register: str | None
+    alias: str | None
+
+
 def export(
-    job: "Job", worker: Worker, path: str, given: tuple[Any, ...], options: dict[str, Any]
+    job: "Job", worker: Worker, path: str, given: tuple[Any, ...], options: Options
 ) -> dict[str, Any]:
     """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
     destination = _check.location("path", path)
@@ -43,7 +58,7 @@ def export(
         job.refresh()
     graph = None
     notes: dict[str, str] = {}
-    if options["weights_only"]:
+    if options.weights_only:
         _check_weights_only(given, options)
     elif _has_example(worker) or any(value is not None for value in given):
         graph, notes = _convert(worker, given)
@@ -61,11 +76,11 @@ def export(
         target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
             try:
-                result = _native.export(options | source | target, progress)
+                result = _native.export(asdict(options) | source | target, progress)
             except CheckpointError as error:
                 raise CheckpointError(f"cannot export job {job.name!r}: {error}") from None
     exported: dict[str, Any] = json.loads(result)
-    if graph is None and worker.model is not None and not options["weights_only"]:
+    if graph is None and worker.model is not None and not options.weights_only:
         exported["warnings"].append(
             "the export has the network that the job stored earlier, because no loader has trained "
             f"this model; if it has changed, {_EXAMPLE_HINT}"
@@ -134,9 +149,9 @@ def _is_in_use(path: str) -> bool:
     return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 
-def _check_weights_only(given: tuple[Any, ...], options: dict[str, Any]) -> None:
+def _check_weights_only(given: tuple[Any, ...], options: Options) -> None:
     names = ("example", "predict", "outputs", "data", "register", "min_count")
-    values = (*given, options["data"], options["register"], options["min_count"] or None)
+    values = (*given, options.data, options.register, options.min_count or None)
     for name, value in zip(names, values, strict=True):
         if value is not None:
             raise ValueError(f"{name} needs the network, which weights_only=True leaves out")
