@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 58] = [
+const IN_CHECKPOINTS: [&str; 61] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -44,6 +44,9 @@ const IN_CHECKPOINTS: [&str; 58] = [
     "StreamRecord",
     "StreamTask",
     "EarlierCursor",
+    "Runs",
+    "ClaimRecord",
+    "Claimant",
     "QualityRecord",
     "QualityLimits",
     "QualityWindow",
@@ -63,11 +66,13 @@ const IN_CHECKPOINTS: [&str; 58] = [
 ];
 
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
-const OMITTED_IF_UNSET: [&str; 12] = [
+const OMITTED_IF_UNSET: [&str; 14] = [
     "SnapshotMetadata.marks",
     "TaskQueueRecord.stream",
     "TaskQueueRecord.earlier_cursors",
     "TaskQueueRecord.validation",
+    "TaskQueueRecord.runs",
+    "ClaimRecord.claimants",
     "Variable.history",
     "Optimizer.frozen",
     "Schedule.warm_up_epochs",
@@ -90,6 +95,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "replica",
         "checkpoint",
         "task_queue",
+        "claim",
+        "replacement",
         "stream",
     ]
     .map(|name| format!("downpour/v1/{name}.proto"));

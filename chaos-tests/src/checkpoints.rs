@@ -126,6 +126,7 @@ mod tests {
             variables: Vec::new(),
             initialized: Vec::new(),
             labels: BTreeMap::new(),
+            claims: Default::default(),
             sessions: ClosedSessions::default(),
             chain: Vec::new(),
             files: vec![file],

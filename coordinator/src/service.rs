@@ -2,9 +2,11 @@
 //! [`crate::state`] implements their semantics.
 
 mod access;
+mod claims;
 mod cluster;
 mod membership_guard;
 mod operator;
+mod replacement;
 mod task_queue;
 pub mod watch;
 
@@ -50,6 +52,8 @@ const ROLLED_BACK_MAX: u64 = 64;
 const REQUEST_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
 /// How long a new schedule waits for its location. Workers must be able to join while it is down.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request about a claim or a replacement may wait before it is answered.
+const LONG_POLL: Duration = Duration::from_secs(1);
 
 /// Returns a random nonzero number. Each `RandomState` has its own key, seeded by the OS.
 pub(crate) fn random() -> u64 {
@@ -224,6 +228,33 @@ fn effective_lease_ms(option_ms: u64, committed_ms: u64) -> u64 {
 }
 
 impl Service {
+    async fn begin_checkpoint(
+        &self,
+        request: v1::CreateCheckpointRequest,
+    ) -> Result<v1::CreateCheckpointResponse, Status> {
+        let v1::CreateCheckpointRequest {
+            job,
+            mut uri,
+            incremental,
+            request_id,
+            barrier_timeout_ms,
+        } = request;
+        let job = command::job(job)?;
+        let request_id = command::request_id(request_id)?;
+        if !uri.is_empty() {
+            uri = self.writable(&uri)?;
+            let cleared = checkpointer::make_way(&self.handle, &self.liveness, job, &uri).await;
+            cleared.map_err(|failure| self.failure(failure))?;
+        }
+        let nonce = crc32fast::hash(request_id.as_bytes());
+        let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
+        let start_request =
+            checkpointer::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
+        let begun = checkpointer::begin(&self.handle, job, start_request).await;
+        let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
+        Ok(v1::CreateCheckpointResponse { checkpoint: checkpoint.to_string(), chain })
+    }
+
     fn failure(&self, failure: Failure) -> Status {
         match failure {
             Failure::Raft(error) => self.status(error),
@@ -497,30 +528,7 @@ impl Coordinator for Service {
         request: Request<v1::CreateCheckpointRequest>,
     ) -> RpcResult<v1::CreateCheckpointResponse> {
         let request = self.for_job(request, |request| request.job).await?;
-        let v1::CreateCheckpointRequest {
-            job,
-            mut uri,
-            incremental,
-            request_id,
-            barrier_timeout_ms,
-        } = request;
-        let job = command::job(job)?;
-        let request_id = command::request_id(request_id)?;
-        if !uri.is_empty() {
-            uri = self.writable(&uri)?;
-            let cleared = checkpointer::make_way(&self.handle, &self.liveness, job, &uri).await;
-            cleared.map_err(|failure| self.failure(failure))?;
-        }
-        let nonce = crc32fast::hash(request_id.as_bytes());
-        let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
-        let start_request =
-            checkpointer::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
-        let begun = checkpointer::begin(&self.handle, job, start_request).await;
-        let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
-        Ok(Response::new(v1::CreateCheckpointResponse {
-            checkpoint: checkpoint.to_string(),
-            chain,
-        }))
+        self.begin_checkpoint(request).await.map(Response::new)
     }
 
     async fn report_saved(
@@ -635,6 +643,27 @@ impl Coordinator for Service {
     ) -> RpcResult<v1::AdvanceTaskQueueResponse> {
         let request = self.for_job(request, |request| request.job).await?;
         self.advance_task_queue(request).await.map(Response::new)
+    }
+
+    async fn advance_claim(
+        &self,
+        request: Request<v1::AdvanceClaimRequest>,
+    ) -> RpcResult<v1::AdvanceClaimResponse> {
+        let caller = Caller::of(&request);
+        let request = self.for_job(request, |request| request.job).await?;
+        access::check_claim_action(&caller, request.action())?;
+        if !self.check_session(&caller, request.job, request.session).await? {
+            return Err(Status::not_found(format!("session {} is not open", request.session)));
+        }
+        self.advance_claim(request).await.map(Response::new)
+    }
+
+    async fn replace_job(
+        &self,
+        request: Request<v1::ReplaceJobRequest>,
+    ) -> RpcResult<v1::ReplaceJobResponse> {
+        let caller = Caller::of(&request);
+        self.replace_job(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_cluster(

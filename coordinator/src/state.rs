@@ -12,6 +12,7 @@
 //! - [`attachments`]: the names of attachments, and their uploads.
 //! - [`sessions`]: client sessions.
 //! - [`task_queues`]: task queues.
+//! - [`lifecycle`]: claims and replacements.
 //! - [`routes`]: the effect of server failures and restarts on each shard.
 //! - [`learners`]: learners for under-replicated shards.
 //! - [`moves`]: moving replicas between servers.
@@ -33,6 +34,7 @@ pub mod deletions;
 mod events;
 mod jobs;
 pub mod learners;
+mod lifecycle;
 mod locations;
 pub mod lost;
 pub mod members;
@@ -58,6 +60,8 @@ use downpour_core::cluster::placement::Candidate;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, NodeId, ServerRef, SessionId, VariableId};
 use downpour_core::model::spec::Variable;
+use downpour_core::protocol::claims::Claims;
+use downpour_core::protocol::replacement::FreshStart;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 use downpour_proto::v1;
@@ -143,6 +147,10 @@ pub struct Job {
     pub life: String,
     /// Key-value labels for operators and tools.
     pub labels: BTreeMap<String, String>,
+    /// The job's warm start, initial rows and imports.
+    pub claims: Arc<Claims>,
+    /// Set if a worker has started the job fresh.
+    pub fresh_start: Option<FreshStart>,
     /// Open sessions.
     pub sessions: BTreeMap<SessionId, Arc<Session>>,
     /// The job's open, last complete and last failed checkpoints, and its schedule.
@@ -310,9 +318,12 @@ impl State {
             }
             Command::PauseJob(job, paused) => self.pause_job(job, paused),
             Command::EvictSession(job, session, reason) => self.evict_session(job, session, reason),
-            Command::DefineTaskQueue(job, session, plan, settings) => {
-                self.join_task_queue(job, session, plan, settings)
+            Command::DefineTaskQueue(job, session, plan, visit, settings) => {
+                self.join_task_queue(job, session, plan, visit, settings)
             }
+            Command::AdvanceClaim(request, action) => self.advance_claim(&request, &action),
+            Command::EvictHolder(stalled) => self.evict_holder(&stalled),
+            Command::ReplaceJob(replacement) => self.replace_job(replacement),
             Command::AcceptQuality(job) => self.accept_quality(job),
             Command::AdvanceTaskQueue(job, session, generation, advance) => {
                 self.advance_task_queue(job, session, generation, advance)

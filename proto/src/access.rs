@@ -56,6 +56,9 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/RenewSession", &[Server, Worker, Operator, Reader]),
     ("Coordinator/CloseSession", READ),
     ("Coordinator/DefineVariables", READ),
+    // A reader may only wait with these two.
+    ("Coordinator/AdvanceClaim", READ),
+    ("Coordinator/ReplaceJob", READ),
     ("Coordinator/CreateJob", TRAIN),
     ("Coordinator/DeleteJob", TRAIN),
     ("Coordinator/RestoreJob", TRAIN),

@@ -4,6 +4,7 @@ pub mod attachment;
 mod checkpoints;
 pub mod clock;
 pub mod delta;
+pub mod lifecycle;
 mod marks;
 mod storage;
 mod stream;

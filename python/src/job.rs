@@ -371,8 +371,7 @@ impl Job {
             state.forget_rows();
             shared.job.restore(&engine::CheckpointId { uri, job, name })?;
             *state = without_model(&shared.job);
-            shared.passes.lock().rewind();
-            Ok(())
+            shared.passes.lock().rewind(&shared.job)
         })
     }
 

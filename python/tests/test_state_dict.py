@@ -226,6 +226,25 @@ def test_two_workers_restore_together(cluster, job, tmp_path):
     assert in_two_workers(cluster, job, work) == [expected, expected]
 
 
+def test_of_two_workers_that_restore_different_checkpoints_one_fails(cluster, job, tmp_path):
+    model, optimizer = trained(job)
+    choices = [(job.save(tmp_path), scores(model))]
+    train(model, optimizer)
+    choices.append((job.save(tmp_path), scores(model)))
+
+    def work(worker, barrier):
+        model, _ = trained(worker)
+        name, expected = choices.pop()
+        barrier.wait()
+        try:
+            worker.restore(name, tmp_path)
+        except downpour.UsageError as error:
+            return "refused" if "restore it on all workers" in str(error) else str(error)
+        return "restored" if scores(model) == expected else "another model"
+
+    assert sorted(in_two_workers(cluster, job, work)) == ["refused", "restored"]
+
+
 def epochs(loader):
     return [batch.epoch for batch in loader]
 

@@ -44,6 +44,10 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("accept-stale-cut", 2),
     ("forget-late-tasks", 2),
     ("roll-back-alone", 10),
+    ("finish-abandoned-part", 1),
+    ("keep-stalled-session", 1),
+    ("write-into-checkpoint", 1),
+    ("replace-under-worker", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

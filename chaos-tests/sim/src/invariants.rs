@@ -6,6 +6,7 @@ pub(crate) mod coordinators;
 pub(crate) mod epochs;
 pub(crate) mod handover;
 pub(crate) mod isolated;
+pub(crate) mod lifecycle;
 pub(crate) mod min_in_sync;
 pub(crate) mod moves;
 mod operator;

@@ -16,8 +16,8 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, handover, isolated, min_in_sync, moves, ramp, records,
-    replicas, tasks,
+    acknowledged, coordinators, epochs, handover, isolated, lifecycle, min_in_sync, moves, ramp,
+    records, replicas, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -101,6 +101,7 @@ fn simulate(run: Run) -> Outcome {
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
     sim.client("reader", tasks::run(Rc::clone(&shared)));
     sim.client("records", records::run(Rc::clone(&shared)));
+    sim.client("lifecycle", lifecycle::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     for index in 0..ramp::WORKERS {
         sim.client(format!("ramp-{index}"), ramp::worker(Rc::clone(&shared), index));

@@ -21,6 +21,7 @@ use crate::leader::propose;
 use crate::metrics::ClusterMetrics;
 use crate::raft::{Handle, Status};
 use crate::state::Cluster;
+use crate::state::command::lifecycle::ClaimTurn;
 use crate::state::command::{Body, ServerList, SessionList};
 
 /// Connection timeout of a probe, so that an unresponsive machine does not delay the checks.
@@ -47,6 +48,8 @@ pub(super) struct FailureDetector<'a> {
     transferred_at: Option<Instant>,
     /// When this leader first saw each temporary job without a session.
     unused_since: BTreeMap<JobId, Instant>,
+    /// When this leader first saw the latest request of each holder that others wait for.
+    awaited_since: BTreeMap<ClaimTurn, Instant>,
 }
 
 impl<'a> FailureDetector<'a> {
@@ -63,6 +66,7 @@ impl<'a> FailureDetector<'a> {
             metrics,
             transferred_at: None,
             unused_since: BTreeMap::new(),
+            awaited_since: BTreeMap::new(),
         }
     }
 
@@ -107,7 +111,33 @@ impl<'a> FailureDetector<'a> {
                 .await;
         }
         self.delete_temporary_jobs(status, cluster, now).await;
+        self.evict_stalled_holders(status, cluster, now).await;
         ControlFlow::Continue(())
+    }
+
+    /// Evicts the holders of claims that renew their sessions but make no progress.
+    async fn evict_stalled_holders(&mut self, status: &Status, cluster: &Cluster, now: Instant) {
+        let before = std::mem::take(&mut self.awaited_since);
+        if !status.is_leader() {
+            return;
+        }
+        let holders = Vec::from_iter(cluster.jobs.values().flat_map(|job| job.awaited_holders()));
+        for (holder, patience_ms) in holders {
+            let since = before.get(&holder).copied().unwrap_or(now);
+            if now - since > Duration::from_millis(patience_ms) {
+                let ClaimTurn { job, work, session, turn } = &holder;
+                warn!(%job, %session, %work, "evicting a session: its claim makes no progress");
+                let request = v1::AdvanceClaimRequest {
+                    job: job.0,
+                    session: session.0,
+                    work: work.to_string(),
+                    sequence: *turn,
+                    ..v1::AdvanceClaimRequest::default()
+                };
+                propose(self.handle, Body::EvictHolder(request)).await;
+            }
+            self.awaited_since.insert(holder, since);
+        }
     }
 
     /// Deletes the temporary jobs of processes that were killed. A new job gets the session timeout

@@ -63,6 +63,7 @@ struct Renewal {
     job: JobId,
     at: Instant,
     progress: Option<v1::WorkerProgress>,
+    trained_at: Option<Instant>,
 }
 
 impl Liveness {
@@ -201,8 +202,35 @@ impl Liveness {
     ) {
         // A server that checks whether a session is open sends no progress, so keep the previous
         // value.
-        let progress = progress.or_else(|| self.progress(session));
-        self.sessions.insert(session, Renewal { job, at: now, progress });
+        let before = self.progress(session);
+        let clock = |progress: &Option<v1::WorkerProgress>| {
+            progress.as_ref().map_or(0, |progress| progress.clock)
+        };
+        let has_trained = clock(&progress) > clock(&before);
+        let trained_at = if has_trained { Some(now) } else { self.trained_at(session) };
+        self.sessions
+            .insert(session, Renewal { job, at: now, progress: progress.or(before), trained_at });
+    }
+
+    /// Records that a session has finished a task.
+    pub fn record_task(&mut self, session: SessionId, now: Instant) {
+        if let Some(renewal) = self.sessions.get_mut(&session) {
+            renewal.trained_at = Some(now);
+        }
+    }
+
+    /// Returns when the session last reported further steps or a finished task.
+    #[must_use]
+    pub fn trained_at(&self, session: SessionId) -> Option<Instant> {
+        self.sessions.get(&session)?.trained_at
+    }
+
+    /// Returns the number of shards of a restored job that have reported that they are loaded.
+    #[must_use]
+    pub fn loaded_shards(&self, job: &JobView) -> u32 {
+        let routes = (0..).map(ShardId).zip(&job.shards).filter(|(_, route)| !route.lost());
+        let reports = routes.filter_map(|(shard, _)| self.last_report(job.job, shard));
+        reports.filter(|report| report.last_lsn > 0).count() as u32
     }
 
     /// Returns the latest progress that the session reported.
@@ -310,7 +338,7 @@ impl Liveness {
             .iter()
             .flat_map(|(&job, state)| state.sessions.keys().map(move |&session| (job, session)));
         let closed = sessions.filter(|&(job, session)| {
-            let fresh = Renewal { job, at: now, progress: None };
+            let fresh = Renewal { job, at: now, progress: None, trained_at: None };
             let last_heartbeat = self.sessions.entry(session).or_insert(fresh).at;
             unresponsive(last_heartbeat, sessions_since, timeouts.session)
         });

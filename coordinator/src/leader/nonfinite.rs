@@ -81,7 +81,10 @@ pub(super) async fn evict(
         if let Some(excess) = excess {
             let variable = job.view.variable(VariableId(steps.variable));
             let name = variable.map_or("", |variable| &variable.spec.name);
-            let reason = format!("it sent non-finite gradients in {excess}, last for {name:?}");
+            let reason = format!(
+                "it sent non-finite gradients in {excess}, last for {name:?}; check this worker's \
+                 data and hardware, lower the learning rate or clip the gradients, and start it again"
+            );
             evictions.push(v1::EvictSessionRequest { job: id.0, session: session.0, reason });
         }
         true

@@ -4,7 +4,6 @@
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::claim::{Claim, Takeover, Writer};
-use downpour_checkpoint::manifest::STARTED_OVER_LABEL;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
 use downpour_core::cluster::checkpoint::RestoreSpec;
@@ -30,7 +29,7 @@ pub(crate) async fn announce(handle: &Handle, id: JobId, uri: &str) -> Result<()
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     // Only the user's request may keep a resume from finding the location's model.
-    let is_fresh = job.labels.contains_key(STARTED_OVER_LABEL) && job.newest_checkpoint().is_none();
+    let is_fresh = job.fresh_start.is_some() && job.newest_checkpoint().is_none();
     let takeover = if is_fresh { Takeover::FreshStart } else { Takeover::Save };
     let catalog = Catalog::new(open(uri, Access::Write).await?);
     claim(handle, &catalog, job, takeover).await.map(drop)

@@ -18,6 +18,7 @@ use downpour_checkpoint::store::Access;
 use downpour_checkpoint::{Error as StoreError, Malformed};
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
@@ -237,6 +238,7 @@ async fn roll_back(
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
         labels: catalog.restorable_labels(&manifest).await?,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
+        claims: claim_records(&manifest.claims),
         task_queue: manifest.task_queue.as_ref().map(Into::into),
     };
     handle.propose(Body::Rollback(command)).await?;

@@ -7,6 +7,7 @@ use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -143,6 +144,7 @@ pub async fn command(
         request: Some(checkpoint_spec),
         replace,
         if_version,
+        claims: claim_records(&manifest.claims),
         task_queue: task_queue.as_ref().map(Into::into),
         consistency: Some((&consistency).into()),
         life: manifest.life.clone(),

@@ -130,6 +130,15 @@ pub(super) fn check_session_kind(caller: &Caller, kind: SessionKind) -> Result<(
     }
 }
 
+/// Refuses a reader that would do more with a claim than wait for it.
+pub(super) fn check_claim_action(caller: &Caller, action: v1::ClaimAction) -> Result<(), Status> {
+    let waits = matches!(action, v1::ClaimAction::Unspecified | v1::ClaimAction::Watch);
+    if !waits && caller.role() == Some(Role::Reader) {
+        return Err(caller.denied("claim work; a reader can only wait for it"));
+    }
+    Ok(())
+}
+
 /// Refuses any other role that would set or clear an operator's schedule.
 pub(super) fn check_schedule(
     caller: &Caller,

@@ -70,11 +70,12 @@ impl Service {
                 view,
                 life: job.life.clone(),
                 cluster: cluster.id,
+                claims: convert::lifecycle::claim_records(&job.claims.without_claimants()),
+                runs: task_queue.map(|task_queue| task_queue.runs().into()),
                 ..summary(job, task_queue, &liveness)
             };
             if job.view.requests.restore.is_some() {
-                let loaded = reports(job, &liveness).filter(|report| report.last_lsn > 0);
-                status.loaded_shards = loaded.count() as u32;
+                status.loaded_shards = liveness.loaded_shards(&job.view);
             }
             if request.with_sessions {
                 status.sessions = sessions(job, task_queue, &liveness);
@@ -134,6 +135,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
         initialized: Vec::new(),
         labels: Vec::new(),
         task_queue: None,
+        claims: Vec::new(),
         consistency: None,
         chain: open.chain.clone(),
         created_ms: open.created_ms,

@@ -1,6 +1,6 @@
 //! RPCs through which workers get tasks from their job's task queue.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::task_queue::Advance;
@@ -32,6 +32,9 @@ impl Service {
         let job = command::job(request.job)?;
         let session = command::session(request.session)?;
         let mut advance = Advance::try_from(request.clone())?;
+        if !advance.done.is_empty() {
+            self.liveness.lock().record_task(session, Instant::now());
+        }
         // A proposal that will be ignored is no reason for a commit.
         advance.stream.proposal.take_if(|_| !self.handle.cluster().may_cut(job));
         let task_request = TaskRequest { job, session, generation: request.generation, advance };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::consistency::Consistency;
+use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 
 use super::{Cluster, Job, Outcome, Rejection, Reply, State};
@@ -62,6 +63,7 @@ impl Cluster {
         open.labels = job.labels.iter().map(label).collect();
         open.consistency = (job.view.consistency != Consistency::default())
             .then(|| v1::Consistency::from(&job.view.consistency));
+        open.claims = claim_records(&job.claims.without_claimants());
         open.task_queue = self.captured_task_queue(job.view.job);
     }
 }

@@ -12,14 +12,16 @@ use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
-use downpour_proto::v1;
+use downpour_proto::{convert, v1};
 use prost::Message as _;
 
 use super::deletions::CheckpointRef;
 use super::jobs::check_version;
 use super::locations::digest;
 use super::lost::{RollbackProgress, is_lost};
-use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, task_queue_bytes};
+use super::size::{
+    JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, saved_claims_bytes, task_queue_bytes,
+};
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
 use crate::state::command::JobRestore;
 use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
@@ -58,6 +60,7 @@ impl State {
                 + labels
                 + tasks
                 + modes
+                + saved_claims_bytes(&job.claims)
                 + sessions,
         )?;
         request.barrier = match (barrier_timeout_ms, awaited.is_empty()) {
@@ -193,6 +196,7 @@ impl State {
             request,
             replace,
             if_version,
+            claims,
             task_queue,
             consistency,
             life,
@@ -237,7 +241,11 @@ impl State {
         let shards = spec.shards as usize;
         let tasks = task_queue.as_ref().map_or(0, |task_queue| task_queue_bytes(task_queue.plan()));
         self.check_size_limit(
-            JOB_BYTES + shards * SHARD_BYTES + variables.len() * VARIABLE_BYTES + tasks,
+            JOB_BYTES
+                + shards * SHARD_BYTES
+                + variables.len() * VARIABLE_BYTES
+                + tasks
+                + saved_claims_bytes(&claims),
         )?;
         let plan = self.cluster.place_new_shards(spec.shards, 1)?;
         if let Some(id) = replaced {
@@ -279,6 +287,8 @@ impl State {
             life,
             labels,
             sessions: [].into(),
+            claims: Arc::new(claims),
+            fresh_start: None,
             checkpoints: v1::JobCheckpoints {
                 schedule,
                 current_at_restore,
@@ -431,6 +441,7 @@ impl Job {
                 high_water: open_sessions.max().unwrap_or(0).max(closed.high_water),
                 open: self.sessions.keys().copied().collect(),
             },
+            claims: convert::lifecycle::claims(&open.claims).ok()?,
             chain: open.chain.iter().map(name).collect::<Option<_>>()?,
             files: open.saved.iter().map(entry).collect(),
             task_queue: open

@@ -6,6 +6,8 @@
 
 pub mod attaching;
 pub mod deleting;
+pub mod lifecycle;
+mod placing;
 mod restoring;
 pub mod saving;
 
@@ -21,6 +23,7 @@ use downpour_core::id::{
     JobId, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
 };
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
+use downpour_core::protocol::claims::Action;
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::task_queue::{
     Advance, CURSOR_BYTES_MAX, Plan, StreamSettings, TaskQueue,
@@ -32,8 +35,9 @@ use prost::Message;
 use crate::state::deletions::CheckpointRef;
 use crate::state::learners::LearnerAssignment;
 use crate::state::lost::{RollbackPlan, ShardRecovery};
-use crate::state::moves::{Placement, PlacementAction};
+use crate::state::moves::Placement;
 use deleting::{CheckpointList, Checkpoints};
+use lifecycle::{ClaimTurn, ReplaceJob, Replacement};
 pub use restoring::{JobRestore, RestoreJob};
 use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint, UpdateLocation};
 
@@ -63,7 +67,7 @@ pub struct LoggedCommand {
     #[prost(
         oneof = "Body",
         tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, \
-                23, 24, 25, 26, 27, 28, 29, 60, 61, 62, 70, 80, 81, 82, 101, 102, 103"
+                23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -144,6 +148,12 @@ pub enum Body {
     UpdateLocation(UpdateLocation),
     #[prost(message, tag = "29")]
     StopReplicas(v1::ReportStoppedRequest),
+    #[prost(message, tag = "30")]
+    AdvanceClaim(v1::AdvanceClaimRequest),
+    #[prost(message, tag = "31")]
+    EvictHolder(v1::AdvanceClaimRequest),
+    #[prost(message, tag = "32")]
+    ReplaceJob(ReplaceJob),
     #[prost(message, tag = "80")]
     StartMember(v1::JoinRequest),
     #[prost(message, tag = "81")]
@@ -260,6 +270,8 @@ pub struct RollbackShards {
     pub labels: BTreeMap<String, String>,
     #[prost(uint32, repeated, tag = "8")]
     pub initialized: Vec<u32>,
+    #[prost(message, repeated, tag = "9")]
+    pub claims: Vec<v1::ClaimRecord>,
     #[prost(message, optional, tag = "60")]
     pub task_queue: Option<v1::TaskQueueRecord>,
     /// See [`RollbackPlan::instead_of`].
@@ -394,8 +406,14 @@ pub enum Command {
     PauseJob(JobId, bool),
     /// Closes a session for the given reason, or at an operator's request if there is none.
     EvictSession(JobId, SessionId, Option<String>),
-    /// Defines the job's task queue from a worker's plan.
-    DefineTaskQueue(JobId, SessionId, Plan, StreamSettings),
+    /// Defines the job's task queue from a worker's plan, and its visit to that plan.
+    DefineTaskQueue(JobId, SessionId, Plan, Option<u64>, StreamSettings),
+    /// Applies a session's request about a claim.
+    AdvanceClaim(ClaimTurn, Action),
+    /// Evicts the holder of a claim, if this is still its latest request.
+    EvictHolder(ClaimTurn),
+    /// Replaces a job on behalf of its workers.
+    ReplaceJob(Replacement),
     /// Approves all training of a job's stream so far.
     AcceptQuality(JobId),
     /// Reports a worker's finished tasks and requests new ones from the task queue of this
@@ -624,13 +642,19 @@ impl TryFrom<Body> for Command {
                     plan,
                     limits,
                     first_cursor,
+                    visit,
                 } = request;
                 check_range("first_cursor", first_cursor.len() as u64, 0, CURSOR_BYTES_MAX as u64)?;
                 let limits = limits.map(TryInto::try_into).transpose()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
                 let settings = StreamSettings { limits, first_cursor };
-                Command::DefineTaskQueue(job(id)?, session(one)?, plan, settings)
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan, nonzero(visit), settings)
             }
+            Body::AdvanceClaim(request) => {
+                Command::AdvanceClaim((&request).try_into()?, request.try_into()?)
+            }
+            Body::EvictHolder(request) => Command::EvictHolder((&request).try_into()?),
+            Body::ReplaceJob(command) => Command::ReplaceJob(command.try_into()?),
             Body::AcceptQuality(request) => Command::AcceptQuality(job(request.job)?),
             Body::AdvanceTaskQueue(request) => {
                 let id = job(request.job)?;
@@ -668,51 +692,6 @@ impl TryFrom<Body> for Command {
     }
 }
 
-impl From<Placement> for v1::ShardPlacement {
-    fn from(placement: Placement) -> Self {
-        use v1::shard_placement::Placing as Wire;
-        let Placement { job, shard, epoch, set_version, action: placing, reason } = placement;
-        v1::ShardPlacement {
-            job: job.0,
-            shard: shard.0,
-            epoch: epoch.0,
-            set_version,
-            reason,
-            placing: Some(match placing {
-                PlacementAction::Move(moving) => Wire::Move(moving.into()),
-                PlacementAction::Promote(to) => Wire::Promote(to.into()),
-                PlacementAction::Cancel => Wire::Cancel(true),
-            }),
-        }
-    }
-}
-
-impl TryFrom<v1::ShardPlacement> for Placement {
-    type Error = Invalid;
-
-    fn try_from(placement: v1::ShardPlacement) -> Result<Self, Invalid> {
-        use v1::shard_placement::Placing as Wire;
-        let v1::ShardPlacement { job: id, shard, epoch, set_version, reason, placing } = placement;
-        check_range("epoch", epoch, 1, u64::MAX)?;
-        check_range("set_version", set_version, 1, u64::MAX)?;
-        bounded("reason", &reason, TEXT_BYTES_MAX)?;
-        let missing = || Invalid::new("placing", "is required");
-        Ok(Placement {
-            job: job(id)?,
-            shard: ShardId(shard),
-            epoch: PrimaryEpoch(epoch),
-            set_version,
-            reason,
-            action: match placing.ok_or_else(missing)? {
-                Wire::Move(moving) => PlacementAction::Move(moving.try_into()?),
-                Wire::Promote(to) => PlacementAction::Promote(to.try_into()?),
-                Wire::Cancel(true) => PlacementAction::Cancel,
-                Wire::Cancel(false) => return Err(missing()),
-            },
-        })
-    }
-}
-
 fn node(node: u32) -> Result<NodeId, Invalid> {
     if node == 0 { Err(Invalid::new("node", "is required")) } else { Ok(NodeId(node)) }
 }
@@ -732,6 +711,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             initialized,
             task_queue,
             instead_of,
+            claims,
         } = rollback;
         check_uri(&uri)?;
         check_name("job_name", &job_name)?;
@@ -752,6 +732,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             initialized,
             task_queue,
             instead_of,
+            claims: convert::lifecycle::claims(&claims)?,
         })
     }
 }

@@ -73,6 +73,8 @@ impl State {
             // The time distinguishes clusters that were started from copies of one data directory.
             life: format!("{:016x}", mix64(mix64(self.cluster.id ^ job.0) ^ self.now_ms)),
             labels: BTreeMap::new(),
+            claims: Arc::default(),
+            fresh_start: None,
             sessions: BTreeMap::new(),
             checkpoints: downpour_proto::v1::JobCheckpoints::default(),
             dense: BTreeMap::new(),

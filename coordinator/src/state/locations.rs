@@ -97,6 +97,7 @@ pub(super) fn digest(open: &v1::OpenCheckpoint, lsns: impl Iterator<Item = u64>)
         initialized: open.initialized.clone(),
         labels: open.labels.clone(),
         task_queue: open.task_queue.clone(),
+        claims: open.claims.clone(),
         consistency: open.consistency.clone(),
         ..v1::OpenCheckpoint::default()
     };

@@ -2,11 +2,13 @@
 //! checkpoint (protocol 4.4, 8.5).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::placement::replacement;
 use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId, VariableId};
+use downpour_core::protocol::claims::Claims;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 
@@ -75,6 +77,8 @@ pub struct RollbackPlan {
     pub task_queue: Option<TaskQueue>,
     /// The job's newest checkpoint, if it is unusable. `from` must then be pinned.
     pub instead_of: Option<String>,
+    /// The job's claims when the checkpoint started.
+    pub claims: Claims,
 }
 
 /// The shards rolled back to one checkpoint since the last full rollback. The task queue is rolled
@@ -186,6 +190,7 @@ impl State {
             initialized,
             task_queue,
             instead_of,
+            claims,
         } = plan;
         let job = self.job(id)?;
         let newest = match &instead_of {
@@ -254,6 +259,9 @@ impl State {
         }
         if all {
             job.roll_back_plain_labels(labels);
+        }
+        if routes.keys().any(|shard| !intact.contains(shard)) {
+            Arc::make_mut(&mut job.claims).roll_back(all.then_some(&claims));
         }
         for (shard, route) in routes {
             job.view_mut().shards[shard.0 as usize] = route;

@@ -31,6 +31,9 @@ impl State {
         self.last.session += 1;
         let session = SessionId(self.last.session);
         let job = self.job_mut(job);
+        if let Some(fresh) = job.fresh_start.as_mut().filter(|fresh| fresh.chief == name) {
+            fresh.session.get_or_insert(session);
+        }
         job.sessions.insert(session, Arc::new(Session { name, kind }));
         job.checkpoints.is_as_restored &= kind == SessionKind::Evaluator;
         self.requests.insert(request, CachedResponse::Session(session));
@@ -47,6 +50,7 @@ impl State {
             self.release_tasks(id, session);
             let job = self.job_mut(id);
             job.sessions.remove(&session);
+            Arc::make_mut(&mut job.claims).close(session);
             let view = Arc::make_mut(&mut job.view);
             let closed = &mut view.sessions;
             closed.open.remove(&session);

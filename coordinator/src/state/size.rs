@@ -2,8 +2,9 @@
 
 use downpour_core::cluster::attachment::AttachmentsInUse;
 use downpour_core::cluster::checkpoint::Rollback;
+use downpour_core::protocol::claims::{Claim, Claims, Work};
 use downpour_core::protocol::task_queue::{
-    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan,
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan, RUNS_MAX,
 };
 use prost::Message as _;
 
@@ -29,7 +30,7 @@ const REQUEST_BYTES: usize = 320;
 const LABEL_BYTES: usize = 16;
 /// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
 const ROLLBACK_SHARD_BYTES: usize = 30;
-const TASK_QUEUE_BYTES: usize = 512;
+const TASK_QUEUE_BYTES: usize = 528 + RUNS_MAX * size_of::<u64>();
 /// Bytes of a stream. The margin is for the last proposal and the quality windows.
 const STREAM_BYTES: usize = CURSOR_BYTES_MAX + DEFINITIONS_BYTES_MAX + (96 << 10);
 /// Bytes of a leased task, which in the worst case is a range of its own.
@@ -57,6 +58,20 @@ pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
         + if plan.is_stream() { STREAM_BYTES } else { 0 }
 }
 
+/// Bytes of a claim, excluding its texts, parts and claimants.
+const CLAIM_BYTES: usize = 20;
+const PART_BYTES: usize = 2;
+pub(super) const CLAIMANT_BYTES: usize = 48;
+
+/// Returns an upper bound on the size of claims without their claimants, in bytes.
+pub(super) fn saved_claims_bytes(claims: &Claims) -> usize {
+    let bytes = |(work, claim): (&Work, &Claim)| {
+        let texts = work.to_string().len() + claim.definition.len();
+        CLAIM_BYTES + texts + claim.parts as usize * PART_BYTES
+    };
+    claims.iter().map(bytes).sum()
+}
+
 fn rollback_bytes(rollback: &Rollback) -> usize {
     let Rollback { uri, job, checkpoint, shards } = rollback;
     let texts = uri.len() + job.len() + checkpoint.len();
@@ -73,6 +88,10 @@ impl Job {
             + self.view.variables.len() * VARIABLE_BYTES
             + (self.sessions.len() + self.view.sessions.open.len()) * SESSION_BYTES
             + self.sessions.len() * HOLDER_BYTES
+            + saved_claims_bytes(&self.claims)
+            + self.claims.iter().map(|(_, claim)| claim.claimants.len()).sum::<usize>()
+                * CLAIMANT_BYTES
+            + self.fresh_start.as_ref().map_or(0, |_| SESSION_BYTES)
             + self.checkpoints.encoded_len()
             + self.view.requests.checkpoint.as_ref().map_or(0, |open| {
                 self.view.shards.len() * SAVED_BYTES + open.newer_than.len() * size_of::<u64>()

@@ -7,6 +7,7 @@ use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef, SessionId, ShardId, VariableId};
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert::lifecycle::{claim_records, claims};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
 
@@ -93,6 +94,10 @@ struct JobRecord {
     dense: Vec<DenseRecord>,
     #[prost(message, optional, tag = "5")]
     checkpoints: Option<v1::JobCheckpoints>,
+    #[prost(message, repeated, tag = "6")]
+    claims: Vec<v1::ClaimRecord>,
+    #[prost(message, optional, tag = "7")]
+    fresh_start: Option<v1::FreshStart>,
     /// See [`RollbackProgress`].
     #[prost(string, tag = "100")]
     rollback_checkpoint: String,
@@ -260,6 +265,8 @@ impl From<&Job> for JobRecord {
             sessions: job.sessions.iter().map(session).collect(),
             dense: job.dense.iter().map(dense).collect(),
             checkpoints: Some(job.checkpoints.clone()),
+            claims: claim_records(&job.claims),
+            fresh_start: job.fresh_start.as_ref().map(Into::into),
             rollback_checkpoint: job.rollback_progress.checkpoint.clone(),
             rolled_back_shards: job.rollback_progress.shards.iter().map(|shard| shard.0).collect(),
         }
@@ -286,6 +293,8 @@ impl TryFrom<JobRecord> for Job {
             sessions: record.sessions.into_iter().map(session).collect(),
             dense: record.dense.into_iter().map(dense).collect(),
             checkpoints: record.checkpoints.unwrap_or_default(),
+            claims: Arc::new(claims(&record.claims)?),
+            fresh_start: record.fresh_start.map(Into::into),
             rollback_progress: RollbackProgress {
                 checkpoint: record.rollback_checkpoint,
                 shards: record.rolled_back_shards.into_iter().map(ShardId).collect(),

@@ -67,10 +67,11 @@ impl State {
         id: JobId,
         session: SessionId,
         plan: Plan,
+        visit: Option<u64>,
         StreamSettings { limits, first_cursor }: StreamSettings,
     ) -> Outcome {
         let run_before = self.cluster.task_queues.get(&id).map(|task_queue| task_queue.run());
-        let reply = self.define_task_queue(id, session, plan)?;
+        let reply = self.enter_run(id, session, plan, visit)?;
         let task_queue = &self.cluster.task_queues[&id];
         let Some(Quality { limits: before, breach, .. }) =
             task_queue.stream().map(|stream| &stream.quality)

@@ -15,15 +15,29 @@ use super::size::task_queue_bytes;
 use super::{Cluster, Job, Outcome, Rejection, Reply, State};
 
 impl State {
-    /// Defines the job's task queue. A worker with the same plan joins the existing queue. A
-    /// different plan replaces it only if the queue is finished or untouched.
-    pub(super) fn define_task_queue(
+    /// Defines the job's task queue and lists its run, unless the job has moved on from that run.
+    pub(super) fn enter_run(
         &mut self,
         id: JobId,
         session: SessionId,
         plan: Plan,
+        visit: Option<u64>,
     ) -> Outcome {
         check_worker(self.job(id)?, session)?;
+        let known = self.cluster.task_queues.get(&id).zip(visit);
+        if known.is_some_and(|(task_queue, visit)| task_queue.has_moved_past(&plan, visit)) {
+            return Err(Rejection::Conflict("the job has moved on from this data".into()));
+        }
+        let reply = self.define_task_queue(id, plan)?;
+        if let Some((task_queue, visit)) = self.cluster.task_queues.get_mut(&id).zip(visit) {
+            Arc::make_mut(task_queue).name_run(visit);
+        }
+        Ok(reply)
+    }
+
+    /// Defines the job's task queue. A worker with the same plan joins the existing queue. A
+    /// different plan replaces it only if the queue is finished or untouched.
+    fn define_task_queue(&mut self, id: JobId, plan: Plan) -> Outcome {
         if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
             let differences = task_queue.plan().differences(&plan);
             if differences.is_empty() {

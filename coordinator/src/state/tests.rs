@@ -3,6 +3,7 @@ pub(crate) mod barriers;
 pub(crate) mod checkpoints;
 mod consistency;
 mod invariants;
+mod lifecycle;
 mod lost;
 mod moves;
 mod operators;

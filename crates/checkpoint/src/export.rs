@@ -404,6 +404,7 @@ mod tests {
             variables: (1..=TABLES).map(table).collect(),
             initialized: Vec::new(),
             labels: BTreeMap::new(),
+            claims: Default::default(),
             sessions: ClosedSessions::default(),
             chain: Vec::new(),
             files: Vec::new(),

@@ -5,7 +5,7 @@ use downpour_core::sim_bugs::{Bug, planted};
 
 use crate::catalog::Catalog;
 use crate::claim::Claim;
-use crate::manifest::{IMPORTS_LABEL, Manifest};
+use crate::manifest::Manifest;
 use crate::name::CheckpointName;
 use crate::{Error, Malformed};
 
@@ -176,7 +176,8 @@ impl Catalog {
         while names.len() < count
             && let Some((name, manifest)) = history.next().await?
         {
-            if manifest.is_ok_and(|manifest| !manifest.labels.contains_key(IMPORTS_LABEL)) {
+            if manifest.is_ok_and(|manifest| manifest.claims.unfinished_imports().next().is_none())
+            {
                 names.push(name);
             }
         }

@@ -6,14 +6,18 @@
 //!
 //! The checksum covers the exact bytes of the `manifest` value.
 
+mod labels;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_range};
+use downpour_core::protocol::claims::Claims;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
+use downpour_proto::convert::lifecycle::{claim_records, claims};
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -28,10 +32,6 @@ pub const CHAIN_MAX: usize = 256;
 /// The key of the job label that names the validation whose model has the best score. Retention
 /// needs it. `downpour_model::labels` declares all labels.
 pub const BEST_LABEL: &str = "best-validation";
-/// The label that a job has while an import has written only some of its rows.
-pub const IMPORTS_LABEL: &str = "imports";
-/// The label of a job that the user has started fresh.
-pub const STARTED_OVER_LABEL: &str = "started-over";
 
 /// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
 #[must_use]
@@ -58,6 +58,8 @@ pub struct Manifest {
     pub initialized: Vec<VariableId>,
     /// The job's labels.
     pub labels: BTreeMap<String, String>,
+    /// The job's warm start, initial rows and imports. Every finished part is in every shard.
+    pub claims: Claims,
     /// The sessions that had ended.
     pub sessions: ClosedSessions,
     /// The base checkpoints, starting with the full one. Empty for a full checkpoint.
@@ -126,6 +128,8 @@ struct ManifestJson {
     variables: Vec<v1::Variable>,
     initialized: Vec<u32>,
     labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    claims: Vec<v1::ClaimRecord>,
     sessions: v1::ClosedSessions,
     chain: Vec<String>,
     files: Vec<ShardEntryJson>,
@@ -209,6 +213,7 @@ impl Manifest {
             variables: self.variables.iter().map(Into::into).collect(),
             initialized: self.initialized.iter().map(|variable| variable.0).collect(),
             labels: self.labels.clone(),
+            claims: claim_records(&self.claims),
             sessions: (&self.sessions).into(),
             chain: self.chain.iter().map(ToString::to_string).collect(),
             files: self.files.iter().zip(0..).map(file).collect(),
@@ -265,7 +270,7 @@ impl Manifest {
         if chain.is_empty() && files.iter().any(|file| file.newer_than != Lsn::ZERO) {
             return Err(Malformed::new("chain", "is empty, but a shard file is incremental"));
         }
-        Ok(Manifest {
+        labels::upgrade(Manifest {
             checkpoint,
             created_ms: text.created_ms,
             job,
@@ -274,6 +279,7 @@ impl Manifest {
             variables,
             initialized: text.initialized.into_iter().map(VariableId).collect(),
             labels: text.labels,
+            claims: claims(&text.claims)?.without_claimants(),
             sessions: text.sessions.try_into()?,
             chain,
             files,

@@ -3,6 +3,7 @@
 pub(crate) mod checkpoint;
 pub(crate) mod coordinator;
 pub(crate) mod operator;
+pub(crate) mod replacement;
 pub(crate) mod state;
 pub(crate) mod tasks;
 pub(crate) mod transfer;

@@ -212,11 +212,7 @@ impl Error {
 }
 
 fn eviction_cause(reason: Option<&str>) -> String {
-    let Some(reason) = reason else { return "by an operator".into() };
-    format!(
-        "because {reason}; check this worker's data and hardware, lower the learning rate or clip \
-         the gradients, and start it again"
-    )
+    reason.map_or_else(|| "by an operator".into(), |reason| format!("because {reason}"))
 }
 
 /// Describes why a server asked the client to retry.

@@ -79,6 +79,7 @@ mod transport;
 
 pub use control::checkpoint::{CheckpointProgress, fatal_load_failure};
 pub use control::coordinator::{Coordinators, Member};
+pub use control::replacement::Refusal;
 pub use control::state::{JobState, Route};
 pub use control::transfer::TransferCost;
 pub use downpour_proto::transport::tls;
@@ -94,6 +95,7 @@ pub use push::floats::{Floats, SharedFloats};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
 pub use session::barrier::WorkGuard;
 pub use session::bulk::{Page, RowCount, Scan};
+pub use session::claim::Claim;
 pub use session::clock::ramp::{Ramp, Slot};
 pub use session::clock::{Clock, StepInfo};
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};

@@ -3,6 +3,7 @@
 mod attachments;
 pub(crate) mod barrier;
 pub(crate) mod bulk;
+pub(crate) mod claim;
 pub(crate) mod clock;
 pub(crate) mod initial_values;
 mod optimizers;
@@ -164,6 +165,8 @@ struct Inner {
     /// The number of participant ids issued, across all training loops. Shard 0 ignores any id that
     /// is not greater than those that have left.
     participant_ids: AtomicU64,
+    /// The number of requests about claims so far.
+    claim_requests: AtomicU64,
     slots: watch::Sender<clock::ramp::Slots>,
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     ended: watch::Sender<Option<Error>>,
@@ -274,6 +277,7 @@ impl Session {
             group_bytes,
             outgoing: Mutex::default(),
             participant_ids: AtomicU64::new(0),
+            claim_requests: AtomicU64::new(0),
             slots: watch::Sender::default(),
             progress,
             ended,
@@ -714,7 +718,7 @@ impl Session {
             Ok(true) => Err(Error::JobDeleted),
             Err(_) => {
                 let last = format!("the view of the job did not reach version {version}");
-                Err(Error::Deadline { what: "define variables", timeout: within, last })
+                Err(Error::Deadline { what: "watch the job", timeout: within, last })
             }
         }
     }

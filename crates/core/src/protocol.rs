@@ -1,5 +1,6 @@
-//! State machines of the training protocol: deduplication, clocks and the task queue.
+//! State machines of the training protocol: deduplication, clocks, tasks and a job's lifecycle.
 
+pub mod claims;
 pub mod clocks;
 pub mod consistency;
 pub mod dedup;
@@ -7,4 +8,5 @@ pub mod lineage;
 pub mod marks;
 pub mod quality;
 pub mod ramp;
+pub mod replacement;
 pub mod task_queue;

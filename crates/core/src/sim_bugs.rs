@@ -69,11 +69,19 @@ pub enum Bug {
     ForgetLateTasks,
     /// A lost shard rolls back alone, although the job could train its tasks again.
     RollBackAlone,
+    /// The part of a claim counts as done when its holder's session ends.
+    FinishAbandonedPart,
+    /// A stalled holder loses its part, but its session stays open.
+    KeepStalledSession,
+    /// A holder may write while a checkpoint from before its claim is in progress.
+    WriteIntoCheckpoint,
+    /// A job returns to a checkpoint before all of its workers have asked for that.
+    ReplaceUnderWorker,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 31] = [
+    pub const ALL: [(&'static str, Bug); 35] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -105,6 +113,10 @@ impl Bug {
         ("accept-stale-cut", Bug::AcceptStaleCut),
         ("forget-late-tasks", Bug::ForgetLateTasks),
         ("roll-back-alone", Bug::RollBackAlone),
+        ("finish-abandoned-part", Bug::FinishAbandonedPart),
+        ("keep-stalled-session", Bug::KeepStalledSession),
+        ("write-into-checkpoint", Bug::WriteIntoCheckpoint),
+        ("replace-under-worker", Bug::ReplaceUnderWorker),
     ];
 }
 

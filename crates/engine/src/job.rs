@@ -3,6 +3,7 @@
 mod admin;
 mod asynchrony;
 mod best;
+mod claims;
 mod cluster;
 mod every;
 mod import;
@@ -11,6 +12,7 @@ mod initial_rows;
 mod labels;
 mod model;
 mod optimizers;
+mod replacement;
 mod restore;
 mod resume;
 mod saved;
@@ -36,7 +38,6 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
-use downpour_model::labels::STARTED_OVER;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -236,32 +237,23 @@ impl JobBuilder {
                 resume::check_location(coordinators, &self.name, to, self.start_over).await?;
             }
             match (self.start_over, &self.checkpoints) {
-                (true, _) => {
-                    // The chief will recreate the job. Validate first, so that an invalid spec does
-                    // not delete anything.
-                    if self.worker == 0 {
-                        let spec = self.spec(None);
-                        spec.validate()?;
-                        self.cluster.require_servers(spec.replicas).await?;
-                    }
-                    resume::start_over(coordinators, &self.name, self.worker).await?;
-                }
+                (true, _) => self.start_fresh().await?,
                 (false, Some(checkpoints)) => {
                     let to = &checkpoints.to;
                     // A worker whose options are refused must leave the location to its writer.
                     let will_train = |spec: JobSpec| {
                         options.kind == SessionKind::Worker && self.spec(Some(spec.clone())) == spec
                     };
-                    resume::restore(coordinators, &self.name, to, self.replicas, will_train)
-                        .await?;
+                    self.resume(to, will_train).await?;
                 }
                 (false, None) => {}
             }
-            if options.kind == SessionKind::Worker {
-                // The previous run may have been interrupted before it restored its best model.
-                best::restore_if_due(coordinators, &self.name, false).await?;
+            let mut status = resume::status(coordinators, &self.name).await?;
+            // The previous run may have been interrupted before it restored its best model.
+            if options.kind == SessionKind::Worker && status.as_ref().is_some_and(best::is_due) {
+                replacement::restore_best(coordinators, &self.name).await?;
+                status = resume::status(coordinators, &self.name).await?;
             }
-            let status = resume::status(coordinators, &self.name).await?;
             let known = match status.as_ref().and_then(resume::spec) {
                 // This call reports why the job cannot be opened.
                 None if self.must_exist => Some(coordinators.job(&self.name).await?.spec),
@@ -308,10 +300,6 @@ impl JobBuilder {
             asynchrony: Arc::default(),
         };
         let job = Job { inner: Arc::new(inner) };
-        if self.start_over && self.worker == 0 {
-            // The other workers wait for this label before they join.
-            job.labels().set(STARTED_OVER, Some(&job.session().id().0))?;
-        }
         if let Some(warm_start) = &job.inner.warm_start {
             warm_start.announce(&job)?;
         }

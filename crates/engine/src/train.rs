@@ -78,6 +78,8 @@ pub struct TrainBuilder {
     log_every: Every,
     dynamic_sharding: bool,
     restart_schedule: bool,
+    /// How often the program has turned to this data, if [`Passes`] counts that.
+    visit: Option<u64>,
 }
 
 /// The options of a loop that do not depend on where its batches come from.
@@ -130,6 +132,7 @@ impl Job {
             log_every: Every::Steps(100),
             dynamic_sharding: false,
             restart_schedule: false,
+            visit: None,
         }
     }
 }

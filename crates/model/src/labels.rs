@@ -11,12 +11,10 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::manifest::{BEST_LABEL, IMPORTS_LABEL, Manifest, STARTED_OVER_LABEL};
+use downpour_checkpoint::manifest::{BEST_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_core::hash::salt;
-use downpour_core::setting::Setting;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::graph::Graph;
 use crate::{Error, ModelSpec, Result};
@@ -34,25 +32,12 @@ pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-feat
 pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 /// The files that the current run started with.
 pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
-/// The datasets that the job has trained on.
-pub static DATASETS: Label<Datasets> = Label::json("datasets");
-/// The job's warm start, and how far it has come.
-pub static WARM_START: Label<WarmStartProgress> = Label::json("warm-start");
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
 pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
-/// The tables whose import has begun but not finished, each with the session that writes it, or
-/// with `None` if the import has failed.
-pub static UNFINISHED_IMPORTS: Label<BTreeMap<String, Option<u64>>> = Label::json(IMPORTS_LABEL);
-/// The tables that start with given rows, and how far the upload of each has come.
-pub static INITIAL_ROWS: Label<BTreeMap<String, Upload>> = Label::json("initial-rows");
-
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
-/// The session of the chief that reset the job. Other workers that request a reset wait for this
-/// label and then join.
-pub static STARTED_OVER: Label<u64> = Label::plain(STARTED_OVER_LABEL);
 /// The ID of the job's MLflow run.
 pub static MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
 /// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the
@@ -198,43 +183,6 @@ impl<T> Label<T> {
     }
 }
 
-/// The hashed IDs of the datasets that a job has trained on, oldest first.
-///
-/// The task queue knows only the current dataset. A program that trains on several in turn needs
-/// this list, or a worker that starts late or restarts would train on the earlier ones again.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Datasets(Vec<u64>);
-
-impl Datasets {
-    /// The number of most recent datasets that are kept.
-    const ENTRIES_MAX: usize = 512;
-
-    /// Adds a dataset, unless it is already listed.
-    pub fn record(&mut self, id: &str) {
-        if !self.0.contains(&salt(id)) {
-            self.0.push(salt(id));
-            self.0.drain(..self.0.len().saturating_sub(Self::ENTRIES_MAX));
-        }
-    }
-
-    /// Forgets a dataset, so that it can be recorded as the last one again.
-    pub fn forget(&mut self, id: &str) {
-        self.0.retain(|recorded| *recorded != salt(id));
-    }
-
-    /// Returns true if this dataset was recorded last.
-    #[must_use]
-    pub fn is_current(&self, id: &str) -> bool {
-        self.0.last() == Some(&salt(id))
-    }
-
-    /// Returns true if another dataset was recorded after this one.
-    #[must_use]
-    pub fn has_moved_past(&self, id: &str) -> bool {
-        self.0.split_last().is_some_and(|(_, earlier)| earlier.contains(&salt(id)))
-    }
-}
-
 /// The value of [`RUN_FILES`]. Its text has eight hexadecimal digits for each file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileIds(pub Vec<u32>);
@@ -254,63 +202,6 @@ impl FromStr for FileIds {
     }
 }
 
-/// The state of a table in [`INITIAL_ROWS`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Upload {
-    /// No session is writing the rows.
-    Due,
-    /// The session with this ID has begun to write them.
-    Running(u64),
-    /// All rows have been written.
-    Done,
-}
-
-/// The value of [`WARM_START`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WarmStartProgress {
-    /// The job, checkpoint or export, as the user named it.
-    pub source: String,
-    /// The patterns that select the variables.
-    pub variables: Vec<String>,
-    /// Whether variables of another size are partly copied.
-    pub overlap: bool,
-    /// The session that has claimed the copy.
-    pub session: Option<u64>,
-    /// Whether all variables have been copied.
-    pub done: bool,
-}
-
-impl WarmStartProgress {
-    /// Returns the error for using `model`, a job or checkpoint, before the warm start is done.
-    #[must_use]
-    pub fn unfinished(&self, model: &str) -> Error {
-        let problem = format!(
-            "the job has not finished its warm start; train it with {} to finish it",
-            Setting::WarmStartFrom(&self.source)
-        );
-        Error::invalid(model, problem)
-    }
-}
-
-/// Checks that the job or checkpoint with these labels holds a whole model. `model` names it.
-///
-/// # Errors
-/// Fails if a warm start or an import has written only some of its rows.
-pub fn require_finished(model: &str, labels: &impl LabelMap) -> Result<()> {
-    if let Some(progress) = WARM_START.get(labels)?.filter(|progress| !progress.done) {
-        return Err(progress.unfinished(model));
-    }
-    let Some((table, _)) = UNFINISHED_IMPORTS.get(labels)?.unwrap_or_default().pop_first() else {
-        return Ok(());
-    };
-    let problem = format!(
-        "an import into table {table:?} is unfinished, so the table has only some of its rows; let \
-         the import finish or repeat it, or use an earlier checkpoint"
-    );
-    Err(Error::invalid(model, problem))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -325,14 +216,5 @@ mod tests {
         for text in ["[]", "7", "{"] {
             assert!(read(text).unwrap_err().to_string().contains("label features/0"), "{text}");
         }
-    }
-
-    #[test]
-    fn datasets_keep_the_order_of_their_first_use() {
-        let mut datasets = Datasets::default();
-        ["a", "b", "a"].into_iter().for_each(|id| datasets.record(id));
-        assert_eq!(["a", "b", "c"].map(|id| datasets.has_moved_past(id)), [true, false, false]);
-        (1..Datasets::ENTRIES_MAX).for_each(|number| datasets.record(&number.to_string()));
-        assert_eq!(["a", "b"].map(|id| datasets.has_moved_past(id)), [false, true]);
     }
 }

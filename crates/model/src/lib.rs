@@ -2,12 +2,14 @@
 //!
 //! - [`ModelSpec`] describes what a job's weights mean: the schema of the inputs, and the network.
 //! - [`graph`] describes a dense network for scoring, and how to feed it.
-//! - [`labels`] declares everything that a job stores beside its variables, each with a type.
+//! - [`labels`] declares the facts that a job stores beside its variables, each with a type.
+//! - [`claims`] tells whether a warm start or an import has left a model incomplete.
 //! - [`export`] reads exports, for both scoring and warm starts.
 //! - [`compare`] words the differences between two models.
 
 #![warn(missing_docs)]
 
+pub mod claims;
 pub mod compare;
 pub mod describe;
 pub mod export;

@@ -19,10 +19,11 @@ use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_model::Network;
+use downpour_model::claims::require_finished;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA, require_finished};
+use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -129,7 +130,7 @@ pub async fn write(
     directory: &Path,
     mut options: Options,
 ) -> Result<Summary> {
-    require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.labels)?;
+    require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.claims)?;
     // Invalid labels should fail before the slow part.
     let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
     let trained_on = TRAINING_DATA.get(&manifest.labels)?;

@@ -15,7 +15,8 @@ use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
-use downpour_model::labels::{GRAPH, require_finished};
+use downpour_model::claims::require_finished;
+use downpour_model::labels::GRAPH;
 
 use crate::export::{self, Options};
 use crate::ids::IdNetwork;
@@ -189,7 +190,7 @@ impl Follower {
     }
 
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
-        require_finished(&format!("checkpoint {}", target.checkpoint), &target.labels)?;
+        require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
         let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
             (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
             _ => self.export(catalog, &target).await?,

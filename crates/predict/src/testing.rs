@@ -116,6 +116,7 @@ impl TinyJob {
             variables: variables(),
             initialized: vec![VariableId(3)],
             labels: BTreeMap::from(labels),
+            claims: Default::default(),
             sessions: Default::default(),
             chain: base.map_or_else(Vec::new, |base| [base.chain, vec![base.checkpoint]].concat()),
             files: vec![entry.expect("the file is written")],

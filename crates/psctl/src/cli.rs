@@ -237,7 +237,7 @@ impl Cli {
                 Command::Job(command) => command.run(format).await,
                 Command::Table(command) => command.run(format).await,
                 Command::Worker(command) => command.run(format).await,
-                Command::Checkpoint(command) => command.run(format).await,
+                Command::Checkpoint(command) => Box::pin(command.run(format)).await,
                 Command::Top(args) => top::run(args, format).await,
                 Command::Events(args) => events::run(args, format).await,
                 Command::Export(args) => export::run(args, format).await,

@@ -148,6 +148,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             floor,
             stream,
             earlier_cursors,
+            runs,
         } = task_queue.to_parts();
         let earlier_cursors = earlier_cursors
             .into_iter()
@@ -182,6 +183,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             floor,
             stream: stream.map(|stream| Box::new(stream.into())),
             earlier_cursors: earlier_cursors.collect(),
+            runs: Some(v1::Runs::from(&runs)).filter(|runs| !super::is_default(runs)),
         }
     }
 }
@@ -230,6 +232,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             validation: record.validation.unwrap_or_default().try_into()?,
             run: record.run,
             floor: record.floor,
+            runs: record.runs.unwrap_or_default().try_into()?,
             stream: record.stream.map(|stream| (*stream).try_into()).transpose()?,
             earlier_cursors: (record.earlier_cursors.into_iter())
                 .map(|earlier| (earlier.data, earlier.cursor.into()))

@@ -15,7 +15,7 @@ use crate::shard::{CommitStatus, Role};
 
 static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
     Mutex::new(BTreeMap::new());
-static SAVE_DELAY: Mutex<Option<(&str, ShardId, Duration)>> = Mutex::new(None);
+static SAVE_DELAYS: Mutex<BTreeMap<&str, (ShardId, Duration)>> = Mutex::new(BTreeMap::new());
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug)]
@@ -36,13 +36,13 @@ pub struct Replica {
     pub digest: u64,
 }
 
-/// Makes one shard start each of its saves late, as it would behind large shards.
+/// Makes one shard of a job start each of its saves late, as it would behind large shards.
 pub fn delay_saves(job: &'static str, shard: ShardId, delay: Duration) {
-    *SAVE_DELAY.lock() = Some((job, shard, delay));
+    SAVE_DELAYS.lock().insert(job, (shard, delay));
 }
 
 pub(crate) async fn before_save(job: &str, shard: ShardId) {
-    let delayed = SAVE_DELAY.lock().filter(|&(name, id, _)| (name, id) == (job, shard));
+    let delayed = SAVE_DELAYS.lock().get(job).copied().filter(|&(id, _)| id == shard);
     if let Some((.., delay)) = delayed {
         tokio::time::sleep(delay).await;
     }

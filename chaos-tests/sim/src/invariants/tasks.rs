@@ -94,7 +94,7 @@ async fn work(
         window_tasks: TASKS,
         batch_size: 1,
     };
-    let view = coordinators.define_task_queue(job, session, &plan, None, None).await?;
+    let view = coordinators.define_task_queue(job, session, &plan, None, None, None).await?;
     let generation = view.generation;
     let mut request = v1::AdvanceTaskQueueRequest {
         job: job.0,

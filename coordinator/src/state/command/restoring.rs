@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::id::{Lsn, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_name, check_range};
+use downpour_core::protocol::claims::Claims;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_core::protocol::task_queue::TaskQueue;
-use downpour_proto::{Invalid, v1};
+use downpour_proto::{Invalid, convert, v1};
 use prost::Message;
 
 use super::{SESSION_MAX, TEXT_BYTES_MAX, bounded, check_checkpoint, check_uri, nonzero};
@@ -34,6 +35,8 @@ pub struct RestoreJob {
     /// See [`v1::RestoreJobRequest`].
     #[prost(uint64, tag = "8")]
     pub if_version: u64,
+    #[prost(message, repeated, tag = "9")]
+    pub claims: Vec<v1::ClaimRecord>,
     #[prost(message, optional, tag = "60")]
     pub task_queue: Option<v1::TaskQueueRecord>,
     #[prost(message, optional, tag = "110")]
@@ -60,6 +63,7 @@ pub struct JobRestore {
     pub request: RestoreSpec,
     pub replace: bool,
     pub if_version: Option<u64>,
+    pub claims: Claims,
     pub task_queue: Option<TaskQueue>,
     pub consistency: Consistency,
     pub life: String,
@@ -81,6 +85,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             request,
             replace,
             if_version,
+            claims,
             task_queue,
             consistency,
             life,
@@ -110,6 +115,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             request,
             replace,
             if_version: nonzero(if_version),
+            claims: convert::lifecycle::claims(&claims)?,
             task_queue: task_queue.map(TaskQueue::try_from).transpose()?,
             consistency: consistency.unwrap_or_default().try_into()?,
             life,

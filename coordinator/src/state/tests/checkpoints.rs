@@ -137,6 +137,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         request,
         replace,
         if_version: None,
+        claims: Default::default(),
         task_queue: None,
         consistency: Consistency::hybrid(1),
         life: "restored".into(),

@@ -25,6 +25,7 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
     let initialized = Vec::new();
     let task_queue = None;
     Command::Rollback(RollbackPlan {
+        claims: Default::default(),
         job: JOB,
         from,
         epoch_min,

@@ -25,7 +25,7 @@ pub(crate) fn wants(started: u32, ahead: u32) -> Advance {
 
 impl Machine {
     pub(crate) fn define_tasks(&mut self, session: SessionId, plan: Plan) -> Outcome {
-        self.apply(Command::DefineTaskQueue(JOB, session, plan, Default::default()))
+        self.apply(Command::DefineTaskQueue(JOB, session, plan, None, Default::default()))
     }
 
     fn task_queue(&self) -> &TaskQueue {
@@ -153,6 +153,7 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
     let job = "ctr".into();
     let checkpoint = name.into();
     let rollback = RollbackPlan {
+        claims: Default::default(),
         instead_of: None,
         job: JOB,
         from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
@@ -213,6 +214,7 @@ fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
         let checkpoint = name.into();
         let from = Rollback { uri, job, checkpoint, shards: BTreeMap::new() };
         let rollback = RollbackPlan {
+            claims: Default::default(),
             instead_of: None,
             job: JOB,
             from,

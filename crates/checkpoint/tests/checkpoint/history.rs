@@ -4,7 +4,7 @@ use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::claim::{Claim, Takeover, Writer};
 use downpour_checkpoint::history::History;
-use downpour_checkpoint::manifest::{IMPORTS_LABEL, Manifest};
+use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use tempfile::TempDir;
 
@@ -107,7 +107,7 @@ async fn retention_counts_only_whole_models_of_the_history() {
     let new = location.claim("a", Takeover::Restore(name(2))).await;
     location.save(&new, &[4, 5]).await;
     let mut unfinished = location.catalog.manifest(JOB, &name(5)).await.unwrap();
-    unfinished.labels.insert(IMPORTS_LABEL.into(), r#"{"t":null}"#.into());
+    unfinished.labels.insert("imports".into(), r#"{"t":null}"#.into());
     location.overwrite(5, &unfinished.to_json());
     let plan = location.catalog.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
     assert_eq!(plan.kept, [2, 4, 5].map(name));

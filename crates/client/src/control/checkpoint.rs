@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use downpour_core::id::JobId;
+use downpour_proto::convert::lifecycle;
 use downpour_proto::v1;
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +13,7 @@ use crate::{Coordinators, Error, RejectionKind};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Extra time for a coordinator to read manifests and check files. A long chain in a bucket takes
 /// several hundred requests.
-const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Extra time for a coordinator to claim the location of a schedule.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -231,15 +232,10 @@ impl Coordinators {
 }
 
 /// Returns a failure that keeps a restored job from ever loading, preferring a corrupt file.
-///
-/// Failures to save a shard, or to load one that was lost later, do not count: the job has been
-/// trained by then and must not be discarded.
 #[must_use]
 pub fn fatal_load_failure(job: &v1::JobStatus) -> Option<&v1::FileFailure> {
     let restore = job.view.as_ref()?.restore.as_ref()?;
-    let is_load = |one: &v1::FileFailure| one.permanent && one.checkpoint == restore.checkpoint;
-    let initial = job.file_failures.iter().filter(|one| one.epoch == restore.epoch);
-    initial.filter(|one| one.damaged || is_load(one)).max_by_key(|one| one.damaged)
+    lifecycle::fatal_load_failure(&job.file_failures, &restore.checkpoint, restore.epoch)
 }
 
 /// Returns the outcome of the checkpoint `name`, or `None` if it has not finished. Only the last

@@ -11,21 +11,24 @@ impl Coordinators {
     /// stream, `limits` replace the job's, and `first_cursor` applies if the job has no cursor.
     ///
     /// # Errors
-    /// Fails with "already exists" if the job is partway through different data. See also
-    /// [`Coordinators::call`].
+    /// Fails with "already exists" if the job is partway through different data, and with a
+    /// conflict if it has moved on from this `visit` to the plan. See also [`Coordinators::call`].
     pub async fn define_task_queue(
         &self,
         job: JobId,
         session: SessionId,
         plan: &Plan,
+        visit: Option<u64>,
         limits: Option<v1::QualityLimits>,
         first_cursor: Option<String>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
         let plan = Some(plan.into());
+        let visit = visit.unwrap_or(0);
         let first_cursor = first_cursor.unwrap_or_default();
-        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, first_cursor };
+        let request =
+            v1::DefineTaskQueueRequest { job, session, plan, limits, first_cursor, visit };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

@@ -16,6 +16,7 @@
 //! if its session ended before finishing it.
 
 mod hand_over;
+mod runs;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
+pub use runs::{RUNS_MAX, RunKey, Runs, order_id};
 pub use stream::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamSettings,
     StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskReport,
@@ -136,6 +138,7 @@ pub struct TaskQueue {
     stream: Option<StreamState>,
     /// The cursors of the streams that the job has left, by their [data ID](Plan::data).
     earlier_cursors: BTreeMap<String, Arc<str>>,
+    runs: Runs,
 }
 
 /// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
@@ -156,6 +159,7 @@ pub struct TaskQueueParts {
     pub floor: u64,
     pub stream: Option<StreamState>,
     pub earlier_cursors: BTreeMap<String, Arc<str>>,
+    pub runs: Runs,
 }
 
 /// A worker's progress report and request for tasks. `turn` increases with each request, so
@@ -276,6 +280,7 @@ impl TaskQueue {
             floor: 0,
             stream: plan.is_stream().then(StreamState::default),
             earlier_cursors: BTreeMap::new(),
+            runs: Runs::default(),
             plan,
             generation,
             epoch: 0,
@@ -296,6 +301,8 @@ impl TaskQueue {
         let mut queue = TaskQueue { run: plan.run_after(self.run), ..TaskQueue::new(plan, 0) };
         queue.totals.clock = self.totals.clock;
         queue.inherit_cursors(self);
+        queue.runs = self.runs.clone();
+        queue.runs.leave();
         queue
     }
 
@@ -666,6 +673,7 @@ impl TaskQueue {
             floor,
             stream,
             earlier_cursors,
+            runs,
         } = self.clone();
         let workers = workers.iter().map(|(session, leases)| (session, leases.clone())).collect();
         TaskQueueParts {
@@ -683,6 +691,7 @@ impl TaskQueue {
             floor,
             stream,
             earlier_cursors,
+            runs,
         }
     }
 
@@ -706,6 +715,7 @@ impl TaskQueue {
             floor,
             stream,
             earlier_cursors,
+            runs,
         } = parts;
         plan.validate()?;
         check_range("epoch", epoch, 0, plan.epochs)?;
@@ -752,6 +762,7 @@ impl TaskQueue {
             floor,
             stream,
             earlier_cursors,
+            runs,
         })
     }
 }

@@ -6,23 +6,16 @@
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use downpour_checkpoint::manifest::validation_id;
-use downpour_client::{Coordinators, Error as ClientError, RejectionKind};
 use downpour_core::setting::Setting;
 use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT};
 use downpour_proto::v1;
-use tokio::time::sleep;
 
-use super::{Checkpoints, Cluster, Every, Job, Tasks, resume};
+use super::{Checkpoints, Cluster, Every, Job, Tasks, replacement, resume};
 use crate::{Error, Result};
 
-/// Interval between status checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time allowed for the other workers to leave before the job is replaced. A killed worker's
-/// session lasts longer than this.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval of the schedule for the default location. It is never due, but its retention
 /// deletes the earlier best checkpoints.
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
@@ -113,16 +106,8 @@ impl BestModel {
 
     /// Leaves the job, waits until it holds the best model again, and joins it.
     pub(crate) fn restore(&self) -> Result<()> {
-        let job = &self.job;
-        let coordinators = job.cluster().coordinators();
-        let name = job.job_name();
-        job.cluster().block_on_interruptible(async {
-            job.session().close().await?;
-            restore_if_due(coordinators, &name, true).await?;
-            job.inner.sessions.rejoin(coordinators, &name).await
-        })?;
-        job.tracker().set_session(job.session());
-        Ok(())
+        let coordinators = self.job.cluster().coordinators();
+        self.job.rejoin_after(replacement::restore_best(coordinators, &self.job.job_name()))
     }
 }
 
@@ -132,8 +117,7 @@ pub(super) fn record_import(job: &Job) -> Result<()> {
     job.labels().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
     let name = job.job_name();
     let status = job.cluster().block_on(resume::status(job.cluster().coordinators(), &name))??;
-    let validation = status.and_then(|status| status.task_queue?.validation);
-    if validation.is_some_and(|validation| validation.restore_due) {
+    if status.as_ref().is_some_and(is_due) {
         return Err(Error::usage(
             "training has ended and the job is returning to its best model, which discards the \
              imported rows; let the training command finish or run it again, and then repeat the \
@@ -143,63 +127,10 @@ pub(super) fn record_import(job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// Restores the best checkpoint if training has ended with a worse model, and then takes a
-/// checkpoint, so that the latest one also has the best model. All workers call this at once.
-/// `was_due` is true if the caller knows that some worker has to do it.
-pub(super) async fn restore_if_due(
-    coordinators: &Coordinators,
-    name: &str,
-    mut was_due: bool,
-) -> std::result::Result<(), ClientError> {
-    let started = Instant::now();
-    loop {
-        // The sessions are listed only if they are needed, because every new worker calls this.
-        let has_sessions = was_due;
-        let Some(job) = coordinators.brief_status(name, has_sessions).await? else { return Ok(()) };
-        let validation = job.task_queue.as_ref().and_then(|view| view.validation.as_ref());
-        let Some(v1::Validation { best: Some(best), restore_due, .. }) = validation else {
-            return Ok(());
-        };
-        let requested = if *restore_due {
-            was_due = true;
-            if !has_sessions {
-                continue;
-            }
-            if resume::workers(&job).next().is_some() && started.elapsed() < LEAVE_TIMEOUT {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            let request = v1::RestoreJobRequest {
-                uri: best.uri.clone(),
-                job: best.job.clone(),
-                checkpoint: best.checkpoint.clone(),
-                name: name.into(),
-                replace: true,
-                if_version: resume::version(&job),
-                keep_task_queue: true,
-                ..v1::RestoreJobRequest::default()
-            };
-            coordinators.restore_job(&request).await.map(drop)
-        } else if !was_due || job.checkpoints.as_ref().is_some_and(|all| all.complete.is_some()) {
-            return Ok(());
-        } else {
-            if let Some(damaged) = resume::wait_until_loaded(coordinators, name).await? {
-                return Err(ClientError::Rejected {
-                    what: "restore the best checkpoint",
-                    code: RejectionKind::Other,
-                    message: damaged.problem,
-                });
-            }
-            resume::save_once(coordinators, resume::id(&job), &best.uri).await
-        };
-        match requested {
-            // Another worker was faster.
-            Err(ClientError::Rejected { code: RejectionKind::Conflict, .. }) => {
-                sleep(POLL_INTERVAL).await;
-            }
-            requested => requested?,
-        }
-    }
+/// Returns true if training has ended with a worse model, and the job has yet to be replaced.
+pub(super) fn is_due(status: &v1::JobStatus) -> bool {
+    let validation = status.task_queue.as_ref().and_then(|queue| queue.validation.as_ref());
+    validation.is_some_and(|validation| validation.restore_due)
 }
 
 /// Returns the default directory for the best model, or `None` if the cluster is on other machines.

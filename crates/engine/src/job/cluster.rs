@@ -102,8 +102,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails unless the cluster has `replicas` live servers within the timeout. A job must not be
-    /// deleted if its replacement cannot be created.
+    /// Fails unless the cluster has `replicas` live servers within the timeout.
     pub(crate) async fn require_servers(
         &self,
         replicas: u32,

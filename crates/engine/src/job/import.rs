@@ -1,21 +1,16 @@
 //! Writes and lists the rows of a table outside of training.
 
-use std::time::Duration;
-
 use downpour_client::{Assignment, Content};
-use downpour_core::id::SessionId;
 use downpour_core::model::spec::Shape;
+use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
-use downpour_model::labels::{UNFINISHED_IMPORTS, require_finished};
-use downpour_proto::v1;
 
+use super::claims::ReportProgress;
 use super::{Job, ModelSpec, best, resume, with_session_error};
 use crate::spec::TableHandle;
 use crate::{Error, Result};
 
-/// Interval between checks for the end of an import, a warm start or a checkpoint.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of floats that an import collects before it sends them.
 const BATCH_FLOATS: usize = 1 << 20;
 /// A write of up to this many floats is a single push, which costs less than asking every shard.
@@ -72,7 +67,7 @@ impl Job {
         // Invalid rows must not leave an unfinished import behind.
         Assignment { variable: table.id(), keys, values, content, imported: true }
             .check(&state.view)?;
-        self.run_import(table, write)
+        self.carry_out(Work::Import(table.name().into()), |_| write())
     }
 
     /// Overwrites a dense variable with row-major `values`, and resets its optimizer state.
@@ -158,72 +153,6 @@ impl Job {
         Ok(Import { job: self.clone(), table: handle, files: options.files, target, rows, columns })
     }
 
-    /// Calls `write`, and marks the job and its checkpoints as unfinished until it has succeeded.
-    fn run_import(&self, table: &TableHandle, write: impl FnOnce() -> Result<()>) -> Result<()> {
-        let mark = |session| {
-            self.labels().update(UNFINISHED_IMPORTS, |imports| {
-                imports.get_or_insert_default().insert(table.name().into(), session);
-                Ok(())
-            })
-        };
-        mark(Some(self.session().id().0))?;
-        if let Err(error) = self.wait_for_open_checkpoint().and_then(|()| write()) {
-            // If this fails too, others learn of the failure when the session ends.
-            _ = mark(None);
-            return Err(error);
-        }
-        self.labels().despite_stop().update(UNFINISHED_IMPORTS, |imports| {
-            imports.get_or_insert_default().remove(table.name());
-            imports.take_if(|imports| imports.is_empty());
-            Ok(())
-        })?;
-        Ok(())
-    }
-
-    /// A checkpoint has the labels from its start, so an open one would have rows without the mark.
-    fn wait_for_open_checkpoint(&self) -> Result<()> {
-        let open = |status: v1::JobStatus| Some(status.checkpoints?.open?.created_ms);
-        let Some(first) = open(self.status()?) else { return Ok(()) };
-        tracing::info!("the import waits for the checkpoint that is in progress");
-        while open(self.status()?) == Some(first) {
-            self.pause_polling()?;
-        }
-        Ok(())
-    }
-
-    /// Waits for the imports of other sessions. Training and evaluation loops call this first.
-    ///
-    /// # Errors
-    /// Fails if an import or a warm start was left unfinished.
-    pub fn require_whole_model(&self) -> Result<()> {
-        let session = self.session();
-        let is_running = |id: u64| {
-            id != session.id().0 && !session.state().view.sessions.contains(SessionId(id))
-        };
-        let mut is_waiting = false;
-        loop {
-            let labels = self.status()?.labels;
-            let imports = UNFINISHED_IMPORTS.get(&labels)?.unwrap_or_default();
-            if !imports.values().flatten().copied().any(is_running) {
-                // The import may have finished and closed its session since the labels were read.
-                let labels = if imports.is_empty() { labels } else { self.status()?.labels };
-                return Ok(require_finished(&format!("job {:?}", self.job_name()), &labels)?);
-            }
-            if !std::mem::replace(&mut is_waiting, true) {
-                tracing::info!("waiting for an import to finish");
-            }
-            self.pause_polling()?;
-        }
-    }
-
-    /// Sleeps between two checks of the job's status. Fails if the session has ended.
-    pub(super) fn pause_polling(&self) -> Result<()> {
-        self.cluster().block_on_interruptible(async {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            self.session().ended().map_or(Ok(()), Err)
-        })
-    }
-
     fn check_room(&self, table: &TableHandle, keys: &[u64]) -> Result<()> {
         self.cluster().block_on_interruptible(self.session().check_import(table.id(), keys))
     }
@@ -306,12 +235,13 @@ impl Import {
     /// # Errors
     /// Fails if a server is at its memory limit or the cluster fails. Some rows may then have been
     /// written, and the job cannot be trained, evaluated or exported until the import is repeated.
-    pub fn run(&self, progress: impl FnMut(u64)) -> Result<()> {
-        self.job.run_import(&self.table, || self.write(progress))?;
+    pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
+        let work = Work::Import(self.table.name().into());
+        self.job.carry_out(work, |report| self.write(report, &mut progress))?;
         best::record_import(&self.job)
     }
 
-    fn write(&self, mut progress: impl FnMut(u64)) -> Result<()> {
+    fn write(&self, report: ReportProgress<'_>, mut progress: impl FnMut(u64)) -> Result<()> {
         let content =
             Content::Columns { first: self.columns.start, count: self.columns.len() as u32 };
         let mut keys = Vec::new();
@@ -329,6 +259,7 @@ impl Import {
                     content,
                 )?;
                 progress(read);
+                report()?;
             }
             Ok::<_, Error>(())
         })?;

@@ -1,10 +1,8 @@
 //! Writes the rows that a table starts with, once per job and before any worker trains.
 //!
-//! A job label lists each such table from before its definition, so a table without an entry
-//! already had its rows. One session claims the upload, and another repeats it if that one ends.
+//! The upload is a claim that is declared before the table, so a table without one has its rows.
 
-use downpour_core::id::SessionId;
-use downpour_model::labels::{INITIAL_ROWS, Upload};
+use downpour_core::protocol::claims::Work;
 
 use super::Job;
 use crate::Result;
@@ -16,21 +14,14 @@ impl Job {
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.
-    pub fn announce_initial_rows(&self, mut tables: Vec<String>) -> Result<Vec<String>> {
-        let name = self.job_name();
-        let view =
-            self.cluster().block_on_interruptible(self.cluster().coordinators().job(&name))?;
-        let is_new =
-            |table: &&String| view.variables.iter().all(|known| known.spec.name != **table);
-        let uploads = self.labels().update(INITIAL_ROWS, |uploads| {
-            for table in tables.iter().filter(is_new) {
-                uploads.get_or_insert_default().entry(table.clone()).or_insert(Upload::Due);
+    pub fn announce_initial_rows(&self, tables: Vec<String>) -> Result<Vec<String>> {
+        let mut due = Vec::new();
+        for table in tables {
+            if self.declare(Work::InitialRows(table.clone()), String::new())? {
+                due.push(table);
             }
-            Ok(())
-        })?;
-        let uploads = uploads.unwrap_or_default();
-        tables.retain(|table| uploads.get(table).is_some_and(|upload| *upload != Upload::Done));
-        Ok(tables)
+        }
+        Ok(due)
     }
 
     /// Writes announced rows as [`Job::assign_rows`] does, or waits while another worker does.
@@ -43,38 +34,8 @@ impl Job {
         keys: &[u64],
         values: &[f32],
     ) -> Result<()> {
-        let session = self.session();
-        let own = Upload::Running(session.id().0);
-        let claim = |upload| match upload {
-            Upload::Due => own,
-            Upload::Running(id) if session.state().view.sessions.contains(SessionId(id)) => own,
-            Upload::Running(_) | Upload::Done => upload,
-        };
-        loop {
-            match self.change_upload(table, claim)? {
-                Upload::Done => return Ok(()),
-                upload if upload == own => break,
-                _ => self.pause_polling()?,
-            }
-        }
-        let written = self.assign_rows(table, keys, values);
-        let outcome = if written.is_ok() { Upload::Done } else { Upload::Due };
-        let recorded =
-            self.change_upload(table, |upload| if upload == own { outcome } else { upload });
-        written.and(recorded).map(drop)
-    }
-
-    fn change_upload(
-        &self,
-        table: &TableHandle,
-        change: impl Fn(Upload) -> Upload,
-    ) -> Result<Upload> {
-        let uploads = self.labels().update(INITIAL_ROWS, |uploads| {
-            if let Some(upload) = uploads.as_mut().and_then(|all| all.get_mut(table.name())) {
-                *upload = change(*upload);
-            }
-            Ok(())
-        })?;
-        Ok(uploads.unwrap_or_default().remove(table.name()).unwrap_or(Upload::Done))
+        self.carry_out(Work::InitialRows(table.name().into()), |_| {
+            self.assign_rows(table, keys, values)
+        })
     }
 }

@@ -1,27 +1,18 @@
 //! Tells the states of a job's model apart, and returns a running job to a checkpoint.
 
-use std::time::{Duration, Instant};
-
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
-use downpour_proto::v1;
+use downpour_model::claims::require_finished;
+use downpour_proto::v1::{self, Obstacle, replace_job_request::Goal};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
-use super::{Job, TrainProgress, resume, temporary, with_session_error};
+use super::{Job, TrainProgress, replacement, temporary, with_session_error};
 use crate::batch::pull;
 use crate::spec::TableHandle;
 use crate::{Error, Result};
-
-/// Interval between status checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Time allowed for the other workers to leave. Sessions of killed processes expire within it.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Names a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,100 +84,48 @@ impl Job {
         let cluster = self.cluster();
         let replaced = self.session().job();
         self.wait_for_pushes()?;
-        cluster.block_on_interruptible(async {
-            verify(checkpoint).await?;
-            Ok::<_, Error>(self.session().close().await?)
-        })?;
-        let restored = cluster.block_on_interruptible(self.replace_by(checkpoint));
-        // After a failure, this joins the job as it was.
-        let name = self.job_name();
-        cluster
-            .block_on_interruptible(self.inner.sessions.rejoin(cluster.coordinators(), &name))?;
-        self.tracker().set_session(self.session());
+        cluster.block_on_interruptible(verify(checkpoint))?;
+        let request = self.request_for(checkpoint.clone());
+        let outcome = self.rejoin_after(cluster.coordinators().replace_job(request));
         if self.session().job() != replaced {
             self.inner.bindings.lock().dense.clear();
             *self.inner.model.lock() = None;
             self.optimizers().clear();
             self.set_progress(TrainProgress::default());
         }
-        if restored? { self.make_current(checkpoint) } else { Ok(()) }
+        let state = self.session().state();
+        let source = state.view.requests.restore.as_ref();
+        let problem = match outcome? {
+            Ok(()) if source.is_some_and(|from| from.checkpoint == checkpoint.name) => {
+                return Ok(());
+            }
+            Ok(()) => "another process has replaced the job again".into(),
+            Err(refusal) => match refusal.obstacle {
+                Obstacle::Workers | Obstacle::Superseded => {
+                    format!("{refusal}; restore it on all workers, or wait for the others to leave")
+                }
+                Obstacle::Load | Obstacle::Damage => format!("{refusal}; restore another one"),
+                _ => refusal.detail,
+            },
+        };
+        let name = self.job_name();
+        Err(Error::usage(format!(
+            "job {name:?} cannot return to checkpoint {}: {problem}",
+            checkpoint.name
+        )))
     }
 
-    /// Waits until the job has loaded the checkpoint. Returns true if this process requested that.
-    async fn replace_by(&self, checkpoint: &CheckpointId) -> Result<bool> {
-        let coordinators = self.cluster().coordinators();
-        let name = &self.job_name();
-        let own_name = self.inner.sessions.name();
-        let started = Instant::now();
-        let mut first_progress = None;
-        let has_requested = loop {
-            let job = coordinators.brief_status(name, true).await?.unwrap_or_default();
-            let is_from_it =
-                resume::restored_from(&job).is_some_and(|(_, from)| from == checkpoint.name);
-            if is_from_it && resume::id(&job) != self.session().job() {
-                break false;
-            }
-            // A session with this worker's name belongs to its killed predecessor.
-            let others = Vec::from_iter(resume::workers(&job).filter(|other| *other != own_name));
-            if others.is_empty() {
-                let request = v1::RestoreJobRequest {
-                    uri: checkpoint.uri.clone(),
-                    job: checkpoint.job.clone(),
-                    checkpoint: checkpoint.name.clone(),
-                    name: name.clone(),
-                    replicas: self.session().state().view.spec.replicas,
-                    replace: true,
-                    if_version: resume::version(&job),
-                    ..v1::RestoreJobRequest::default()
-                };
-                match coordinators.restore_job(&request).await {
-                    Err(ClientError::Rejected { code: RejectionKind::Conflict, .. }) => {}
-                    requested => break requested.map(|_| true)?,
-                }
-            } else {
-                let progress = others.iter().map(|other| resume::progress_of(&job, other)).max();
-                let are_training = progress > *first_progress.get_or_insert(progress);
-                let is_late = started.elapsed() > LEAVE_TIMEOUT;
-                if is_from_it && self.progress().clock == 0 && (are_training || is_late) {
-                    tracing::warn!(
-                        "the other workers of job {name:?} have restored checkpoint {} already, \
-                         so this one joins them with their updates",
-                        checkpoint.name
-                    );
-                    break false;
-                }
-                if is_late {
-                    return Err(Error::usage(format!(
-                        "job {name:?} cannot return to checkpoint {}, because it still has the \
-                         workers {}; restore it on all workers, or wait until the others have left",
-                        checkpoint.name,
-                        others.join(", ")
-                    )));
-                }
-            }
-            sleep(POLL_INTERVAL).await;
-        };
-        match resume::wait_until_loaded(coordinators, name).await? {
-            None => Ok(has_requested),
-            Some(failure) => Err(Error::usage(format!(
-                "job {name:?} cannot load checkpoint {}: {}; restore another one",
-                checkpoint.name, failure.problem
-            ))),
+    fn request_for(&self, CheckpointId { uri, job, name }: CheckpointId) -> v1::ReplaceJobRequest {
+        let is_starting = self.progress().clock == 0;
+        let goal = Goal::Checkpoint(v1::CheckpointGoal { uri, job, checkpoint: name, is_starting });
+        let location = self.inner.checkpoints.as_ref().map(|checkpoints| checkpoints.to.clone());
+        v1::ReplaceJobRequest {
+            job: self.session().job().0,
+            worker: self.inner.sessions.name().into(),
+            session: self.session().id().0,
+            location: location.unwrap_or_default(),
+            ..replacement::request(&self.job_name(), goal)
         }
-    }
-
-    /// Makes the restored model the one that resumes and followers of the job's location get.
-    fn make_current(&self, checkpoint: &CheckpointId) -> Result<()> {
-        let configured = self.inner.checkpoints.as_ref().map(|checkpoints| checkpoints.to.clone());
-        let Some(own) = configured.or(self.schedule()?.map(|schedule| schedule.uri)) else {
-            return Ok(());
-        };
-        if own != checkpoint.uri || checkpoint.job != self.job_name() {
-            return self.save_to(&own).map(drop);
-        }
-        let request = v1::RecordRestoreRequest { job: self.session().job().0, is_chosen: true };
-        let recorded = self.cluster().coordinators().record_restore(request);
-        self.cluster().block_on_interruptible(recorded).map(drop)
     }
 }
 
@@ -198,7 +137,7 @@ async fn verify(checkpoint: &CheckpointId) -> Result<()> {
     let Ok(store) = Store::connect(&checkpoint.uri, Access::Read).await else { return Ok(()) };
     let catalog = Catalog::new(store);
     let Ok(manifest) = catalog.manifest(&checkpoint.job, &name).await else { return Ok(()) };
-    downpour_model::labels::require_finished(&format!("checkpoint {name}"), &manifest.labels)?;
+    require_finished(&format!("checkpoint {name}"), &manifest.claims)?;
     Ok(catalog.verify(manifest, |_, _| ()).await?)
 }
 

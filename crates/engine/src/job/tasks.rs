@@ -199,6 +199,7 @@ impl Tasks {
         job: &Job,
         read_options: &ReadOptions,
         source: TaskSource<'_>,
+        visit: Option<u64>,
         validation: Option<ValidationPlan>,
         check: impl FnOnce(&v1::JobStatus, &Plan) -> Result<()>,
     ) -> Result<(Arc<Self>, StartPosition)> {
@@ -223,7 +224,7 @@ impl Tasks {
         };
         status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
         let defined = coordinators
-            .define_task_queue(session.job(), session.id(), &plan, limits, first_cursor)
+            .define_task_queue(session.job(), session.id(), &plan, visit, limits, first_cursor)
             .await;
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(

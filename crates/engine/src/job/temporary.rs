@@ -8,9 +8,9 @@ use downpour_client::Error as ClientError;
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::model::spec::NAME_BYTES_MAX;
 use downpour_core::setting::Setting;
-use downpour_proto::v1;
+use downpour_proto::v1::{self, Obstacle, replace_job_request::Goal};
 
-use super::{Cluster, Job, JobBuilder, resume};
+use super::{Cluster, Job, JobBuilder, replacement};
 use crate::{Error, Result};
 
 /// A job that is deleted when this value is dropped.
@@ -68,13 +68,13 @@ impl JobBuilder {
         // The session keeps the job alive, however long its shards take to load.
         let builder = JobBuilder { session: self.session, ..cluster.job(&name) };
         let job = builder.existing().evaluator().open()?;
-        let loaded = resume::wait_until_loaded(coordinators, &name);
-        if let Some(failure) = cluster.block_on_interruptible(loaded)? {
+        let loaded = coordinators.replace_job(replacement::request(&name, Goal::Loaded(true)));
+        if let Err(refusal) = cluster.block_on_interruptible(loaded)? {
             let checkpoint = &temporary.checkpoint;
-            let problem = failure.problem;
-            return Err(Error::usage(match failure.damaged {
-                true => format!("checkpoint {checkpoint} is damaged: {problem}; name an older one"),
-                false => format!("cannot load checkpoint {checkpoint}: {problem}"),
+            return Err(Error::usage(if refusal.obstacle == Obstacle::Damage {
+                format!("checkpoint {checkpoint} is damaged: {refusal}; name an older one")
+            } else {
+                format!("cannot load checkpoint {checkpoint}: {refusal}")
             }));
         }
         job.inner.temporary.get_or_init(|| temporary);

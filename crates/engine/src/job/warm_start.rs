@@ -1,23 +1,22 @@
 //! Starts a new job from the variables of another model (`docs/guides/warm-start.md`).
 //!
-//! A job label records the progress. It is set before the job has variables, one session claims it
-//! by compare-and-set and copies, and the others wait. If that session ends, another starts the
-//! copy again, which is safe because nothing trains in the meantime. Checkpoints contain the label,
-//! so a restored job is not started again.
+//! The copy is a claim that is declared before the job has variables. One session copies, and the
+//! others wait. If that session ends, another starts again, which is safe because nothing trains in
+//! the meantime. Checkpoints contain the claim, so a restored job is not started again.
 
 mod copier;
 mod overlap;
 mod plan;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use downpour_core::id::SessionId;
+use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
-use downpour_model::labels::{WARM_START, WarmStartProgress as Progress};
+use downpour_model::claims::{WarmStartDefinition, warm_start};
 
 use super::saved::VariableShape;
-use super::{Job, JobBuilder, ModelSpec, resume};
+use super::{Job, JobBuilder, ModelSpec, claims, resume};
 use crate::{Error, Result};
 use copier::Copier;
 use plan::Plan;
@@ -49,34 +48,27 @@ impl WarmStart {
 
     /// Marks a new job as waiting for this warm start, before it has any variables.
     pub(super) fn announce(&self, job: &Job) -> Result<()> {
+        job.declare(Work::WarmStart, serde_json::json!(self.definition()).to_string())?;
+        // The job may have had weights, or another worker's warm start.
+        self.is_done(&job.job_name(), Some(&job.status()?)).map(drop)
+    }
+
+    fn definition(&self) -> WarmStartDefinition {
         let Self { source, variables, overlap, .. } = self.clone();
-        let announced = Progress { source, variables, overlap, ..Progress::default() };
-        let name = job.job_name();
-        self.is_done(&name, Some(&job.status()?))?;
-        job.labels().update(WARM_START, |progress| {
-            progress.get_or_insert_with(|| announced.clone());
-            Ok(())
-        })?;
-        // Another worker may have announced a different warm start first.
-        self.is_done(&name, Some(&job.status()?)).map(drop)
+        WarmStartDefinition { source, variables, overlap }
     }
 
     /// Returns true if the job has finished this warm start. Fails if it has other weights.
     fn is_done(&self, job: &str, status: Option<&downpour_proto::v1::JobStatus>) -> Result<bool> {
         let Some(status) = status else { return Ok(false) };
         let has_variables = status.view.as_ref().is_some_and(|view| !view.variables.is_empty());
-        let origin = match WARM_START.get(&status.labels)? {
+        let origin = match warm_start(&claims::of(status)?)? {
             None if !has_variables => return Ok(false),
             None => "already has weights".to_owned(),
-            Some(begun) if begun.source != self.source => {
+            Some((begun, _)) if begun.source != self.source => {
                 format!("was already warm-started from {}", begun.source)
             }
-            Some(begun)
-                if begun.done
-                    || (&begun.variables, begun.overlap) == (&self.variables, self.overlap) =>
-            {
-                return Ok(begun.done);
-            }
+            Some((begun, is_done)) if is_done || begun == self.definition() => return Ok(is_done),
             Some(_) => "has begun a warm start with other options".to_owned(),
         };
         let restored =
@@ -112,8 +104,7 @@ impl JobBuilder {
             let status = self.cluster.block_on_interruptible(async {
                 if let Some(checkpoints) = &self.checkpoints {
                     // A warm start that is refused must not take the location from its writer.
-                    let to = &checkpoints.to;
-                    resume::restore(coordinators, &self.name, to, self.replicas, |_| false).await?;
+                    self.resume(&checkpoints.to, |_| false).await?;
                 }
                 resume::status(coordinators, &self.name).await
             })?;
@@ -162,67 +153,22 @@ impl Job {
     /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
     /// limit, or if the warm start is unfinished and no worker has a source.
     pub fn finish_warm_start(&self) -> Result<()> {
-        Finisher::new(self).run()
-    }
-}
-
-/// One worker's part in finishing a warm start: it claims the copy, or waits for the claimant.
-struct Finisher<'a> {
-    job: &'a Job,
-    /// When another worker was last seen to hold the claim.
-    claimed_at: Instant,
-    is_waiting: bool,
-}
-
-impl<'a> Finisher<'a> {
-    fn new(job: &'a Job) -> Self {
-        Self { job, claimed_at: Instant::now(), is_waiting: false }
-    }
-
-    fn run(mut self) -> Result<()> {
-        let job = self.job;
-        while let Some(progress) = job.labels().get(WARM_START)?.filter(|progress| !progress.done) {
-            if self.is_claimed_by_another(&progress) {
-                self.claimed_at = Instant::now();
-            } else if let Some(warm_start) = &job.inner.warm_start {
-                let claim = Progress { session: Some(job.session().id().0), ..progress.clone() };
-                if self.swap(&progress, &claim)? {
-                    Copier::new(job, warm_start)?.run()?;
-                    self.swap(&claim, &Progress { done: true, ..claim.clone() })?;
-                }
-                continue;
-            } else if self.claimed_at.elapsed() > UNCLAIMED_TIMEOUT {
-                return Err(progress.unfinished(&format!("job {:?}", job.job_name())).into());
-            }
-            self.wait()?;
+        if warm_start(&self.claims()?)?.is_none_or(|(_, is_done)| is_done) {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    fn is_claimed_by_another(&self, progress: &Progress) -> bool {
-        let session = self.job.session();
-        // Later pushes carry this view's version, so no shard takes them before it has closed the
-        // previous session, whose delayed assignments then have no effect.
-        progress.session.is_some_and(|id| {
-            id != session.id().0 && !session.state().view.sessions.contains(SessionId(id))
-        })
-    }
-
-    /// Replaces the progress if it is still `old`. Returns true if it is now `new`.
-    fn swap(&self, old: &Progress, new: &Progress) -> Result<bool> {
-        let stored = self.job.labels().update(WARM_START, |progress| {
-            if progress.as_ref() == Some(old) {
-                *progress = Some(new.clone());
+        match &self.inner.warm_start {
+            Some(own) => {
+                self.carry_out(Work::WarmStart, |report| Copier::new(self, own)?.run(report))
             }
-            Ok(())
-        })?;
-        Ok(stored.as_ref() == Some(new))
+            None => self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT),
+        }
     }
 
-    fn wait(&mut self) -> Result<()> {
-        if !std::mem::replace(&mut self.is_waiting, true) {
-            tracing::info!("waiting for another worker to finish the warm start");
-        }
-        self.job.pause_polling()
+    /// Returns true if the job has a warm start. A stop signal does not interrupt this.
+    pub(crate) fn is_warm_started(&self) -> Result<bool> {
+        let name = self.job_name();
+        let status =
+            self.cluster().block_on(resume::status(self.cluster().coordinators(), &name))??;
+        Ok(claims::of(&status.unwrap_or_default())?.get(&Work::WarmStart).is_some())
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::stream::Start;
-use downpour_model::labels::WARM_START;
 
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
@@ -50,7 +50,7 @@ impl TrainBuilder {
         let status = self.job.status()?;
         let queue = status.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
-        let is_warm = self.job.labels().get(WARM_START)?.is_some();
+        let is_warm = self.job.is_warm_started()?;
         if is_warm && queue.clock == 0 && stream.options.source.start == Start::Earliest {
             tracing::warn!(
                 "a warm start copies no position, so all of {} is trained; use {} to leave out \
@@ -123,11 +123,17 @@ impl TrainBuilder {
             },
             None => TaskSource::Dataset(dataset.as_ref()),
         };
-        let joined =
-            Tasks::join(&self.job, &self.read_options, source, validation, |status, plan| {
+        let joined = Tasks::join(
+            &self.job,
+            &self.read_options,
+            source,
+            self.visit,
+            validation,
+            |status, plan| {
                 let view = self.job.session().state().view.clone();
                 optimizers.check_join(view, status, plan, self.restart_schedule)
-            });
+            },
+        );
         cluster.block_on(joined)?.map(Some)
     }
 
@@ -139,7 +145,6 @@ impl TrainBuilder {
         if let Some(stream) = self.stream() {
             return Ok(stream.open(&layout.schema)?.id());
         }
-        let seed = self.read_options.shuffle_seed();
-        Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))
+        Ok(order_id(&data_id(dataset.as_ref())?, self.read_options.shuffle_seed()))
     }
 }

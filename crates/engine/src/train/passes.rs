@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 
-use downpour_model::labels::DATASETS;
+use downpour_client::{Error as ClientError, RejectionKind};
+use downpour_core::protocol::task_queue::RunKey;
+use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::{Steps, TrainBuilder, Validation};
-use crate::job::unversioned;
+use crate::job::Job;
 use crate::{Error, Result};
 
 /// The training loops that this process has run, each of which adds epochs to those before it.
@@ -28,9 +30,6 @@ pub struct Passes {
     /// Whether `epochs_done` is known not to exceed the job's count. A saved state may.
     #[serde(skip)]
     is_confirmed: bool,
-    /// Whether this process has run the last loop, instead of skipping it or loading its state.
-    #[serde(skip)]
-    has_run: bool,
 }
 
 impl Passes {
@@ -49,49 +48,32 @@ impl Passes {
         epochs: u64,
     ) -> Result<Option<Steps>> {
         // This selects the versions of the tables, which are part of the plan.
-        let builder = builder.dynamic_sharding();
+        let mut builder = builder.dynamic_sharding();
         let keeps_best = builder.options.validation.as_ref().is_some_and(Validation::keeps_best);
         // A loop that fails to start must not count, because the other workers may not run it.
         let mut next = self.next(builder.plan_id()?, first_epoch);
-        let id = next.id();
+        builder.visit = Some(next.visit());
         let job = builder.job.clone();
         let status = job.status()?;
-        let datasets = DATASETS.get(&status.labels)?.unwrap_or_default();
-        // A stream that the job has left may have grown since, as it does between daily runs.
-        let is_stream = builder.stream().is_some();
-        let may_return = is_stream
-            && status.task_queue.as_ref().is_some_and(|queue| {
-                queue.is_finished()
-                    || queue.plan.as_ref().is_some_and(|plan| plan.data == next.plan)
-            });
-        // A worker defines the queue of its next data before it records that data. A failure or a
-        // checkpoint can come in between.
-        let is_just_left = (next.plan != self.plan || !self.has_run)
-            && datasets.is_current(&id)
-            && status.task_queue.as_ref().is_some_and(|queue| {
-                let data = queue.plan.as_ref().map_or("", |plan| unversioned(&plan.data));
-                queue.epoch == 0 && queue.done == 0 && !next.plan.starts_with(data)
-            });
         if !std::mem::replace(&mut next.is_confirmed, true) {
-            let queue = status.task_queue.filter(|_| datasets.is_current(&id));
-            next.epochs_done = next.epochs_done.min(queue.map_or(0, |queue| queue.epoch));
+            next.epochs_done = next.epochs_done.min(next.epoch_of(&status));
         }
         next.add_epochs(epochs, keeps_best)?;
-        let mut steps = None;
-        if may_return || !(is_just_left || datasets.has_moved_past(&id)) {
+        let started = if builder.stream().is_some() {
             // Each loop on a stream goes on where the last one ended.
-            let epochs = if is_stream { epochs } else { next.epochs };
-            steps = Some(builder.epochs(epochs).start()?);
-            job.labels().update(DATASETS, |datasets| {
-                let datasets = datasets.get_or_insert_default();
-                if may_return {
-                    datasets.forget(&id);
-                }
-                datasets.record(&id);
-                Ok(())
-            })?;
-        }
-        next.has_run = steps.is_some();
+            builder.epochs(epochs).start().map(Some)
+        } else if next.is_left_by(&status) {
+            // The coordinators would refuse too, but only after the data has been checked.
+            Ok(None)
+        } else {
+            builder.epochs(next.epochs).start().map(Some)
+        };
+        let steps = match started {
+            Err(Error::Cluster(ClientError::Rejected {
+                code: RejectionKind::Conflict, ..
+            })) if next.is_left_by(&job.status()?) => None,
+            started => started?,
+        };
         *self = next;
         Ok(steps)
     }
@@ -115,10 +97,23 @@ impl Passes {
     }
 
     /// Records that the job has returned to a checkpoint, from which the next loop goes on.
-    pub fn rewind(&mut self) {
-        self.epochs_done = u64::MAX;
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn rewind(&mut self, job: &Job) -> Result<()> {
+        self.epochs_done = self.epoch_of(&job.status()?);
         self.is_interrupted = false;
-        self.is_confirmed = false;
+        Ok(())
+    }
+
+    /// Returns the job's epoch if it is in the run of the last loop, and otherwise 0.
+    fn epoch_of(&self, job: &v1::JobStatus) -> u64 {
+        let is_current = job.runs.as_ref().is_some_and(|runs| runs.current == Some(self.id().0));
+        job.task_queue.as_ref().filter(|_| is_current).map_or(0, |queue| queue.epoch)
+    }
+
+    fn is_left_by(&self, job: &v1::JobStatus) -> bool {
+        job.runs.as_ref().is_some_and(|runs| runs.left.contains(&self.id().0))
     }
 
     fn next(&self, plan: String, first_epoch: Option<u64>) -> Self {
@@ -149,8 +144,12 @@ impl Passes {
     }
 
     /// Identifies the current plan and visit among all workers.
-    fn id(&self) -> String {
-        format!("{} {}", self.plan, self.visits.get(&self.plan).unwrap_or(&0))
+    fn id(&self) -> RunKey {
+        RunKey::new(&self.plan, self.visit())
+    }
+
+    fn visit(&self) -> u64 {
+        self.visits.get(&self.plan).copied().unwrap_or(0)
     }
 }
 

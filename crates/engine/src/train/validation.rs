@@ -9,7 +9,6 @@ use downpour_core::hash::mix64;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
 use downpour_core::setting::Setting;
 use downpour_data::Schema;
-use downpour_model::labels::WARM_START;
 use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -88,8 +87,7 @@ impl TrainBuilder {
         if !self.dynamic_sharding {
             return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));
         }
-        let is_pretrained = self.job.progress().clock > 0
-            || self.job.labels().despite_stop().get(WARM_START)?.is_some();
+        let is_pretrained = self.job.progress().clock > 0 || self.job.is_warm_started()?;
         Ok(Some(ValidationPlan {
             every: validation.every,
             at_end: validation.keeps_best(),

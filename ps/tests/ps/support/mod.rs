@@ -256,6 +256,20 @@ impl Coordinator for Service {
         Err(Status::unimplemented("scripted"))
     }
 
+    async fn advance_claim(
+        &self,
+        _: Request<v1::AdvanceClaimRequest>,
+    ) -> Result<Response<v1::AdvanceClaimResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
+    async fn replace_job(
+        &self,
+        _: Request<v1::ReplaceJobRequest>,
+    ) -> Result<Response<v1::ReplaceJobResponse>, Status> {
+        Err(Status::unimplemented("scripted"))
+    }
+
     async fn record_restore(
         &self,
         _: Request<v1::RecordRestoreRequest>,

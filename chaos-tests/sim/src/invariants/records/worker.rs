@@ -124,7 +124,14 @@ impl<'a> Worker<'a> {
             None => session.define(&[table]).await?[0].variable.id,
         };
         let view = coordinators
-            .define_task_queue(session.job(), session.id(), &data.plan, None, data.first_cursor())
+            .define_task_queue(
+                session.job(),
+                session.id(),
+                &data.plan,
+                Some(1),
+                None,
+                data.first_cursor(),
+            )
             .await?;
         Ok(Self { coordinators, data, session, variable, salt, view, sequence: 0 })
     }

@@ -277,6 +277,17 @@ impl Coordinator for Member {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn advance_claim(
+        &self,
+        _: Request<AdvanceClaimRequest>,
+    ) -> RpcResult<AdvanceClaimResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    async fn replace_job(&self, _: Request<ReplaceJobRequest>) -> RpcResult<ReplaceJobResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn record_restore(
         &self,
         _: Request<RecordRestoreRequest>,

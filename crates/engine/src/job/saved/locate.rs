@@ -8,12 +8,13 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{Shape, Variable};
+use downpour_model::claims::require_finished;
 use downpour_model::export::{Export, FrozenBy};
-use downpour_model::labels::{DESCRIPTION, LabelMap, require_finished};
+use downpour_model::labels::{DESCRIPTION, LabelMap};
 use downpour_proto::v1;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
-use crate::job::{Cluster, resume, temporary};
+use crate::job::{Cluster, claims, resume, temporary};
 use crate::{Error, Result};
 
 impl Cluster {
@@ -53,13 +54,14 @@ impl Cluster {
 
     async fn running(&self, job: &str) -> Result<Option<SavedModel>> {
         let Some(status) = resume::status(self.coordinators(), job).await? else { return Ok(None) };
+        let name = format!("job {job:?}");
+        require_finished(&name, &claims::of(&status)?)?;
         let options =
             SessionOptions { kind: SessionKind::Evaluator, ..SessionOptions::worker("reader") };
         let session =
             Session::open(self.coordinators(), &Job::Existing(job.into()), options).await?;
         let variables = listed(&session.state().view.variables);
-        self.saved(format!("job {job:?}"), &status.labels, variables, Storage::Job(session))
-            .map(Some)
+        self.saved(name, &status.labels, variables, Storage::Job(session)).map(Some)
     }
 
     async fn checkpointed(&self, source: &str) -> Result<Option<SavedModel>> {
@@ -84,6 +86,7 @@ impl Cluster {
         };
         catalog.check_files(&manifest).await?;
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
+        require_finished(&name, &manifest.claims)?;
         let chain = catalog.chain(manifest.clone()).await?;
         let variables = listed(&manifest.variables);
         self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain.into()))
@@ -118,7 +121,6 @@ impl Cluster {
         variables: BTreeMap<String, SavedVariable>,
         storage: Storage,
     ) -> Result<SavedModel> {
-        require_finished(&name, labels)?;
         let model = DESCRIPTION.get(labels)?.unwrap_or_default();
         Ok(SavedModel { cluster: self.clone(), name, model, variables, storage })
     }

@@ -221,8 +221,14 @@ impl Tasks {
         let limits = self.with_stream(|stream| stream.options.limits());
         let session = job.session();
         let coordinators = job.cluster().coordinators();
-        let defined =
-            coordinators.define_task_queue(session.job(), session.id(), &self.plan, limits, None);
+        let defined = coordinators.define_task_queue(
+            session.job(),
+            session.id(),
+            &self.plan,
+            None,
+            limits,
+            None,
+        );
         job.cluster().block_on(defined)??;
         Ok(())
     }

@@ -12,6 +12,7 @@ use super::WarmStart;
 use super::overlap::Mapping;
 use super::plan::Plan;
 use crate::job::Job;
+use crate::job::claims::ReportProgress;
 use crate::job::saved::{Piece, SavedModel, VariableShape, same_state};
 use crate::{Error, Result};
 
@@ -45,7 +46,7 @@ impl<'a> Copier<'a> {
         Ok(Self { job, source, plan })
     }
 
-    pub(super) fn run(&self) -> Result<()> {
+    pub(super) fn run(&self, report: ReportProgress<'_>) -> Result<()> {
         tracing::info!("warm start from {}", self.source.name());
         self.inherit_settings()?;
         let state = self.job.session().state();
@@ -70,7 +71,7 @@ impl<'a> Copier<'a> {
                     tracing::info!("warm start: copied {rows} rows");
                     logged = Instant::now();
                 }
-                Ok(())
+                report()
             },
         )?;
         for variable in &state.view.variables {

@@ -49,8 +49,9 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
     let mut generation = 0;
     for session in [&healthy, &broken] {
         session.define(&[downpour_probe::counting_table("items")]).await.unwrap();
-        let queue =
-            coordinators.define_task_queue(session.job(), session.id(), &plan, None, None).await;
+        let queue = coordinators
+            .define_task_queue(session.job(), session.id(), &plan, None, None, None)
+            .await;
         generation = queue.unwrap().generation;
     }
     let lease_task = async |session: &Session| {

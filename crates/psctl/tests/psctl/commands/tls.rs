@@ -222,6 +222,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Coordinator/LabelJob" LabelJobRequest
             "Coordinator/DefineTaskQueue" DefineTaskQueueRequest
             "Coordinator/AdvanceTaskQueue" AdvanceTaskQueueRequest
+            "Coordinator/AdvanceClaim" AdvanceClaimRequest
             "Coordinator/CreateCheckpoint" CreateCheckpointRequest
             "Coordinator/DeleteJob" DeleteJobRequest
         }
@@ -235,6 +236,12 @@ async fn limited_worker_reaches_only_its_own_jobs() {
         let result = secured.call::<()>("ads", "Coordinator/RestoreJob", request).await;
         assert_eq!(is_denied(&result), refused, "{job} as {name}");
     }
+    for (name, refused) in [("search", true), ("ads-1", false)] {
+        let goal = Some(v1::replace_job_request::Goal::Loaded(true));
+        let request = v1::ReplaceJobRequest { name: name.into(), goal, ..Default::default() };
+        let result = secured.call::<()>("ads", "Coordinator/ReplaceJob", request).await;
+        assert_eq!(is_denied(&result), refused, "{name}");
+    }
     for (name, jobs) in [("ads", 0), ("operator", 1)] {
         let cluster: v1::GetClusterResponse =
             secured.call(name, "Coordinator/GetCluster", ()).await.unwrap();
@@ -246,6 +253,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
         "Coordinator/CheckLocation",
         "Coordinator/ScheduleCheckpoints",
         "Coordinator/RestoreJob",
+        "Coordinator/ReplaceJob",
         "Coordinator/GetCluster",
     ]);
     for (call, _) in PERMISSIONS.iter().filter(|(_, roles)| roles.contains(&Role::Worker)) {

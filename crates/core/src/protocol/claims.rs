@@ -1,0 +1,326 @@
+//! Claims: work that a job needs done once, by whichever of its sessions are there to do it
+//! (docs/internals/protocol.md 7.15).
+//!
+//! A claim has one or more *parts*. A session holds one part at a time, until it finishes it,
+//! releases it or ends. Nothing takes a part from an open session, because its delayed writes could
+//! then overwrite later training. The leader instead closes the session of a holder that has
+//! [stalled](Claims::awaited_holders).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use crate::id::SessionId;
+use crate::model::spec::{InvalidSpec, check_name};
+use crate::sim_bugs::{Bug, planted};
+
+/// Maximum number of parts of a claim.
+pub const PARTS_MAX: u32 = 16_384;
+
+/// What a claim is for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    /// Copying another model's variables into a new job.
+    WarmStart,
+    /// Writing the rows that this table starts with.
+    InitialRows(String),
+    /// Overwriting rows of this table. Each session brings its own rows, so the sessions take
+    /// turns, and the claim needs no declaration.
+    Import(String),
+}
+
+impl Work {
+    fn is_import(&self) -> bool {
+        matches!(self, Work::Import(_))
+    }
+}
+
+impl fmt::Display for Work {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Work::WarmStart => write!(f, "warm-start"),
+            Work::InitialRows(table) => write!(f, "initial-rows/{table}"),
+            Work::Import(table) => write!(f, "import/{table}"),
+        }
+    }
+}
+
+impl FromStr for Work {
+    type Err = InvalidSpec;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSpec> {
+        let table = |name: &str| check_name("table", name).map(|()| name.to_owned());
+        match text.split_once('/') {
+            None if text == "warm-start" => Ok(Work::WarmStart),
+            Some(("initial-rows", name)) => table(name).map(Work::InitialRows),
+            Some(("import", name)) => table(name).map(Work::Import),
+            _ => Err(InvalidSpec::new("work", "is unknown to this version")),
+        }
+    }
+}
+
+/// A session's request about a claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Creates the claim, unless the job has it.
+    Declare {
+        /// See [`Claim::parts`].
+        parts: u32,
+        /// See [`Claim::definition`].
+        definition: String,
+    },
+    /// Asks for a part. From a holder, it is a report of progress.
+    Take {
+        /// See [`Claimant::patience_ms`].
+        patience_ms: u64,
+    },
+    /// Reports that all writes of the held part are acknowledged, and asks for another.
+    Finish,
+    /// Gives up. The session must have no write in flight.
+    Release,
+    /// Waits for the work of others.
+    Watch,
+}
+
+/// What a session has to do with a claim.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It has given up.
+    #[default]
+    Idle,
+    /// It waits for the work, and cannot do it.
+    Watching,
+    /// It gets the next free part.
+    Queued,
+    /// It works on this part.
+    Holding(u32),
+    /// It works on this part, but a rollback may have discarded some of its writes.
+    Spoiled(u32),
+    /// It has finished the last part.
+    Finished,
+}
+
+impl Role {
+    fn part(self) -> Option<u32> {
+        match self {
+            Role::Holding(part) | Role::Spoiled(part) => Some(part),
+            _ => None,
+        }
+    }
+}
+
+/// An open session that has sent a request about a claim.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claimant {
+    /// The sequence number of its latest request. Earlier and repeated ones have no effect.
+    pub turn: u64,
+    /// What it does.
+    pub role: Role,
+    /// How long it may keep others waiting without a report of progress.
+    pub patience_ms: u64,
+}
+
+/// A claim as one session sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Nothing is left to do.
+    Done,
+    /// The session holds this part.
+    Held(u32),
+    /// Other sessions are at work.
+    Busy,
+    /// The work is unfinished, and no session is doing it.
+    Unclaimed,
+}
+
+/// The progress of one piece of [`Work`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// What the first session to declare the claim has asked for. Only workers interpret it.
+    pub definition: String,
+    /// The number of parts.
+    pub parts: u32,
+    /// The finished parts.
+    pub done: BTreeSet<u32>,
+    /// The sessions that take part.
+    pub claimants: BTreeMap<SessionId, Claimant>,
+}
+
+impl Claim {
+    /// Creates a claim of which no part is done.
+    #[must_use]
+    pub fn new(parts: u32, definition: String) -> Self {
+        Claim { definition, parts, done: BTreeSet::new(), claimants: BTreeMap::new() }
+    }
+
+    /// Returns true if all parts are done.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.done.len() == self.parts as usize
+    }
+
+    fn roles(&self) -> impl Iterator<Item = Role> {
+        self.claimants.values().map(|claimant| claimant.role)
+    }
+
+    fn act(&mut self, session: SessionId, turn: u64, action: &Action) {
+        let claimant = self.claimants.entry(session).or_default();
+        if turn <= claimant.turn {
+            return;
+        }
+        claimant.turn = turn;
+        if let Action::Take { patience_ms } = *action {
+            claimant.patience_ms = patience_ms;
+        }
+        claimant.role = match (action, claimant.role) {
+            (Action::Release, _) => Role::Idle,
+            (Action::Finish, Role::Holding(part)) => {
+                self.done.insert(part);
+                if self.done.len() == self.parts as usize { Role::Finished } else { Role::Queued }
+            }
+            (Action::Finish, Role::Spoiled(_)) => Role::Queued,
+            (Action::Declare { .. } | Action::Finish, role)
+            | (_, role @ (Role::Holding(_) | Role::Spoiled(_) | Role::Queued)) => role,
+            (Action::Take { .. }, _) => Role::Queued,
+            (Action::Watch, _) => Role::Watching,
+        };
+    }
+
+    /// Gives the free parts to the sessions that wait for one.
+    fn grant(&mut self, work: &Work) {
+        if work.is_import() && self.roles().any(|role| role == Role::Queued) {
+            self.done.clear();
+        }
+        let held = BTreeSet::from_iter(self.roles().filter_map(Role::part));
+        let free = (0..self.parts).filter(|part| !self.done.contains(part) && !held.contains(part));
+        let queued = self.claimants.values_mut().filter(|claimant| claimant.role == Role::Queued);
+        for (claimant, part) in queued.zip(free) {
+            claimant.role = Role::Holding(part);
+        }
+    }
+
+    fn restart(&mut self) {
+        let was_finished = self.is_finished();
+        self.done.clear();
+        for claimant in self.claimants.values_mut() {
+            claimant.role = match claimant.role {
+                Role::Holding(part) => Role::Spoiled(part),
+                // These sessions have gone on, and would never notice that they hold a part.
+                _ if was_finished => Role::Idle,
+                role => role,
+            };
+        }
+    }
+}
+
+/// The claims of a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Claims(BTreeMap<Work, Claim>);
+
+impl FromIterator<(Work, Claim)> for Claims {
+    fn from_iter<I: IntoIterator<Item = (Work, Claim)>>(claims: I) -> Self {
+        Claims(claims.into_iter().collect())
+    }
+}
+
+impl Claims {
+    /// Returns the claim for `work`, if the job has ever had one.
+    #[must_use]
+    pub fn get(&self, work: &Work) -> Option<&Claim> {
+        self.0.get(work)
+    }
+
+    /// Returns all claims, finished or not.
+    pub fn iter(&self) -> impl Iterator<Item = (&Work, &Claim)> {
+        self.0.iter()
+    }
+
+    /// Returns the tables that an import has left with only some of its rows.
+    pub fn unfinished_imports(&self) -> impl Iterator<Item = &str> {
+        self.iter().filter_map(|(work, claim)| match work {
+            Work::Import(table) if !claim.is_finished() => Some(table.as_str()),
+            _ => None,
+        })
+    }
+
+    /// Applies request number `turn` of an open session.
+    pub fn advance(&mut self, work: &Work, session: SessionId, turn: u64, action: &Action) {
+        if work.is_import() {
+            // This is no import yet, but a request that overtakes an earlier one must be recorded.
+            let none = || Claim { done: [0].into(), ..Claim::new(1, String::new()) };
+            self.0.entry(work.clone()).or_insert_with(none);
+        }
+        if let Action::Declare { parts, definition } = action {
+            self.0.entry(work.clone()).or_insert_with(|| Claim::new(*parts, definition.clone()));
+        } else if let Some(claim) = self.0.get_mut(work) {
+            claim.act(session, turn, action);
+            claim.grant(work);
+        }
+    }
+
+    /// Returns what `session` may do about `work`.
+    #[must_use]
+    pub fn standing(&self, work: &Work, session: SessionId) -> Standing {
+        let Some(claim) = self.get(work).filter(|claim| !claim.is_finished()) else {
+            return Standing::Done;
+        };
+        match claim.claimants.get(&session).map(|claimant| claimant.role) {
+            Some(Role::Finished) => Standing::Done,
+            Some(Role::Holding(part) | Role::Spoiled(part)) => Standing::Held(part),
+            _ if claim.roles().any(|role| role.part().is_some()) => Standing::Busy,
+            _ => Standing::Unclaimed,
+        }
+    }
+
+    /// Returns the holders that another session waits for. One has stalled if its turn stays the
+    /// same for longer than its patience.
+    pub fn awaited_holders(&self) -> impl Iterator<Item = (&Work, SessionId, Claimant)> {
+        let is_waiting = |role| matches!(role, Role::Queued | Role::Watching);
+        let unfinished = self.iter().filter(|(_, claim)| !claim.is_finished());
+        let awaited = unfinished.filter(move |(_, claim)| claim.roles().any(is_waiting));
+        let claimants = awaited.flat_map(|(work, claim)| {
+            claim.claimants.iter().map(move |(&session, &claimant)| (work, session, claimant))
+        });
+        claimants.filter(|(.., claimant)| claimant.role.part().is_some())
+    }
+
+    /// Passes on the parts of a session that has been closed.
+    pub fn close(&mut self, session: SessionId) {
+        for (work, claim) in &mut self.0 {
+            if let Some(claimant) = claim.claimants.remove(&session) {
+                if planted(Bug::FinishAbandonedPart) {
+                    claim.done.extend(claimant.role.part());
+                }
+                claim.grant(work);
+            }
+        }
+    }
+
+    /// Starts unfinished work again, because a shard has lost writes. If all shards have returned
+    /// to a checkpoint, `saved` has its claims, and the work that it lacks is due again too.
+    pub fn roll_back(&mut self, saved: Option<&Claims>) {
+        for (work, claim) in &mut self.0 {
+            let is_undone = saved.is_some_and(|saved| match saved.get(work) {
+                Some(saved) => !saved.is_finished(),
+                None => !work.is_import(),
+            });
+            if is_undone || !claim.is_finished() {
+                claim.restart();
+                claim.grant(work);
+            }
+        }
+    }
+
+    /// Returns a copy for a checkpoint, in which the held parts are free.
+    #[must_use]
+    pub fn without_claimants(&self) -> Claims {
+        let saved = |claim: &Claim| Claim {
+            done: claim.done.clone(),
+            ..Claim::new(claim.parts, claim.definition.clone())
+        };
+        self.iter().map(|(work, claim)| (work.clone(), saved(claim))).collect()
+    }
+}
