@@ -40,16 +40,26 @@ impl Bag<'_> {
             let mut items = Vec::new();
             let mut weights = Vec::new();
             each_row(rows, out, |i, out| {
-                let Some(text) = self.values.bytes(i)? else { return Ok(()) };
-                split(text, separator, &mut items);
-                if let Some((_, column)) = &self.weights {
-                    split(column.bytes(i)?.unwrap_or_default(), separator, &mut weights);
+                if self.values.bytes(i).is_some_and(<[u8]>::is_empty) {
+                    return Ok(());
+                }
+                split(&self.values, i, separator, &mut items);
+                if let Some((_, column)) = self.weights.as_ref().filter(|_| !items.is_empty()) {
+                    split(column, i, separator, &mut weights);
                     same_count(items.len(), weights.len())?;
                 }
                 self.push(0..items.len(), out, |at| {
-                    let text = self.rules.text(items[at], &mut scratch.text)?;
-                    let key = text.map(|text| key_of(text, salt)).transpose()?;
-                    self.weighted(key, |_| parse_number(weights[at]).map(Some))
+                    let key = match items[at] {
+                        Part::Text(text) => {
+                            let text = self.rules.text(text, &mut scratch.text)?;
+                            text.map(|text| key_of(text, salt)).transpose()?
+                        }
+                        Part::Value(column, row) => column.key(row, salt, scratch)?,
+                    };
+                    self.weighted(key, |_| match weights[at] {
+                        Part::Text(text) => parse_number(text).map(Some),
+                        Part::Value(column, row) => column.number(row),
+                    })
                 })
             })
         } else if let Some((range, items)) = self.values.list() {
@@ -167,12 +177,35 @@ fn same_count(keys: usize, weights: usize) -> Result<(), Fault> {
     if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
 }
 
-/// Replaces `parts` with the parts of `text` between the occurrences of `separator`.
-fn split<'t>(mut text: &'t [u8], separator: &str, parts: &mut Vec<&'t [u8]>) {
+/// One key or weight of a feature that has a separator.
+#[derive(Clone, Copy)]
+enum Part<'c, 'a> {
+    Text(&'a [u8]),
+    /// A row of a column that is not text.
+    Value(&'c Column<'a>, usize),
+}
+
+/// Replaces `parts` with those of a row. A list has the same parts as its joined text.
+fn split<'c, 'a>(
+    column: &'c Column<'a>,
+    row: usize,
+    separator: &str,
+    parts: &mut Vec<Part<'c, 'a>>,
+) {
     parts.clear();
-    while let Some(at) = memchr::memmem::find(text, separator.as_bytes()) {
-        parts.push(&text[..at]);
-        text = &text[at + separator.len()..];
+    let (rows, values) = match column.list() {
+        Some((range, items)) => (range(row), items),
+        None => (row..row + 1, column),
+    };
+    for row in rows {
+        let Some(mut text) = values.bytes(row) else {
+            parts.push(Part::Value(values, row));
+            continue;
+        };
+        while let Some(at) = memchr::memmem::find(text, separator.as_bytes()) {
+            parts.push(Part::Text(&text[..at]));
+            text = &text[at + separator.len()..];
+        }
+        parts.push(Part::Text(text));
     }
-    parts.push(text);
 }

@@ -438,16 +438,17 @@ impl<'a> Column<'a> {
         Ok(())
     }
 
-    /// Returns the text of row `i` as it is stored, or `None` if it is missing. Fails if the column
-    /// is not text.
-    pub(crate) fn bytes(&self, i: usize) -> Result<Option<&'a [u8]>, Fault> {
+    /// Returns the text of row `i` as it is stored, or `None` if the column is not text. The text
+    /// of a missing value is empty.
+    pub(crate) fn bytes(&self, i: usize) -> Option<&'a [u8]> {
         match &self.values {
-            _ if self.is_null(i) => Ok(None),
+            _ if self.is_null(i) => Some(&[]),
             Values::Text(text) => {
-                Ok(Some(text.get(i)).filter(|value| !self.rules.is_missing(value)))
+                let value = text.get(i);
+                Some(if self.rules.is_missing(value) { &[] } else { value })
             }
             Values::Dictionary { keys, values } => values.bytes(keys[i]),
-            _ => Err("`separator` is set, but the column is not text; remove `separator`".into()),
+            _ => None,
         }
     }
 

@@ -298,6 +298,38 @@ fn lists_of_any_layout_are_numbers() {
 }
 
 #[test]
+fn list_has_the_keys_and_weights_of_its_joined_text() {
+    let encoder = Encoder::new(schema(&format!("{KEY}separator = '|'\nweights = 'w'")));
+    let encode = |keys: &ArrayRef, weights: &ArrayRef| {
+        let batch = RecordBatch::try_from_iter([("x", keys.clone()), ("w", weights.clone())]);
+        let chunk = Chunk::new(batch.unwrap(), 1);
+        encoder.encode(&Split::whole("a").into(), &chunk).unwrap().features.remove(0)
+    };
+    let lists = |items: ArrayRef, lengths: [usize; 3]| {
+        let field = Field::new_list_field(items.data_type().clone(), true);
+        array(ListArray::new(field.into(), OffsetBuffer::from_lengths(lengths), items, None))
+    };
+    let numbers = array(Int32Array::from(vec![1, 2, 3]));
+    let texts = strings(&["1", "2", "3"]);
+    let several = vec![
+        strings(&["1|2", "", "3"]),
+        lists(texts.clone(), [2, 0, 1]),
+        lists(numbers.clone(), [2, 0, 1]),
+        lists(strings(&["1|2", "3"]), [1, 0, 1]),
+    ];
+    let single = vec![texts, numbers.clone(), lists(numbers, [1, 1, 1])];
+    for forms in [several, single] {
+        let expected = encode(&forms[0], &forms[0]);
+        assert_eq!(expected.weights, [1.0, 2.0, 3.0]);
+        for keys in &forms {
+            for weights in &forms {
+                assert_eq!(encode(keys, weights), expected);
+            }
+        }
+    }
+}
+
+#[test]
 fn last_keys_are_kept_in_order_with_their_weights() {
     let last = format!("{KEY}max_len = 2\nkeep = 'last'\n");
     let csv = "x,w\na|b||c|,1|2|3|4|5\nd,6\n";
