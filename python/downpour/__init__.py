@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from downpour._environment import worker_count, worker_index
     from downpour._job import Job
     from downpour._predict import Model, Recommender, load
+    from downpour._signature import Signature
     from downpour._storage import Storage
     from downpour._table import Table
     from downpour._trainer import TrainerSupport
@@ -66,6 +67,7 @@ __all__ = [
     "Recommender",
     "RolledBackError",
     "Schema",
+    "Signature",
     "Storage",
     "Stream",
     "Table",
@@ -101,6 +103,7 @@ _DEFINED_IN = {
     "Optimizer": "optim._optimizer",
     "Recommender": "_predict",
     "Schema": "data._schema",
+    "Signature": "_signature",
     "Storage": "_storage",
     "Table": "_table",
     "Stream": "data._stream",
@@ -117,7 +120,7 @@ _DEFINED_IN = {
 
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
-_WITHOUT_TORCH |= {"Recommender", "worker_count", "worker_index"}
+_WITHOUT_TORCH |= {"Recommender", "Signature", "worker_count", "worker_index"}
 
 
 def __dir__() -> list[str]:

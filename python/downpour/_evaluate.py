@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
 from typing import Any
 
@@ -11,7 +11,7 @@ from torch import Tensor
 
 from downpour import _check, _outputs, _retrieval, metrics
 from downpour._model import AttachedModel
-from downpour._outputs import Finding, Outputs
+from downpour._outputs import Outputs, Reading
 from downpour.data._batch import Batch
 from downpour.data._loader import ScoredLoader
 from downpour.errors import UsageError
@@ -31,21 +31,16 @@ def evaluate(
     options: _retrieval.Options,
 ) -> dict[str, Any]:
     """Returns the report. The caller has put the model into evaluation mode."""
-    labels = loader.schema.labels
-    _outputs.check(outputs)
-    for name in outputs.keys() - set(labels) if isinstance(outputs, Mapping) else ():
-        raise ValueError(f"outputs names {name!r}, but the labels are {list(labels)}")
+    reading = Reading(model.native, model.module, loader.schema, outputs, predict is None)
     given = () if k is None else k if isinstance(k, Sequence) else [k]
     cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
-    kinds = [model.declared_kind(name, outputs, predict is None) for name in labels]
     function = model.module if predict is None else predict
-    scores = _LabelScores(loader, kinds, cutoffs)
+    is_young = model.trains and model.step.pushes < _outputs.YOUNG_STEPS
+    scores = _LabelScores(loader, reading, cutoffs, is_young)
     retrieval = None
     with closing(iter(loader)) as batches:
         for index, batch in enumerate(map(model.as_input, batches)):
-            with (
-                _outputs.tracing() if index == 0 and scores.needs_trace else nullcontext() as trace
-            ):
+            with reading.recording() if index == 0 else nullcontext():
                 results = function(batch)
             if index == 0 and _outputs.is_retrieval(results):
                 size = loader.options.batch_size
@@ -58,7 +53,7 @@ def evaluate(
                     "dictionary with the vectors `user` and `item`"
                 )
             else:
-                scores.add(batch, results, trace)
+                scores.add(batch, results)
     if retrieval is None:
         report = scores.report()
     else:
@@ -72,31 +67,36 @@ def evaluate(
 class _LabelScores:
     """Passes the results for the labels to the engine, as logits or as probabilities."""
 
-    def __init__(self, loader: ScoredLoader, kinds: list[str | None], cutoffs: list[int]) -> None:
+    def __init__(
+        self, loader: ScoredLoader, reading: Reading, cutoffs: list[int], is_young: bool
+    ) -> None:
         self._loader = loader
         self._labels = loader.schema.labels
-        self._kinds = [None if kind == "values" else kind for kind in kinds]
-        self._findings = [Finding(kind) for kind in self._kinds if kind]
-        self._out_of_range: set[str] = set()
+        self._reading = reading
+        self._is_young = is_young
+        self._kinds: list[str] = []
+        self._doubt: str | None = None
         self._cutoffs = cutoffs
         #: With cutoffs, each batch's scores and values of the first label, and its users.
         self._ranked: list[tuple[Tensor, Tensor, Tensor]] = []
-        self.needs_trace = not all(self._kinds)
 
-    def add(self, batch: Batch, returned: Any, trace: _outputs.Trace | None) -> None:
-        results = _as_matrix(returned, batch, len(self._labels))
-        if trace is not None:
-            self._findings = [
-                Finding(kind) if kind else trace.classify(column)
-                for kind, column in zip(self._kinds, results.T, strict=True)
-            ]
-        probabilities = [finding.kind == "probabilities" for finding in self._findings]
-        for index, name in enumerate(self._labels):
-            if probabilities[index] and not _outputs.are_probabilities(results[:, index]):
-                self._out_of_range.add(name)
-        self._loader.add_results(results, probabilities)
+    def add(self, batch: Batch, returned: Any) -> None:
+        results = _as_matrix(returned, batch, len(self._labels)).to("cpu", torch.float32)
+        if not self._kinds:
+            self._decide(batch, returned)
+        for label, kind, values in zip(self._labels, self._kinds, results.T, strict=True):
+            if kind == "probabilities":
+                _outputs.require_probabilities(label, values)
+        self._loader.add_results(results, self._kinds)
         if self._cutoffs:
             self._keep_for_ranking(batch, results)
+
+    def _decide(self, batch: Batch, returned: Tensor) -> None:
+        results = _outputs.per_label(self._loader.schema, returned)
+        self._kinds = self._reading.decide(results, batch)
+        self._doubt = self._reading.contradiction(results, batch)
+        if self._doubt and not self._is_young:
+            raise UsageError(self._doubt)
 
     def _keep_for_ranking(self, batch: Batch, results: Tensor) -> None:
         if batch.users is None:
@@ -110,20 +110,12 @@ class _LabelScores:
 
     def report(self) -> dict[str, Any]:
         report = self._loader.report
-        for name, finding in zip(self._labels, self._findings, strict=False):
-            if report.get("labels", {}).get(name, report)["logloss"] is None:
-                # The results for a regression are used as they are.
-                continue
-            if name in self._out_of_range:
-                raise UsageError(
-                    f"the model's results for {name!r} were taken as probabilities, but some are "
-                    "not between 0 and 1; pass outputs='logits' if they are logits"
-                )
-            if finding.is_guess:
-                kind = "logits" if finding.kind == "values" else finding.kind
-                warning = _outputs.describe_guess(name, kind)
-                report.setdefault("warnings", []).append(warning)
-                _log.warning("%s", warning)
+        if self._doubt:
+            warning = f"{self._doubt}. Ignore this if the model has hardly trained"
+            report.setdefault("warnings", []).append(warning)
+            _log.warning("%s", warning)
+        else:
+            self._reading.store()
         if self._ranked:
             scores, labels, users = map(torch.cat, zip(*self._ranked, strict=True))
             ranked = metrics.rank_by_user(scores, labels, users, self._cutoffs)

@@ -1,7 +1,6 @@
 """The training loop of `Job.fit`, and the loss that a schema defines."""
 
 import dataclasses
-import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
@@ -9,12 +8,14 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _export, _outputs, _torch_private
+from downpour import _export, _outputs, _signature, _torch_private
 from downpour._model import AttachedModel
+from downpour._signature import Output, Signature
 from downpour._step import Step
 from downpour._worker import Worker
 from downpour.data._batch import Batch
@@ -28,8 +29,6 @@ from downpour.optim._optimizer import Optimizer
 
 if TYPE_CHECKING:
     from downpour._job import Job
-
-_log = logging.getLogger("downpour")
 
 
 def fit(
@@ -85,7 +84,6 @@ def fit(
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         for batch in islice(Dataset(data, loader.schema, shard=False), 1):
             model.batch = batch
-            model.observe(loader.schema, batch.labels.numpy().ravel())
     return history
 
 
@@ -174,20 +172,23 @@ class SchemaLoss:
         _outputs.check(outputs)
         for name in outputs.keys() - set(schema.labels) if isinstance(outputs, Mapping) else ():
             raise ValueError(f"outputs names {name!r}, but the labels are {list(schema.labels)}")
+        for name in schema.labels:
+            is_regression = schema.objectives.get(name) == "regression"
+            if _outputs.declared(outputs, name) == "values" and not is_regression:
+                raise ValueError(
+                    f"outputs is 'values' for the binary label {name!r}; set `objective = "
+                    '"regression"` in the schema, or pass `loss`'
+                )
         self._predict = predict
         self._model = model
         self._schema = schema
-        #: What the result for each label is. The first batch decides where it is `None`.
-        self._kinds: list[str | None] = []
-        for name, spec in zip(schema.labels, schema.spec["label"], strict=True):
-            if spec.get("objective") == "regression":
-                self._kinds.append("values")
-            else:
-                kind = model.declared_kind(name, outputs, True)
-                self._kinds.append(None if kind == "values" else kind)
+        self._outputs = outputs
+        #: What the result for each label is, from the first batch on.
+        self._kinds: list[str] = []
 
     def __call__(self, batch: Batch) -> Tensor:
-        results = self._run(batch) if all(self._kinds) else self._run_and_classify(batch)
+        self._check_labels(batch)
+        results = self._run(batch) if self._kinds else self._run_first(batch)
         labels = batch.labels.reshape(results.shape).to(results)
         weights = (~labels.isnan()).to(results)
         if batch.weights is not None:
@@ -202,7 +203,7 @@ class SchemaLoss:
 
     def _run(self, batch: Batch) -> Tensor:
         results = self._predict(batch)
-        shape = (len(batch), len(self._kinds))
+        shape = (len(batch), len(self._schema.labels))
         if not isinstance(results, Tensor) or results.shape not in (shape, batch.labels.shape):
             got = list(results.shape) if isinstance(results, Tensor) else type(results).__name__
             raise UsageError(
@@ -211,17 +212,22 @@ class SchemaLoss:
             )
         return results.reshape(shape).float()
 
-    def _run_and_classify(self, batch: Batch) -> Tensor:
-        with _outputs.tracing() as trace:
+    def _run_first(self, batch: Batch) -> Tensor:
+        model = self._model
+        # A stream reads the signature during the forward pass.
+        given = {}
+        for name in self._schema.labels:
+            kind = _outputs.declared(self._outputs, name)
+            if kind and self._schema.objectives.get(name) != "regression":
+                given[name] = Output(kind, name)
+        if given:
+            _signature.store(model.native, Signature(given))
+        reading = _outputs.Reading(model.native, model.module, self._schema, self._outputs)
+        with reading.recording():
             results = self._run(batch)
-        for index, name in enumerate(self._schema.labels):
-            if self._kinds[index] is None:
-                finding = trace.classify(results[:, index])
-                kind: Any = "logits" if finding.is_guess else finding.kind
-                if finding.is_guess:
-                    _log.warning("%s", _outputs.describe_guess(name, kind))
-                # Evaluations and exports must read the results as the loss did.
-                self._kinds[index] = self._model.declared_kind(name, kind, True)
+        columns = _outputs.per_label(self._schema, results)
+        self._kinds = reading.decide(columns, batch, for_loss=True)
+        reading.store()
         return results
 
     def _losses(self, index: int, results: Tensor, labels: Tensor) -> Tensor:
@@ -230,7 +236,6 @@ class SchemaLoss:
         factor: float = spec.get("loss_weight", 1.0)
         if self._kinds[index] == "values":
             return factor * F.mse_loss(results, labels, reduction="none")
-        self._check_binary(index, labels)
         # With class weights, the loss is a multiple of the cross-entropy of another target.
         positive: Tensor = spec.get("positive_weight", 1.0) * labels
         total: Tensor = positive + spec.get("negative_weight", 1.0) * (1 - labels)
@@ -240,13 +245,17 @@ class SchemaLoss:
             losses = F.binary_cross_entropy(results, positive / total, reduction="none")
         return factor * total * losses
 
-    def _check_binary(self, index: int, labels: Tensor) -> None:
-        name = self._schema.labels[index]
-        if self._model.is_binary[name]:
-            return
-        is_declared = _outputs.is_binary(self._schema, index, self._model.is_binary)
-        if not is_declared or ((labels < 0) | (labels > 1)).any():
-            raise DataError(
-                f"label {name!r} has values other than 0 and 1; in the schema, set `objective = "
-                '"regression"` or a `threshold`, or `objective = "binary"` for values from 0 to 1'
-            )
+    def _check_labels(self, batch: Batch) -> None:
+        for name, labels in batch.host_labels.items():
+            objective = self._schema.objectives.get(name)
+            if objective == "regression":
+                continue
+            is_invalid = (labels < 0) | (labels > 1)
+            if objective is None:
+                is_invalid |= (labels > 0) & (labels < 1)
+            if np.any(is_invalid):
+                raise DataError(
+                    f"label {name!r} has values other than 0 and 1; in the schema, set `objective "
+                    '= "regression"` or a `threshold`, or `objective = "binary"` for values from 0 '
+                    "to 1"
+                )

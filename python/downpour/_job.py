@@ -8,10 +8,11 @@ from typing import Any, Literal, SupportsFloat
 
 import torch
 
-from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval
+from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval, _signature
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs
 from downpour._signals import is_failure
+from downpour._signature import Signature
 from downpour._stamp import Checkpoint
 from downpour._table import Table
 from downpour._trainer import TrainerSupport
@@ -90,6 +91,11 @@ class Job:
     def schema(self) -> Schema | None:
         """The schema that the job was trained with, or `None` if no loader has trained it."""
         return self._session.schema
+
+    @property
+    def signature(self) -> Signature:
+        """What the job knows so far about its model's results and columns."""
+        return _signature.read(self._native)
 
     @property
     def warnings(self) -> list[str]:
@@ -421,8 +427,8 @@ class Job:
                 Default: the job's latest training data.
             exclude: For a retrieval model, data whose items are not ranked for the same `user`,
                 usually the training data.
-            item_feature: The feature with the item's ID. Default: the model's attribute of this
-                name, or the feature "item" or "item_id".
+            item_feature: The feature with the item's ID. Default: the one in the job's `signature`,
+                or else the feature "item", or the only one besides the schema's `user`.
 
         The other arguments are those of `loader`.
 
@@ -572,9 +578,9 @@ class Job:
                 is their dot product.
             outputs: "logits" to turn the model's results into probabilities with the sigmoid, or
                 "probabilities" or "values" to keep them as they are, or a dictionary that has one
-                of these for each prediction's name. By default, the result for a binary label is
-                a logit unless it comes from a sigmoid or a softmax, and others are "values". A
-                doubtful case logs a warning (docs/reference/python.md).
+                of these for each prediction's name. Default: what the job's `signature` says, which
+                keeps this argument. What it lacks is inferred, or else the call fails
+                (docs/reference/python.md#signatures).
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
             min_count: Leaves out the rows of keys that occur less often in `data`, unless they are

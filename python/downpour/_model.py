@@ -7,18 +7,16 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _native, _outputs, _stamp, _torch_private
-from downpour._device import Floats, floats
+from downpour import _check, _native, _stamp, _torch_private
+from downpour._device import floats
 from downpour._environment import group_size
 from downpour._mirror import Definition, Mirror, Variable
 from downpour._stamp import Stamp
 from downpour._step import Step
 from downpour.data._batch import Batch
-from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn import Embedding
 from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows, warn_of_initialization
@@ -56,12 +54,8 @@ class AttachedModel:
         self.batch: Batch | None = None
         #: The `device` of the last training loader.
         self.loader_device: torch.device | None = None
-        #: For each label that a loader has read, whether all its values were 0 or 1.
-        self.is_binary: dict[str, bool] = {}
         #: The `example`, `predict` and `outputs` of the last export that had any.
         self.exported: tuple[Any, ...] | None = None
-        #: What `outputs` has declared the module's own results to be, by name.
-        self._kinds: dict[str, str] = {}
         self.embeddings = [
             child for child in module.modules() if isinstance(child, EmbeddingModule)
         ]
@@ -301,23 +295,6 @@ class AttachedModel:
                         setattr(module, name, parameter)
             names = [variable.name for variable in self.mirror.variables]
             self.step.overwrite(self.native.read_dense(names))
-
-    def observe(self, schema: Schema, labels: Floats) -> None:
-        """Updates `is_binary` with the flattened labels of a batch."""
-        is_other = (labels != 0) & (labels != 1) & ~np.isnan(labels)
-        for index, name in enumerate(schema.labels):
-            if self.is_binary.get(name, True):
-                self.is_binary[name] = not is_other[index :: len(schema.labels)].any()
-
-    def declared_kind(self, name: str, outputs: _outputs.Outputs, is_own: bool) -> str | None:
-        """Returns what the user has declared a result to be.
-
-        A declaration lasts if `is_own`, which means that no `predict` function was involved.
-        """
-        kind = _outputs.declared(outputs, name)
-        if is_own and kind in ("logits", "probabilities"):
-            self._kinds[name] = kind
-        return kind or (self._kinds.get(name) if is_own else None)
 
     def as_input(self, batch: Batch) -> Batch:
         """Returns a batch on the devices on which the model has been getting them."""

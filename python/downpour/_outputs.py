@@ -1,153 +1,253 @@
-"""Decides whether a model's results are logits or probabilities, for evaluations and exports alike.
+"""Says what a model's results are, for `fit`, evaluations, streams and exports alike.
 
-Values alone cannot tell: the logits of a young model may all lie between 0 and 1, and those of a
-rare label are all negative. So one forward pass is traced, to see which operations made a result.
+The answer comes from the call's `outputs`, or else from the job's signature. What both lack is
+inferred, checked and stored (docs/reference/python.md#signatures).
 """
 
-import enum
-import threading
-from collections.abc import Iterator, Mapping
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple, get_args
 
 import torch
 from torch import Tensor
 
-from downpour import _check
-from downpour._torch_private import TorchDispatchMode, pytree
+from downpour import _check, _native, _probe, _signature
+from downpour._signature import Output, Signature
+from downpour.data._batch import Batch
 from downpour.data._schema import Schema
+from downpour.errors import UsageError
 
 Kind = Literal["logits", "probabilities", "values"]
 Outputs = Kind | Mapping[str, str] | None
 
-#: Tracing changes the state of the whole process, in PyTorch as well as here.
-tracing_lock = threading.RLock()
+_log = logging.getLogger("downpour")
 
-#: The operations that turn a logit into a probability, its logarithm or a rate.
-_SQUASHING = {"sigmoid", "special_expit", "hardsigmoid", "softmax", "exp", "softplus"}
-_SQUASHING |= {"log_sigmoid", "log_sigmoid_forward", "log_softmax", "special_ndtr"}
-#: The operations that bound logits as well as probabilities.
-_BOUNDING = {"clamp", "clip", "hardtanh", "tanh", "erf"}
-#: The operations whose result is a new score, whatever their inputs were.
-_SCORING = {"linear", "addmm", "matmul", "mm", "mv", "convolution", "logit", "special_logit"}
-#: The operations that only move values, besides views.
-_COPYING = {"cat", "stack", "clone", "copy", "to_copy", "unsafe_view", "index", "index_select"}
-#: The settings of a label that only a binary one can have.
-_BINARY_SETTINGS = {"positive", "threshold", "positive_weight", "negative_weight"}
-_BINARY_SETTINGS |= {"negative_sampling_rate"}
-#: How far rounding may take a probability beyond 0 or 1.
-_ROUNDING = 1e-3
+#: A model that has trained for fewer steps may fit its labels better in the wrong reading.
+YOUNG_STEPS = 100
+
+_FIX = "pass outputs='logits' or outputs='probabilities', or give the model a `signature`"
 
 
-class _Origin(enum.Enum):
-    SCORE = enum.auto()
-    SQUASHED = enum.auto()
-    MIXED = enum.auto()
+class Result(NamedTuple):
+    """Some columns of a tensor that the model returned, and the label that they predict."""
+
+    name: str
+    label: str | None
+    tensor: Tensor
+    start: int
+    width: int = 1
+
+    def values(self, tensor: Tensor | None = None) -> Tensor:
+        """Returns those columns on the CPU, from another tensor of the same shape if given."""
+        whole = (self.tensor if tensor is None else tensor).detach().to("cpu", torch.float32)
+        return whole.reshape(len(whole), -1)[:, self.start : self.start + self.width].flatten()
 
 
-class Finding(NamedTuple):
-    """What a result is, and whether that is only a guess."""
-
-    kind: str
-    is_guess: bool = False
+def per_label(schema: Schema, tensor: Tensor) -> list[Result]:
+    return [Result(label, label, tensor, index) for index, label in enumerate(schema.labels)]
 
 
-class Trace(TorchDispatchMode):
-    """Follows the results of functions such as the sigmoid through a forward pass."""
+class Reading:
+    """How one call, such as an evaluation, reads a model's results.
 
-    def __init__(self) -> None:
-        super().__init__()
-        #: The tensors that are not scores, by address. Holding them keeps the addresses unique.
-        self._origins: dict[int, tuple[_Origin, Tensor]] = {}
-        #: Those among them that have new values, oldest first.
-        self._computed: list[tuple[_Origin, Tensor]] = []
+    Args:
+        is_own: False if a `predict` function computes the results. The signature describes the
+            model, so it neither has nor receives the kinds of those.
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        name = func.__name__.partition(".")[0].strip("_")
-        origin = self._origin_after(name, _float_tensors(args))
-        for tensor in _float_tensors(result) if origin != _Origin.SCORE else ():
-            self._origins[_address(tensor)] = (origin, tensor)
-            if not func.is_view and name not in _COPYING:
-                self._computed.append((origin, tensor))
-        return result
-
-    def _origin_after(self, operation: str, inputs: list[Tensor]) -> _Origin:
-        if operation in _SQUASHING:
-            return _Origin.SQUASHED
-        origins = {self._origins.get(_address(tensor), (_Origin.SCORE,))[0] for tensor in inputs}
-        if operation in _SCORING or (origins <= {_Origin.SCORE} and operation not in _BOUNDING):
-            return _Origin.SCORE
-        return _Origin.SQUASHED if origins == {_Origin.SQUASHED} else _Origin.MIXED
-
-    def _origin_of(self, values: Tensor) -> _Origin:
-        """Finds the operation that computed `values`, which may be one column of a result."""
-        for origin, tensor in self._computed:
-            candidates = tensor.detach().to(values)
-            if (candidates == values[0]).any() and torch.isin(values, candidates).all():
-                return origin
-        return _Origin.SCORE
-
-    def classify(self, result: Tensor) -> Finding:
-        """Returns what a result of the traced pass is, given that it predicts a binary label."""
-        values = result.detach().float().flatten()
-        origin = self._origin_of(values)
-        if not are_probabilities(values):
-            if origin != _Origin.SQUASHED:
-                return Finding("logits")
-            # A log-probability or a rate has only one sign.
-            return Finding("logits" if values.min() < 0 < values.max() else "values", is_guess=True)
-        if origin != _Origin.SCORE:
-            return Finding("probabilities", is_guess=origin == _Origin.MIXED)
-        # The trace misses a sigmoid that is computed outside of PyTorch.
-        return Finding("logits", is_guess=len(values) >= 32 and bool(values.std() > 0.15))
-
-
-def _float_tensors(values: Any) -> list[Tensor]:
-    tensors = [
-        leaf for leaf in pytree.tree_leaves(values) if type(leaf) in (Tensor, torch.nn.Parameter)
-    ]
-    dense = [
-        tensor for tensor in tensors if tensor.layout == torch.strided and not tensor.is_nested
-    ]
-    return [
-        tensor for tensor in dense if tensor.is_floating_point() and tensor.ndim and tensor.numel()
-    ]
-
-
-def _address(tensor: Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
-
-
-@contextmanager
-def tracing() -> Iterator[Trace]:
-    """Traces the forward pass in its block. A compiled model runs eagerly there."""
-    with tracing_lock, torch.compiler.set_stance("force_eager"), Trace() as trace:
-        yield trace
-
-
-def may_be_squashed(result: Tensor) -> bool:
-    """Returns whether a function such as the sigmoid may have made the result of a training pass.
-
-    The caller of such a pass is the user's loop, so only its autograd graph can be examined.
+    Attributes:
+        trials: Yields what a result would have been with other weights.
     """
-    nodes = [result.grad_fn]
-    seen = set()
-    while nodes:
-        node = nodes.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        name = node.name().partition("Backward")[0].lower()
-        if name in _SQUASHING or name == "compiledfunction":
-            return True
-        if name not in _SCORING:
-            nodes.extend(source for source, _ in node.next_functions)
-    return False
+
+    def __init__(
+        self,
+        job: _native.Job,
+        module: torch.nn.Module,
+        schema: Schema | None,
+        outputs: Outputs = None,
+        is_own: bool = True,
+    ) -> None:
+        check(outputs)
+        _signature.adopt(job, module)
+        self._job = job
+        self._module = module
+        self._schema = schema
+        self._given = outputs
+        self._is_own = is_own
+        self._stored = _signature.read(job)
+        self._outputs: dict[str, Output] = {}
+        self.trials: Callable[[Tensor], Iterator[Tensor]] = lambda result: iter(())
+
+    @contextmanager
+    def recording(self, *, checks_argument: bool = False) -> Iterator[None]:
+        """Surrounds the forward pass whose results go to `decide`, and records it if necessary."""
+        kinds = {output.kind for output in self._stored.outputs.values()}
+        if self._given is None:
+            has_labels = self._schema is not None and bool(self._schema.labels)
+            is_retriever = self._is_own and kinds == {"vectors"}
+            is_needed = not is_retriever and (has_labels or "logits" in kinds)
+        else:
+            is_needed = checks_argument or isinstance(self._given, Mapping)
+        if not is_needed:
+            yield
+            return
+        with _probe.recording(self._module) as record:
+            yield
+        self.trials = record.trials
+
+    def decide(
+        self, results: Sequence[Result], batch: Batch | None, *, for_loss: bool = False
+    ) -> list[str]:
+        """Returns the kind of each result for `batch`, or raises `UsageError` in doubt.
+
+        With `for_loss`, the schema's loss will train the model to return these kinds, which is as
+        good as a declaration.
+        """
+        names = [result.name for result in results]
+        for name in self._given.keys() - set(names) if isinstance(self._given, Mapping) else ():
+            raise ValueError(f"outputs names {name!r}, but the model's results are {names}")
+        objectives = [self._objective(result.label, batch, for_loss) for result in results]
+        for result, objective in zip(results, objectives, strict=True):
+            given = declared(self._given, result.name)
+            if objective == "regression" and (for_loss or isinstance(self._given, str)):
+                # One word is about the binary labels. If there are none, it is about soft labels.
+                is_soft = "binary" not in objectives and result.label not in self._in_schema()
+                given = given if is_soft else None
+            output = Output(given, result.label) if given else self._find(result, objective)
+            if given == "logits" and self._is_bounded(result):
+                _log.warning(
+                    "`outputs` says that %r is a logit, but it is a probability", result.name
+                )
+            if output.kind == "probabilities":
+                require_probabilities(result.name, result.values())
+            self._outputs[result.name] = Output(output.kind, output.label) if for_loss else output
+        # The record holds all tensors of its pass.
+        self.trials = lambda result: iter(())
+        return [self._outputs[name].kind for name in names]
+
+    def contradiction(self, results: Sequence[Result], batch: Batch | None) -> str | None:
+        """Returns a message if the labels of `batch` contradict a kind that was inferred."""
+        for result in results:
+            output = self._outputs[result.name]
+            labels = self._labels(result.label, batch)
+            if batch is None or labels is None or not output.inferred or output.kind == "values":
+                continue
+            weights = torch.ones(len(labels)) if batch.weights is None else batch.weights.cpu()
+            if means := _misfit(output.kind, result.values(), labels, weights):
+                return (
+                    f"the model's results for {result.name!r} look like {output.kind}, but as such "
+                    f"they predict {means[0]:.3g} on average, and the labels' mean is "
+                    f"{means[1]:.3g}; {_FIX}. Pass outputs='values' if they are neither"
+                )
+        return None
+
+    def store(self) -> None:
+        """Adds what `decide` has found to the job's signature."""
+        objectives = {**self._stored.objectives, **self._in_schema()}
+        adopted = _signature.declared_by(self._module).outputs
+        new = {}
+        for name, output in self._outputs.items():
+            stored = self._stored.outputs.get(name)
+            if output is adopted.get(name) and stored is not None and stored.kind == output.kind:
+                continue
+            # For anything but a regression, "values" only asks one call for the raw results.
+            is_fact = output.kind != "values" or objectives.get(name) == "regression"
+            if self._is_own and is_fact and output != stored:
+                new[name] = output
+        if new:
+            self._stored = _signature.store(self._job, Signature(new))
+
+    def _in_schema(self) -> Mapping[str, str]:
+        return self._schema.objectives if self._schema else {}
+
+    def _labels(self, label: str | None, batch: Batch | None) -> Tensor | None:
+        if label is None or batch is None or label not in batch.host_labels:
+            return None
+        return torch.from_numpy(batch.host_labels[label])
+
+    def _objective(self, label: str | None, batch: Batch | None, for_loss: bool) -> str | None:
+        if label is None:
+            return None
+        if for_loss or label in self._in_schema():
+            return self._in_schema().get(label, "binary")
+        labels = self._labels(label, batch)
+        stored = self._stored.outputs.get(label)
+        if labels is None or (stored is not None and not stored.inferred):
+            return self._stored.objectives.get(label)
+        # The job knows only data that its loaders have read, and only the start of a stream.
+        if set(labels.nan_to_num().unique().tolist()) - {0, 1}:
+            return "regression"
+        return self._stored.objectives.get(label, "binary")
+
+    def _known(self, name: str) -> Output | None:
+        """Returns the output if the job or the model has it as logits or as probabilities."""
+        signatures = (self._stored, _signature.declared_by(self._module)) if self._is_own else ()
+        outputs = [signature.outputs[name] for signature in signatures if name in signature.outputs]
+        binary = [output for output in outputs if output.kind in ("logits", "probabilities")]
+        return min(binary, key=lambda output: output.inferred, default=None)
+
+    def _kind_by_range(self, result: Result) -> str | None:
+        return _probe.kind_by_range(result.values(), map(result.values, self.trials(result.tensor)))
+
+    def _is_bounded(self, result: Result) -> bool:
+        is_in_range = _probe.are_probabilities(result.values())
+        return is_in_range and self._kind_by_range(result) == "probabilities"
+
+    def _find(self, result: Result, objective: str | None) -> Output:
+        known = self._known(result.name)
+        if objective == "regression" or (known is None and result.label is None):
+            return Output("values", result.label, inferred=True)
+        if known is not None:
+            # A program may add a sigmoid for serving, which the export would then apply twice.
+            if known.kind == "logits" and self._is_bounded(result):
+                raise UsageError(
+                    f"the signature says that the results for {result.name!r} are logits, but this "
+                    "model's always lie between 0 and 1; pass outputs='probabilities', or remove "
+                    "the sigmoid"
+                )
+            return known
+        if objective is None:
+            raise UsageError(
+                f"cannot tell whether label {result.label!r} is binary; pass outputs='logits', "
+                "outputs='probabilities' or outputs='values'"
+            )
+        if (kind := self._kind_by_range(result)) is None:
+            raise UsageError(
+                f"cannot tell whether the model's results for {result.name!r} are logits or "
+                f"probabilities; {_FIX}. Pass outputs='values' if they are neither"
+            )
+        return Output(kind, result.label, inferred=True)
 
 
-def are_probabilities(values: Tensor) -> bool:
-    return not ((values < -_ROUNDING) | (values > 1 + _ROUNDING)).any()
+def _misfit(
+    kind: str, values: Tensor, labels: Tensor, weights: Tensor
+) -> tuple[float, float] | None:
+    """Returns the mean prediction and the mean label, if only the other kind fits the labels.
+
+    A model that fits in neither reading is merely miscalibrated, for example by class weights.
+    """
+    shares = weights.float() * ~labels.isnan()
+    shares = shares / shares.sum()
+    labels = labels.nan_to_num()
+    taken, other = (values.sigmoid(), values) if kind == "logits" else (values, values.sigmoid())
+
+    def mean(numbers: Tensor) -> float:
+        return float((shares * numbers).sum())
+
+    gap = abs(mean(taken - labels))
+    # The standard deviation of a binary label is at most 0.5.
+    is_significant = gap > 3 * 0.5 * float(shares.norm())
+    has_mean = mean(other) > 0 and abs(mean(other - labels)) < gap / 3
+    is_closer = mean((other - labels) ** 2) < mean((taken - labels) ** 2)
+    return (mean(taken), mean(labels)) if is_significant and has_mean and is_closer else None
+
+
+def require_probabilities(name: str, values: Tensor) -> None:
+    if not _probe.are_probabilities(values):
+        raise UsageError(
+            f"the model's results for {name!r} were taken as probabilities, but some are "
+            "not between 0 and 1; pass outputs='logits' if they are logits"
+        )
 
 
 def check(outputs: Outputs) -> None:
@@ -159,14 +259,6 @@ def declared(outputs: Outputs, name: str) -> str | None:
     return outputs.get(name) if isinstance(outputs, Mapping) else outputs
 
 
-def is_binary(schema: Schema, index: int, observed: Mapping[str, bool]) -> bool | None:
-    """Returns whether a label is binary. Its `observed` values decide if it names no objective."""
-    label = schema.spec["label"][index]
-    if "objective" in label or label.keys() & _BINARY_SETTINGS:
-        return bool(label.get("objective") != "regression")
-    return observed.get(schema.labels[index])
-
-
 def is_retrieval(result: Any) -> bool:
     """Returns True for a dictionary with the vectors `user` and `item`."""
     if not isinstance(result, Mapping):
@@ -175,10 +267,3 @@ def is_retrieval(result: Any) -> bool:
     item = result.get("item")
     is_pair = isinstance(user, Tensor) and isinstance(item, Tensor)
     return is_pair and user.ndim == 2 and user.shape == item.shape  # type: ignore[union-attr]
-
-
-def describe_guess(name: str, kind: str) -> str:
-    return (
-        f"cannot tell whether the model's results for {name!r} are logits or probabilities, and "
-        f"took them as {kind}; pass outputs='logits' or outputs='probabilities'"
-    )

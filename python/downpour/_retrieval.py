@@ -1,7 +1,6 @@
 """Ranks all items for each user of a retrieval model (docs/reference/evaluation.md)."""
 
 import logging
-import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -10,8 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from downpour import _native, metrics
+from downpour import _native, _signature, metrics
 from downpour._model import AttachedModel
+from downpour._signature import Signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._schema import Schema
@@ -50,7 +50,7 @@ class Retrieval:
         self._predict = predict
         self._options = options
         self._batch_size = batch_size
-        self._item = _item_feature(schema, model.module, options.item_feature)
+        self._item = _item_feature(schema, model, options.item_feature)
         self._rows: dict[str, list[Tensor]] = defaultdict(list)
         #: The vector of each candidate, by its key.
         self._catalog: dict[int, Any] = {}
@@ -209,13 +209,24 @@ class Retrieval:
         _log.warning("%s", message)
 
 
-def _item_feature(schema: Schema, module: torch.nn.Module, given: str | None) -> str:
+def _item_feature(schema: Schema, model: AttachedModel, given: str | None) -> str:
+    """Returns the feature with the item's ID, and stores its column in the job's signature."""
     names = [feature.name for feature in schema.features if feature.pooling != "padded"]
-    usual = (name for name in names if re.fullmatch("item[_.-]?(id)?", name.lower()))
-    name = given or getattr(module, "item_feature", None) or next(usual, None)
-    if name not in names:
+    columns = {name: Signature.retriever(schema, name).ids.get("item") for name in names}
+    stored = _signature.read(model.native).ids.get("item")
+    if given := given or getattr(model.module, "item_feature", None):
+        found = [name for name in names if name == given]
+    elif stored:
+        found = [name for name in names if columns[name] == stored][:1]
+    elif "item" in names:
+        found = ["item"]
+    else:
+        found = [name for name in names if columns[name] != schema.spec.get("user", "user")]
+    if len(found) != 1:
         raise UsageError(f"item_feature must name the feature with the item's ID, one of {names}")
-    return str(name)
+    if columns[found[0]] != stored:
+        _signature.store(model.native, Signature(ids=Signature.retriever(schema, found).ids))
+    return found[0]
 
 
 def _finite(vectors: Mapping[str, Tensor], side: str) -> Tensor:

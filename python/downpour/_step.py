@@ -113,7 +113,7 @@ class Step:
         self._tables = tables
         self._state = State.DETACHED
         self._backlog = _Backlog()
-        self._pushes = 0
+        self.pushes = 0
         self._last_loss: float | None = None
         #: The samples of this step, by the `id` of the module that has counted them.
         self._samples: Counter[int] = Counter()
@@ -149,7 +149,7 @@ class Step:
 
     @property
     def has_pushed(self) -> bool:
-        return self._pushes > 0
+        return self.pushes > 0
 
     @property
     def last_loss(self) -> float | None:
@@ -330,7 +330,7 @@ class Step:
             self.overwrite(values)
 
     def _send(self, native: _native.Job, loss: Tensor | float | None) -> None:
-        compares_all = self._pushes < 2 or self._pushes % _COMPARE_ALL_STEPS == 0
+        compares_all = self.pushes < 2 or self.pushes % _COMPARE_ALL_STEPS == 0
         with record_function("downpour::download"):
             transfer = Download()
             losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
@@ -346,7 +346,7 @@ class Step:
         self._check_unchanged(dense.values)
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
-        self._mirror.store_exact_buffers(only_cheap=(self._pushes + 1) % _COMPARE_ALL_STEPS != 0)
+        self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
         updates = self._mirror.updates(dense)
         tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
         samples = min(self._samples.values(), default=1)
@@ -355,7 +355,7 @@ class Step:
         self._end(State.PUSHED if self._is_behind else State.READY)
         weights = self._session.push(tables, updates, samples, self._last_loss)
         self._state = State.PUSHED
-        self._pushes += 1
+        self.pushes += 1
         self._is_first_of_loop = False
         self._load(weights, Upload())
 

@@ -119,6 +119,13 @@ impl Schema {
         wait(py, move || Ok(Self(paths.with_list_lengths(schema)?)))
     }
 
+    /// Returns, as JSON, the signature of a retrieval model with these features and numbers.
+    fn retriever(&self, user: Vec<String>, item: Vec<String>) -> String {
+        let [user, item] =
+            [&user, &item].map(|names| Vec::from_iter(names.iter().map(String::as_str)));
+        json!(downpour_engine::Signature::retriever(&self.0, &user, &item)).to_string()
+    }
+
     /// Returns, as JSON, the schema's source form and its features, numbers, labels and storage.
     fn describe(&self) -> String {
         let features = self.0.features().iter().map(|feature| {
@@ -138,7 +145,13 @@ impl Schema {
             let settings = self.0.storage(&feature.table)?.settings();
             Some((&feature.table, BTreeMap::from(settings)))
         });
+        let objectives = self
+            .0
+            .labels()
+            .iter()
+            .filter_map(|label| Some((&label.name, label.implied_objective()?)));
         json!({
+            "objectives": BTreeMap::from_iter(objectives),
             "storage": BTreeMap::from_iter(storage),
             "spec": self.0.spec(),
             "features": Vec::from_iter(features),

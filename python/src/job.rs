@@ -322,6 +322,20 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
+    /// Returns the job's signature, as JSON.
+    fn signature(&self, py: Python<'_>) -> PyResult<String> {
+        self.with_job(py, |job| Ok(serde_json::json!(job.signature()?).to_string()))
+    }
+
+    /// Adds to the job's signature, and returns the result. Both are JSON.
+    fn store_signature(&self, py: Python<'_>, given: String) -> PyResult<String> {
+        self.with_job(py, move |job| {
+            let given = serde_json::from_str(&given);
+            let given = given.map_err(|error| usage(format!("signature: {error}")))?;
+            Ok(serde_json::json!(job.store_signature(&given)?).to_string())
+        })
+    }
+
     fn training_data(&self, py: Python<'_>) -> PyResult<Option<Vec<String>>> {
         self.with_job(py, downpour_engine::Job::training_data)
     }

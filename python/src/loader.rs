@@ -379,17 +379,13 @@ impl Loop {
     }
 
     /// Adds the model's outputs for the current batch of an evaluation to its metrics.
-    fn score(
-        &self,
-        py: Python<'_>,
-        outputs: FloatsIn<'_>,
-        probabilities: Vec<bool>,
-    ) -> PyResult<()> {
+    fn score(&self, py: Python<'_>, outputs: FloatsIn<'_>, kinds: Vec<String>) -> PyResult<()> {
         let outputs = to_vec(&outputs);
         self.with(py, move |running, _| {
             let Running::Evaluating(evaluating) = running else { return Ok(()) };
             let (step, evaluation) = &mut **evaluating;
-            evaluation.scorer.expect_probabilities(&probabilities);
+            let kinds: Vec<_> = serde_json::from_value(json!(kinds)).map_err(usage)?;
+            evaluation.scorer.expect(&kinds);
             step.as_ref().map_or(Ok(()), |step| evaluation.scorer.add(step.batch(), &outputs))
         })
     }

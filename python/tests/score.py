@@ -313,9 +313,9 @@ def pairs(v, weights, separator):
         return [(str(i).encode(), x) for i, x in entries(v)[1] if x == x and x != 0]
     if isinstance(v, Bag):
         return [(to_bytes(key), x) for key, x in zip(v.keys, map(to_float, v.weights)) if x == x]
-    if v is None or (separator and (v in MISSING or attempt(canonical, v) in MISSING)):
+    if v is None or (separator and isinstance(v, bytes) and (v in MISSING or attempt(canonical, v) in MISSING)):
         return []
-    as_list = lambda v: v.split(separator.encode()) if separator else v if isinstance(v, list) else [v]
+    as_list = lambda v: v.split(separator.encode()) if separator and isinstance(v, bytes) else v if isinstance(v, list) else [v]
     keys = list(map(to_bytes, as_list(v)))
     weights = [1.0] * len(keys) if weights is None else as_list(weights)
     if len(keys) != len(weights):

@@ -273,9 +273,11 @@ def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path):
     optimizer = job.optimizer(model)
     for batch in job.loader(data, schema, 4, shuffle=False):
         step(optimizer, model(batch["user"]))
+    with pytest.raises(downpour.UsageError, match=r"results for 'log' .* pass outputs="):
+        job.export(tmp_path / "refused", predict=lambda batch: model(batch["user"]))
     for name, outputs, expected in [
-        ("default", None, ["logit"]),
-        ("chosen", {"logit": "values", "count": "logits"}, ["count"]),
+        ("default", {"log": "values"}, ["logit"]),
+        ("chosen", {"log": "values", "logit": "values", "count": "logits"}, ["count"]),
     ]:
         job.export(tmp_path / name, predict=lambda batch: model(batch["user"]), outputs=outputs)
         assert [
@@ -285,7 +287,7 @@ def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path):
         ] == expected
     # The schema has hashed these IDs, so they are not a raw column.
     with pytest.raises(downpour.UsageError, match=r"score raw rows, because the IDs of rows\.user"):
-        job.export(tmp_path / "tensors", batch["user"])
+        job.export(tmp_path / "tensors", batch["user"], outputs={"log": "values"})
 
 
 @pytest.mark.full

@@ -7,7 +7,6 @@ import torch
 from support import DIM, SCHEMA, Net, psctl, stored, train, write_parquet
 
 import downpour
-from downpour import _outputs
 from downpour.nn import Embedding
 
 
@@ -120,28 +119,6 @@ def test_a_warm_start_takes_the_seed_and_the_frozen_state(cluster, job, tmp_path
         assert "`model/mlp.0.bias` was frozen in the source" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("head", "expected"),
-    [
-        (lambda scores: scores / 100 + 0.5, ("logits", False)),
-        (lambda scores: scores - 20, ("logits", False)),
-        (lambda scores: scores.sigmoid() @ torch.full((2, 2), 0.1), ("logits", False)),
-        (lambda scores: torch.cat([scores / 100 + 0.5, scores.sigmoid()], 1), ("logits", False)),
-        (lambda scores: torch.cat([scores.sigmoid(), scores], 1), ("probabilities", False)),
-        (lambda scores: scores.softmax(1).clamp(0.1, 0.9), ("probabilities", False)),
-        (lambda scores: scores.sigmoid() * scores.flip(1).sigmoid(), ("probabilities", False)),
-        (lambda scores: 1 / (1 + scores.exp()), ("probabilities", False)),
-        (lambda scores: scores.clamp(0, 1), ("probabilities", True)),
-        (lambda scores: scores.log_softmax(1), ("values", True)),
-    ],
-)
-@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_operations_tell_a_logit_from_a_probability(head, expected, mode):
-    with mode(), _outputs.tracing() as trace:
-        result = head(torch.linspace(-3, 3, 16).view(8, 2))
-    assert trace.classify(result[:, 0]) == expected
-
-
 def test_probabilities_are_evaluated_like_their_logits(job, tmp_path, caplog):
     model = Net()
     job.optimizer(model)
@@ -157,8 +134,7 @@ def test_probabilities_are_evaluated_like_their_logits(job, tmp_path, caplog):
     expected = pytest.approx(metrics(None), abs=1e-5)
     assert metrics(lambda batch: model(batch).sigmoid()) == expected
     assert metrics(with_tanh, outputs="probabilities") == expected
-    assert "cannot tell" not in caplog.text
     assert metrics(with_tanh) == expected
-    assert "cannot tell" in caplog.text
+    assert "cannot tell" not in caplog.text
     with pytest.raises(downpour.UsageError, match="not between 0 and 1"):
         metrics(lambda batch: model(batch) - 9, outputs="probabilities")

@@ -314,8 +314,8 @@ def test_a_column_on_the_wrong_side_is_refused(trained):
     towers = downpour.load(trained.folder / "towers")
     with pytest.raises(downpour.ModelError, match="describe users"):
         downpour.Recommender(towers, catalog(0).assign(user=1))
-    with pytest.raises(downpour.DataError, match="add that to the catalog"):
-        downpour.Recommender(towers, {"item": [1, 2]}).recommend({"user": 1, "brand": 2})
+    with pytest.raises(downpour.ModelError, match=r'"brand".* add that to the catalog'):
+        downpour.Recommender(towers, {"item": [1, 2]})
 
 
 def test_bad_requests_and_catalogs_change_nothing(shop):

@@ -39,6 +39,7 @@ from hypothesis.stateful import (
 )
 
 import downpour
+from downpour import _signature
 from downpour._export import _graph
 
 LOCATIONS = ("own", "other")
@@ -58,6 +59,8 @@ class Model:
     streamed: int = 0
     #: Whether the stored network negates the counts.
     negated: bool = False
+    #: The column of item IDs in the job's signature.
+    item_id: str | None = None
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -238,6 +241,12 @@ class Lifecycle(RuleBasedStateMachine):
         self.job.table("t").write(keys, [[float(value)] * 2] * len(keys))
         self.change(dict.fromkeys(keys, value))
 
+    @rule(column=st.sampled_from(["key", "sku"]))
+    def declare_a_signature(self, column):
+        _signature.store(self.job._native, downpour.Signature(ids={"item": column}))
+        self.live = replace(self.live, item_id=column)
+        self.train_and_save("own", full=False)
+
     @rule()
     def freeze_or_unfreeze(self):
         self.is_frozen = not self.is_frozen
@@ -353,6 +362,7 @@ class Lifecycle(RuleBasedStateMachine):
     @invariant()
     def everything_agrees(self):
         assert counts(self.job) == self.live.counts()
+        assert self.job.signature.ids.get("item") == self.live.item_id
         for location, name in self.current.items():
             assert current(self.root / location) == name
         while self.unchecked:
@@ -371,6 +381,7 @@ class Lifecycle(RuleBasedStateMachine):
         expected = self.model_in(location)
         with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
             assert counts(restored) == expected.counts()
+            assert restored.signature.ids.get("item") == expected.item_id
         path = self.root / "checked"
         run_psctl("export", JOB, "--from", self.root / location, "--to", path)
         assert scores(path) == expected.scores()

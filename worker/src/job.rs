@@ -10,7 +10,7 @@ use crate::tensor::dense::{DenseVariable, Statistic, floats};
 use crate::tensor::rows::{Gather, Leaf};
 use crate::{
     Checkpoints, Error, Features, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
-    Source, Step, Table, TableHandle, Transport, engine,
+    Signature, Source, Step, Table, TableHandle, Transport, engine,
 };
 
 /// The default momentum of batch normalization in PyTorch and tch.
@@ -173,6 +173,8 @@ forward!(Job {
         fn check_model(model: &ModelSpec) -> ();
         fn report_check(check: &crate::DataCheck) -> ();
         fn store_model(model: &ModelSpec) -> ();
+        fn signature() -> Signature;
+        fn store_signature(given: &Signature) -> Signature;
         fn describe(model: &str, schema: &Schema) -> ();
         fn set_lr_scale(variables: &str, scale: f32) -> ();
         fn optimizer(variable: &str) -> OptimizerSpec;

@@ -74,10 +74,10 @@ pub use downpour_engine::{
     self as engine, Adagrad, Adam, AdamW, Age, BestScore, CheckOptions, Checkpoints, DataCheck,
     Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
     LabelUse, Length, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec,
-    Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad,
-    Schedule, Schema, Sgd, Source, Staleness, Start, StartPosition, Storage, StreamOptions,
-    Streaming, Table, TableHandle, Targets, Timing, Transport, Validation, ValidationSummary,
-    WarmStart,
+    OutputKind, Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat,
+    RowwiseAdagrad, Schedule, Schema, Sgd, Signature, Source, Staleness, Start, StartPosition,
+    Storage, StreamOptions, Streaming, Table, TableHandle, Targets, Timing, Transport, Validation,
+    ValidationSummary, WarmStart, signature,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};

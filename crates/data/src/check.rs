@@ -19,7 +19,8 @@ use downpour_core::setting::Setting;
 use crate::encode::column::{Column, Scratch, show};
 use crate::encode::rules::Rules;
 use crate::{
-    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Source, Spec, Split,
+    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
+    Split,
 };
 use findings::Findings;
 pub use tally::LargeValues;
@@ -243,6 +244,20 @@ impl DataCheck {
         };
         let features = self.schema.features().iter();
         features.map(|feature| (feature.name.as_str(), is_list(&feature.source))).collect()
+    }
+
+    /// Returns the name and objective of each label. Unless the schema says otherwise, a label is
+    /// binary if all its values so far are 0 or 1.
+    #[must_use]
+    pub fn objectives(&self) -> Vec<(String, Objective)> {
+        let tally = self.tally();
+        let labels = self.schema.labels().iter().zip(&tally.labels);
+        let objectives = labels.map(|(label, seen)| {
+            let is_binary = !seen.has_other_values || self.options.labels == LabelUse::SchemaLoss;
+            let found = if is_binary { Objective::Binary } else { Objective::Regression };
+            (label.name.clone(), label.implied_objective().unwrap_or(found))
+        });
+        objectives.collect()
     }
 
     /// Returns the inputs whose values are too large for a model without normalization.

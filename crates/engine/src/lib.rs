@@ -72,6 +72,7 @@ pub use downpour_core::model::storage::{Age, Eviction, Storage};
 pub use downpour_data::stream::{Start, StreamOptions};
 pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
+pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
 pub use job::{
     CheckpointId, Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, ModelVersion,

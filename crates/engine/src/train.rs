@@ -296,6 +296,7 @@ impl TrainBuilder {
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
             self.job.store_list_features(&data)?;
+            self.job.store_objectives(&data)?;
             self.job.finish_warm_start()?;
             self.job.require_whole_model()?;
             if layout.checked && !start_position.done {

@@ -1,6 +1,7 @@
 //! What a Downpour model is, apart from its weights. Training and scoring both build on this crate.
 //!
 //! - [`ModelSpec`] describes what a job's weights mean: the schema of the inputs, and the network.
+//! - [`signature`] says what the model's outputs are, and which side each column describes.
 //! - [`graph`] describes a dense network for scoring, and how to feed it.
 //! - [`labels`] declares the facts that a job stores beside its variables, each with a type.
 //! - [`claims`] tells whether a warm start or an import has left a model incomplete.
@@ -15,6 +16,7 @@ pub mod describe;
 pub mod export;
 pub mod graph;
 pub mod labels;
+pub mod signature;
 mod spec;
 
 use std::fmt::Display;

@@ -6,6 +6,7 @@ use downpour_data::{Objective, Schema, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::graph::Check;
+use crate::signature::Signature;
 
 /// What a job's weights mean. It is stored with the job and in its checkpoints and exports.
 ///
@@ -17,6 +18,8 @@ pub struct ModelSpec {
     pub network: Option<Network>,
     /// How raw columns become inputs and labels.
     pub schema: Option<Schema>,
+    /// What the outputs and the columns mean. It is never compared.
+    pub signature: Signature,
 }
 
 /// The dense part of a model.
@@ -142,6 +145,18 @@ enum RowFormatName {
 }
 
 impl ModelSpec {
+    /// Describes a model. A built-in network declares its signature, and that of another is empty.
+    #[must_use]
+    pub fn new(network: Option<Network>, schema: Option<Schema>) -> Self {
+        let signature = match (&network, &schema) {
+            (Some(Network::BuiltIn(built_in)), Some(schema)) => {
+                Signature::built_in(built_in.kind, schema)
+            }
+            _ => Signature::default(),
+        };
+        Self { network, schema, signature }
+    }
+
     /// Returns the name of the network, such as `deepfm`.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
@@ -169,6 +184,7 @@ impl ModelSpec {
     /// Adds what is known about `given`, which must have no [differences](ModelSpec::differences).
     /// The schema's settings that may change are taken from `given`. The first check stays.
     pub fn merge(&mut self, given: &ModelSpec) {
+        self.signature.merge(&given.signature);
         if given.schema.is_some() {
             self.schema.clone_from(&given.schema);
         }
@@ -210,6 +226,8 @@ struct Json {
     schema: Option<Spec>,
     #[serde(skip_serializing_if = "Option::is_none")]
     check: Option<Check>,
+    #[serde(default, skip_serializing_if = "Signature::is_empty")]
+    signature: Signature,
 }
 
 impl From<ModelSpec> for Json {
@@ -220,6 +238,7 @@ impl From<ModelSpec> for Json {
             options: model.built_in().map(|built_in| built_in.options.clone()),
             schema: model.schema.as_ref().map(|schema| schema.spec().clone()),
             check: model.built_in().and_then(|built_in| built_in.check.clone()),
+            signature: model.signature,
         }
     }
 }
@@ -228,16 +247,16 @@ impl TryFrom<Json> for ModelSpec {
     type Error = String;
 
     fn try_from(json: Json) -> Result<Self, String> {
-        let Json { encoding, model, options, schema, check } = json;
+        let Json { encoding, model, options, schema, check, signature } = json;
         check_encoding(encoding.unwrap_or(1))?;
         let network = |name: String| match (Kind::named(&name), options) {
             (Ok(kind), Some(options)) => Network::BuiltIn(BuiltIn { kind, options, check }),
             _ => Network::Custom(name),
         };
-        Ok(Self {
-            network: model.filter(|name| !name.is_empty()).map(network),
-            schema: schema.map(Schema::new).transpose().map_err(|error| error.to_string())?,
-        })
+        let network = model.filter(|name| !name.is_empty()).map(network);
+        let schema = schema.map(Schema::new).transpose().map_err(|error| error.to_string())?;
+        let model = Self::new(network, schema);
+        Ok(if signature.is_empty() { model } else { Self { signature, ..model } })
     }
 }
 
@@ -252,7 +271,7 @@ mod tests {
         let options = Options { hidden: Some(vec![8]), init_std: 0.01, ..Options::default() };
         let check = Some(Check { rows: 1, outputs: vec![vec![output]], ..Check::default() });
         let network = Network::BuiltIn(BuiltIn { kind: Kind::DeepFm, options, check });
-        ModelSpec { network: Some(network), schema: Some(Schema::parse(SCHEMA).unwrap()) }
+        ModelSpec::new(Some(network), Some(Schema::parse(SCHEMA).unwrap()))
     }
 
     fn custom(name: &str) -> ModelSpec {

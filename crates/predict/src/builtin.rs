@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use downpour_data::{Feature, Objective, Schema};
+use downpour_data::{Feature, Schema};
+use downpour_model::signature::{OutputKind, Signature};
 use downpour_model::{BuiltIn, Kind, ModelSpec};
 
 use crate::onnx::proto::{
@@ -32,7 +33,7 @@ pub fn graph(model: &ModelSpec, weights: &BTreeMap<String, Vec<u64>>) -> Option<
     };
     match kind {
         Kind::MatrixFactorization => builder.factorization(schema.features())?,
-        _ => builder.predictor(*kind, schema)?,
+        _ => builder.predictor(*kind, schema, &model.signature)?,
     }
     let Builder { proto, graph, .. } = builder;
     (graph.weights.len() == weights.len()).then(|| Graph { template: proto.into_model(), ..graph })
@@ -72,12 +73,12 @@ impl Builder<'_> {
         Some(())
     }
 
-    fn predictor(&mut self, kind: Kind, schema: &Schema) -> Option<()> {
+    fn predictor(&mut self, kind: Kind, schema: &Schema, signature: &Signature) -> Option<()> {
         let features = schema.features();
         let count = schema.numbers().len();
         let labels = schema.labels().len();
-        let objectives = schema.labels().iter().map(|label| label.objective.unwrap_or_default());
-        let binary = Vec::from_iter(objectives.map(|objective| objective == Objective::Binary));
+        let kinds = schema.labels().iter().map(|label| signature.kind_for(&label.name));
+        let binary = Vec::from_iter(kinds.map(|kind| kind == Some(OutputKind::Logits)));
         // Each row starts with the key's linear weight. In `lr`, there is nothing else.
         let dim = |feature: &Feature| if kind == Kind::Logistic { 0 } else { feature.dim as usize };
         let row = |feature| (0..=dim(feature)).map(|at| at == 0);
@@ -320,8 +321,7 @@ mod tests {
     fn custom_model_with_a_built_in_name_has_no_graph() {
         let schema = "dim = 2\n[[key]]\ncolumn = 'a'\n[[label]]\ncolumn = 'y'";
         let has_graph = |network: &Network, weights: &[(&str, &[u64])]| {
-            let model =
-                ModelSpec { network: Some(network.clone()), schema: Schema::parse(schema).ok() };
+            let model = ModelSpec::new(Some(network.clone()), Schema::parse(schema).ok());
             let weights =
                 weights.iter().map(|(name, shape)| (format!("net/{name}"), shape.to_vec()));
             graph(&model, &weights.collect()).is_some()

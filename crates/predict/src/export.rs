@@ -24,6 +24,7 @@ use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
 use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA};
+use downpour_model::signature::Signature;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +33,7 @@ pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
 use crate::onnx::proto::TensorProto;
 use crate::table::Table;
-use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx};
+use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx, sides};
 
 pub(crate) const PROFILE_FILE: &str = "profile.json";
 const ONNX_FILE: &str = "dense.onnx";
@@ -87,6 +88,8 @@ pub struct Summary {
     pub bytes: u64,
     /// Whether the job describes its feature encoding.
     pub features: bool,
+    /// What the model's outputs and columns mean.
+    pub signature: Signature,
     /// Whether a [`Predictor`] can load the export.
     pub scores_raw_rows: bool,
     /// The largest difference between the ONNX graph and the training model on test inputs, if the
@@ -215,6 +218,11 @@ impl Staged {
     fn finish(mut self, trained_on: Option<Vec<String>>) -> Result<Summary> {
         self.summary.features = self.features.model.schema.is_some();
         let exact = self.add_network()?;
+        if let Some((signature, warnings)) = exact.as_ref().map(sides::complete) {
+            self.features.model.signature = signature;
+            self.summary.warnings.extend(warnings);
+        }
+        self.summary.signature = self.features.model.signature.clone();
         let is_required = self.options.data.is_some() || self.options.min_count > 0;
         let paths = self.options.data.clone().or(trained_on);
         let opened = exact.as_ref().map(|model| sample::Data::open(model, paths, &self.options));

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use downpour_core::model::init::NormalSamples;
 use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
-use downpour_data::{Encoded, Feature, Pooling, Schema};
+use downpour_data::{Encoded, Pooling, Schema};
 
 use crate::ids::Refusal;
 use crate::onnx::{Graph, Part, Pool, Source};
@@ -62,17 +62,6 @@ pub(crate) fn feature_names<'a>(
 ) -> impl Iterator<Item = &'a String> {
     let computed = graph.computed_features().iter().map(|feature| &feature.name);
     schema.features().iter().map(|feature| &feature.name).chain(computed)
-}
-
-/// Returns the columns that the keys of a feature come from.
-pub(crate) fn columns_of(feature: &Feature) -> Vec<&str> {
-    match &feature.source {
-        downpour_data::Source::Column { column, .. } => vec![column],
-        downpour_data::Source::Bucket { bucket, .. } => vec![&bucket.column],
-        downpour_data::Source::Cross { parts, .. } => {
-            parts.iter().map(downpour_data::schema::Part::column).collect()
-        }
-    }
 }
 
 impl Feed {

@@ -32,6 +32,7 @@ mod predictor;
 pub mod recommend;
 mod runtime;
 mod scratch;
+mod sides;
 mod table;
 pub mod testing;
 #[cfg(test)]

@@ -10,6 +10,7 @@ use arrow_array::{ArrayRef, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_columns};
 use downpour_model::export::{Export, Features, columns};
+use downpour_model::signature::Signature;
 
 use crate::drift::Profile;
 use crate::export::PROFILE_FILE;
@@ -18,7 +19,7 @@ use crate::ids::IdNetwork;
 use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
-use crate::{Column, Error, Graph, Output, Report, Result, Tally};
+use crate::{Column, Error, Graph, Output, Report, Result, Tally, sides};
 
 /// The number of rows that [`Predictor::predict`] scores at a time, which bounds its memory use.
 const CHUNK_ROWS: usize = 1024;
@@ -86,7 +87,14 @@ impl Predictor {
     pub fn load_verifying(path: &str, bytes_max: u64) -> Result<Self> {
         let export = Export::open(path)?;
         export.verify_tables(bytes_max)?;
-        Self::open(&export)
+        let mut model = Self::open(&export)?;
+        // The first exports had no signature.
+        if model.signature().sides.is_empty() {
+            let (signature, _) = sides::complete(&model);
+            let shared = Arc::get_mut(&mut model.shared).expect("the model has just been opened");
+            shared.features.model.signature = signature;
+        }
+        Ok(model)
     }
 
     pub(crate) fn open(export: &Export) -> Result<Self> {
@@ -164,6 +172,12 @@ impl Predictor {
     #[must_use]
     pub fn columns(&self) -> &[Column] {
         &self.shared.columns
+    }
+
+    /// Returns the signature of the trained model, with the sides of this network.
+    #[must_use]
+    pub fn signature(&self) -> &Signature {
+        &self.shared.features.model.signature
     }
 
     /// Returns what the model predicts.

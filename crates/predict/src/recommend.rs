@@ -35,10 +35,8 @@ pub use self::index::Index;
 pub use self::request::{Fallback, Item, Request, Response};
 use self::search::{BLOCK_ITEMS, Block, Eligible, Hit, Query};
 use self::towers::Towers;
+use crate::sides::VECTORS;
 use crate::{Error, Predictor, Result};
-
-/// The names of the two outputs. Arrays of two elements follow this order.
-const SIDES: [&str; 2] = ["user", "item"];
 
 /// The number of users that scan the items together.
 const BATCH_USERS: usize = 128;
@@ -61,8 +59,7 @@ pub struct Match {
 pub struct Side<'a> {
     /// Paths as for [`downpour_data::open`].
     pub paths: &'a [String],
-    /// The column of IDs. Default: the model's column that is named like `user` or `user_id`, or
-    /// else the only key column that the side's vector depends on.
+    /// The column of IDs. Default: the one in the model's [signature](Predictor::signature).
     pub id: Option<&'a str>,
 }
 
@@ -110,28 +107,24 @@ impl Recommender {
         file: &FileSpec,
         progress: &dyn Fn(u64),
     ) -> Result<Self> {
-        let mut towers = Towers::new(model)?;
+        let towers = Towers::new(model)?;
         let mut reader = Reader { model, file, progress, warnings: Vec::new(), files: Vec::new() };
         let mut present = Vec::new();
         let mut samples = Vec::new();
         for Side { paths, .. } in sides {
             let columns = Unlabeled::present(paths, model.schema(), file, &towers.columns())?;
             let data = Unlabeled::open(paths, model.schema(), file, &columns, &[])?;
-            if let Some(sample) = data.rows()?.next().transpose()? {
-                towers.observe(&sample)?;
-                samples.push(sample);
-            }
+            samples.extend(data.rows()?.next().transpose()?);
             present.push(columns);
         }
         towers.check_columns(&present)?;
         let mut read = |side: usize| {
             let Side { paths, id } = sides[side];
             let id = id.map_or_else(|| towers.id_column(side), Ok)?;
-            reader.entities(&mut towers, side, paths, &present[side], id)
+            reader.entities(&towers, side, paths, &present[side], id)
         };
         let users = read(0)?;
         let mut items = read(1)?;
-        towers.check_columns(&present)?;
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
         }
@@ -210,7 +203,7 @@ impl Reader<'_> {
 
     fn entities(
         &mut self,
-        towers: &mut Towers,
+        towers: &Towers,
         side: usize,
         paths: &[String],
         columns: &[&str],
@@ -254,7 +247,7 @@ impl Reader<'_> {
             let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
             vectors.extend(towers.vectors(side, &rows, &mut tally)?);
         }
-        let name = SIDES[side];
+        let name = VECTORS[side];
         if missing > 0 {
             self.warnings.push(format!("skipped {missing} rows whose {name} ID is missing"));
         }

@@ -98,7 +98,7 @@ impl TinyJob {
         let checkpoint = CheckpointName::at(self.saved, 0);
         let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
         let schema = Schema::parse(SCHEMA).expect("a valid schema");
-        let model = ModelSpec { network: None, schema: Some(schema) };
+        let model = ModelSpec::new(None, Some(schema));
         let network = GRAPH.encode(&graph());
         let attachment = name_of(&network);
         let saved = self.catalog.save_attachment(JOB, attachment, &[network.into()]).await;

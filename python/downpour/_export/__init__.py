@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from tqdm.auto import tqdm
 
-from downpour import _check, _native
+from downpour import _check, _native, _signature
 from downpour._export import _graph
 from downpour._worker import Worker
 from downpour.data._batch import Batch
@@ -85,6 +85,7 @@ def export(
             "the export has the network that the job stored earlier, because no loader has trained "
             f"this model; if it has changed, {_EXAMPLE_HINT}"
         )
+    _signature.adopt_sides(worker.session.native, exported["signature"])
     for warning in exported["warnings"]:
         _log.warning("%s", warning)
     return exported if graph is None else exported | {"predictions": notes}

@@ -6,7 +6,6 @@ docs/reference/export-format.md describes its fields.
 import base64
 import logging
 import math
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -16,11 +15,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour import _outputs
-from downpour._export import _onnx
+from downpour._export import _onnx, _predictions
 from downpour._export._columns import derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import LastOfTies, evaluating
-from downpour._export._sampling import rate_to_correct
 from downpour._mirror import ExactBuffer
 from downpour._model import AttachedModel
 from downpour.errors import UsageError
@@ -44,7 +42,10 @@ def build(
     _onnx.require_packages()
     with evaluating(model):
         dense = _onnx.Dense(model, example, predict)
-        with _outputs.tracing() as trace:
+        reading = _outputs.Reading(
+            model.native, model.module, dense.schema, outputs, predict is None
+        )
+        with reading.recording(checks_argument=True):
             results = dense.record()
         with dense.diagnosis.explaining():
             dense.arrange_lookups()
@@ -67,7 +68,9 @@ def build(
                 dense.diagnosis.calls("topk"),
             )
         session.warn_of_nested_tensors()
-        predictions, notes = _predictions(model, dense, trace, results, outputs, predict is None)
+        predictions, notes = _predictions.describe(
+            reading, dense.schema, dense.batch, results, outputs
+        )
         check = session.check()
     inputs = {name: source for name, source in dense.inputs.items() if name in session.used}
     weights = [name for name in session.used if name not in inputs]
@@ -264,89 +267,3 @@ class _Session:
             "keys": {name: values[name].flatten().tolist() for name in keys},
             "outputs": [result.flatten().tolist() for result in expected],
         }
-
-
-def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | None:
-    """Returns whether a label of the schema is binary, or `None` if that is unknown."""
-    assert dense.schema is not None
-    batch = dense.batch
-    if (known := _outputs.is_binary(dense.schema, index, model.is_binary)) is not None:
-        return known
-    if batch is None or batch.spec.get("label") != dense.schema.spec["label"]:
-        return None
-    values = set(batch.labels.reshape(len(batch), -1)[:, index].nan_to_num(0).tolist())
-    return False if values - {0, 1} else (1 in values or None)
-
-
-def _predictions(
-    model: AttachedModel,
-    dense: _onnx.Dense,
-    trace: _outputs.Trace,
-    results: Values,
-    outputs: Any,
-    is_own: bool,
-) -> tuple[list[Json], dict[str, str]]:
-    """Names the results, and decides which of them get the sigmoid."""
-    schema = dense.schema
-    labels, specs = (schema.labels, schema.spec.get("label", ())) if schema else ((), ())
-    objectives = zip(labels, (spec.get("objective") for spec in specs), strict=True)
-    regressions = [name for name, objective in objectives if objective == "regression"]
-    named = {name.removeprefix("output."): result for name, result in results.items()}
-    vectors = ("user", "item") if _outputs.is_retrieval(named) else ()
-    if vectors:
-        product = (named["user"] * named["item"]).sum(1).float()
-        score = named["score"].float().flatten()
-        if score.shape != product.shape or not torch.allclose(score, product, 1e-3, 1e-5, True):
-            raise UsageError(
-                "model returns a `score` that is not the dot product of `user` and `item`, by "
-                "which items are ranked; scale the vectors instead, or give the score another name"
-            )
-    predictions = []
-    notes = {}
-    kinds = {}
-    for output, (key, tensor) in zip(results, named.items(), strict=True):
-        width = tensor[0].numel()
-        spans = [(output if key.isdigit() else key, 0, width)]
-        if len(results) == 1 and width == len(labels):
-            spans = [(label, start, 1) for start, label in enumerate(labels)]
-        for name, start, count in spans:
-            is_label = name in labels and count == 1 and name not in vectors
-            is_binary = _is_binary(model, dense, labels.index(name)) if is_label else None
-            found = trace.classify(tensor.reshape(len(tensor), -1)[:, start : start + count])
-            kind = model.declared_kind(name, outputs, is_own)
-            is_fixed = name in vectors or (vectors and name == "score")
-            is_named = isinstance(outputs, Mapping) and name in outputs
-            if is_fixed or (name in regressions and not is_named):
-                kind = "values"
-            if is_binary is False and not _outputs.declared(outputs, name):
-                kind = "values"
-            if kind == "logits" and found == _outputs.Finding("probabilities"):
-                _log.warning("`outputs` says that %r is a logit, but it is a probability", name)
-            if not kind and is_binary:
-                kind = found.kind
-                if found.is_guess:
-                    _log.warning("%s", _outputs.describe_guess(name, kind))
-            kinds[name] = kind if is_label else None
-            sigmoid = kind == "logits"
-            if sigmoid:
-                notes[name] = "the sigmoid of the model's result"
-            elif kind:
-                notes[name] = "the model's result"
-            else:
-                notes[name] = (
-                    "the model's result, which is not taken as a logit because no binary label "
-                    "says so; pass outputs='logits' to apply the sigmoid"
-                )
-            is_in_doubt = is_label and not kind
-            _log.log(
-                logging.WARNING if is_in_doubt else logging.INFO, "%r is %s", name, notes[name]
-            )
-            span = {"name": name, "output": output, "start": start, "width": count}
-            predictions.append(span | {"sigmoid": sigmoid, "optional": name in vectors})
-    for name in outputs.keys() - notes.keys() if isinstance(outputs, Mapping) else ():
-        raise ValueError(f"outputs names {name!r}, but the predictions are {list(notes)}")
-    if not vectors and (rate := rate_to_correct(schema, dense.batch, kinds, outputs)):
-        [corrected] = (prediction for prediction in predictions if prediction["name"] in labels)
-        corrected["negative_sampling_rate"] = rate
-        notes[labels[0]] += f", corrected for a negative sampling rate of {rate}"
-    return predictions, notes

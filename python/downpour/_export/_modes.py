@@ -13,7 +13,7 @@ from downpour import _torch_private
 from downpour._export._diagnosis import BATCH_LEN, Diagnosis
 from downpour._export._lengths import Lengths
 from downpour._model import AttachedModel
-from downpour._outputs import tracing_lock
+from downpour._probe import tracing_lock
 
 
 @contextmanager

@@ -89,7 +89,10 @@ class Batch:
         names = [feature.name for feature in schema.features]
         self.sparse = SparseFeatures(names, values, torch.from_numpy(arrays["lengths"]), weights)
         self.numbers = torch.from_numpy(arrays["numbers"].reshape(size, len(schema.numbers)))
-        labels = torch.from_numpy(arrays["labels"].reshape(size, len(schema.labels)))
+        matrix = arrays["labels"].reshape(size, len(schema.labels))
+        #: The values of each label, which stay on the host.
+        self.host_labels: dict[str, Any] = dict(zip(schema.labels, matrix.T, strict=True))
+        labels = torch.from_numpy(matrix)
         self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
         self.weights = optional("weights")
         self.users = optional("users")

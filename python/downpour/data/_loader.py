@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from tqdm.auto import tqdm
 
-from downpour import _check, _environment, _native, _torch_private
+from downpour import _check, _environment, _native, _signature, _torch_private
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour._worker import Worker
@@ -253,6 +253,7 @@ class Loader:
             self.options = replace(self.options, first_epoch=None)
             self._worker.training_source = self.source
             model.loader_device = self.options.device
+            _signature.adopt(model.native, model.module)
         return loop
 
     def _open(self, job: _native.Job) -> _native.Loop:
@@ -315,7 +316,6 @@ class Loader:
                     continue
                 starts_over = False
                 batch = Batch(self.schema, arrays)
-                model.observe(self.schema, arrays["labels"])
                 if self._progressive is not None:
                     self._progressive.expect(batch, arrays)
                 if trains and arrays["size"] > longest:
@@ -393,9 +393,9 @@ class ScoredLoader(Loader):
         """The metrics of the last complete iteration."""
         return self._report
 
-    def add_results(self, results: torch.Tensor, probabilities: list[bool]) -> None:
+    def add_results(self, results: torch.Tensor, kinds: list[str]) -> None:
         assert self._loop is not None
-        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), probabilities)
+        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds)
 
 
 def _advance(bar: Any, arrays: dict[str, Any], loss: float | None) -> None:

@@ -1,15 +1,21 @@
 """Takes the scores of a stream's batches from the forward passes that train on them."""
 
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from downpour import _outputs
+from downpour import _outputs, _probe
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
+from downpour.errors import UsageError
+
+_log = logging.getLogger("downpour")
 
 #: The most batches that wait for their forward pass.
 _WAITING_MAX = 64
@@ -28,15 +34,17 @@ class ProgressiveValidation:
         self._fetched = 0
         #: Whether the program fetches a batch before it has trained the previous one.
         self._fetches_ahead: bool | None = None
-        self._has_logits = False
+        self._reading: _outputs.Reading | None = None
+        self._kind = "values"
+        self._passes = 0
 
         # A plain function, so that a copy of the model does not copy this object.
         @torch.compiler.disable
-        def hook(module: torch.nn.Module, args: tuple[Any, ...], result: Any) -> None:
+        def hook(module: torch.nn.Module, args: Any, kwargs: Any, result: Any) -> None:
             if module is model.module and isinstance(result, Tensor) and result.requires_grad:
-                self._after_forward(args, result)
+                self._after_forward(args, kwargs, result)
 
-        self._hook = model.module.register_forward_hook(hook)
+        self._hook = model.module.register_forward_hook(hook, with_kwargs=True)
         loop.cleanup.callback(self.stop_watching)
 
     def stop_watching(self) -> None:
@@ -56,7 +64,7 @@ class ProgressiveValidation:
             values = logits.detach().to("cpu", torch.float32).numpy().ravel()
             self._loop.native.score_stream(values, *targets)
 
-    def _after_forward(self, args: tuple[Any, ...], result: Tensor) -> None:
+    def _after_forward(self, args: Any, kwargs: Any, result: Tensor) -> None:
         if self._fetches_ahead is None:
             self._fetches_ahead = self._fetched > 1
         latest = None if self._fetches_ahead else self._latest
@@ -64,15 +72,54 @@ class ProgressiveValidation:
         if batch is None or batch.number not in self._waiting:
             return
         shape = (len(batch), len(self._schema.labels))
-        is_binary = _outputs.is_binary(self._schema, 0, self._model.is_binary)
-        if is_binary and result.shape in (shape, batch.labels.shape):
-            values = result.detach().reshape(shape)[:, 0].to("cpu", torch.float32)
-            self.score(
-                batch, values.logit(1e-7) if self._is_probability(result, values) else values
+        if result.shape not in (shape, batch.labels.shape):
+            return
+        first = _outputs.per_label(self._schema, result)[0]
+        try:
+            logits = self._logits(batch, first, self._trials(args, kwargs, result))
+        except UsageError as error:
+            # Training needs no scores, unless it has a quality limit, which then stops it.
+            _log.warning(
+                "the stream gets no scores until the model has a `signature` or the loop calls "
+                "loader.score(batch, logits), because %s",
+                str(error).partition(";")[0],
             )
+            self.stop_watching()
+            return
+        if logits is not None:
+            self.score(batch, logits)
 
-    def _is_probability(self, result: Tensor, values: Tensor) -> bool:
-        if kind := self._model.declared_kind(self._schema.labels[0], None, True):
-            return kind == "probabilities"
-        self._has_logits = self._has_logits or not _outputs.are_probabilities(values)
-        return not self._has_logits and _outputs.may_be_squashed(result)
+    def _logits(
+        self, batch: Batch, result: _outputs.Result, trials: Iterator[Tensor]
+    ) -> Tensor | None:
+        """Returns the logits of the first label, or `None` for a regression."""
+        if self._reading is None:
+            self._reading = _outputs.Reading(self._model.native, self._model.module, self._schema)
+            self._reading.trials = lambda result: trials
+            [self._kind] = self._reading.decide([result], batch)
+            self._reading.store()
+        self._passes += 1
+        is_due = self._passes == _outputs.YOUNG_STEPS
+        if is_due and (message := self._reading.contradiction([result], batch)):
+            raise UsageError(message)
+        if self._kind == "values":
+            return None
+        values = result.values()
+        if self._kind == "logits":
+            return values
+        _outputs.require_probabilities(result.name, values)
+        return values.logit(1e-7)
+
+    def _trials(self, args: Any, kwargs: Any, result: Tensor) -> Iterator[Tensor]:
+        """Records another pass on demand, because the user's loop has made the first."""
+        module = self._model.module
+        with ExitStack() as undo:
+            for part in module.modules():
+                # BatchNorm must not count the batch twice.
+                if list(part.buffers(recurse=False)):
+                    undo.callback(setattr, part, "training", part.training)
+                    part.training = False
+            undo.enter_context(torch.random.fork_rng([result.device] if result.is_cuda else []))
+            with torch.no_grad(), _probe.recording(module) as record:
+                repeated = module.forward(*args, **kwargs)
+        yield from record.trials(repeated)

@@ -41,6 +41,7 @@ class Schema:
         features: The sparse features, in the order of `Batch.sparse`.
         numbers: The name of each column of `Batch.numbers`.
         labels: The names of the labels.
+        objectives: "binary" or "regression", for each label whose settings decide that.
         storage: The `Storage` of each table for which the schema has settings, by name.
 
     Raises:
@@ -75,6 +76,7 @@ class Schema:
         self.features = tuple(Feature(**feature) for feature in described["features"])
         self.numbers: tuple[str, ...] = tuple(described["numbers"])
         self.labels: tuple[str, ...] = tuple(described["labels"])
+        self.objectives: dict[str, str] = described["objectives"]
 
     @classmethod
     def infer(

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     label_count,
@@ -51,6 +51,7 @@ class DCNv2(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
+        self.signature = Signature.ranker(schema)
         self.stacked = stacked
         self.tables = pooled_tables(schema)
         width = self.tables.output_dim + len(schema.numbers)

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Batch, Schema, Signature
 from downpour.models._layers import SchemaSource, common_dim, mlp, numbers, pooled_tables
 
 
@@ -45,6 +45,7 @@ class DeepFM(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
+        self.signature = Signature.ranker(schema)
         if len(schema.labels) != 1:
             raise ValueError(
                 f"DeepFM predicts one label, but the schema has {len(schema.labels)}; give it one, "

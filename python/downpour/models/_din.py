@@ -3,7 +3,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     label_count,
@@ -67,6 +67,7 @@ class DIN(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
+        self.signature = Signature.ranker(schema)
         self.histories = _histories(schema, histories)
         self.tables = pooled_tables(schema, exclude=self.histories)
         self.sequences = nn.ModuleList()

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     common_dim,
@@ -54,6 +54,7 @@ class DLRM(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
+        self.signature = Signature.ranker(schema)
         self.dim = common_dim(schema, dim)
         self.tables = pooled_tables(schema, dim=self.dim)
         self.bottom = mlp(len(schema.numbers), [*bottom, self.dim]) if schema.numbers else None

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     label_count,
@@ -55,6 +55,7 @@ class MMoE(nn.Module):
         if experts < 1 or not hidden:
             raise ValueError("experts must be at least 1, and hidden must have at least one layer")
         self.schema = schema = Schema(schema)
+        self.signature = Signature.ranker(schema)
         self.tables = pooled_tables(schema)
         width = self.tables.output_dim + len(schema.numbers)
         tasks = range(label_count(schema))

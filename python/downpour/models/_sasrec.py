@@ -4,7 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import PADDING, Batch, DataError, Schema
+from downpour import PADDING, Batch, DataError, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource
@@ -72,6 +72,7 @@ class SASRec(nn.Module):
             )
         if heads < 1 or item.dim % heads or uniform_negatives < 1:
             raise ValueError(f"heads must divide {item.dim}, and uniform_negatives be at least 1")
+        self.signature = Signature.retriever(schema, item.name)
         self.item_feature = item.name
         self.history_feature = history.name
         self.uniform_negatives = uniform_negatives

@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import PADDING, Batch, Schema
+from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables
@@ -84,11 +84,7 @@ class TwoTower(nn.Module):
         item = [item] if isinstance(item, str) else list(item)
         features = [feature.name for feature in schema.features]
         inputs = {*features, *schema.numbers}
-        if not item or item[0] not in features or not inputs.issuperset(item):
-            raise ValueError(
-                f"item must name the feature with the item's ID and then its other inputs, got "
-                f"{item}; the schema has {sorted(inputs)}"
-            )
+        self.signature = Signature.retriever(schema, item)
         if set(features) <= set(item):
             raise ValueError("item names all features of the schema; leave one for the user")
         if temperature <= 0 or uniform_negatives < 0:

@@ -42,6 +42,8 @@ impl Range {
 #[derive(Clone, Debug, Default)]
 pub(super) struct LabelTally {
     pub(super) range: Range,
+    /// Whether a value has been neither 0 nor 1.
+    pub(super) has_other_values: bool,
     /// The sampled texts of a label that has `positive` values, and whether each is positive.
     pub(super) texts: BTreeMap<Vec<u8>, bool>,
 }
@@ -119,7 +121,10 @@ impl Tally {
             }
         }
         for row in batch.labels.chunks(self.labels.len().max(1)) {
-            self.labels.iter_mut().zip(row).for_each(|(label, &value)| label.range.add(value));
+            for (label, &value) in self.labels.iter_mut().zip(row) {
+                label.range.add(value);
+                label.has_other_values |= value != 0.0 && value != 1.0 && !value.is_nan();
+            }
         }
         batch.weights.iter().for_each(|&weight| self.sample_weights.add(weight));
     }

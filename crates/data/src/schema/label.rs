@@ -66,6 +66,14 @@ impl Objective {
 }
 
 impl Label {
+    /// Returns the objective that the schema names, or that its other settings imply.
+    #[must_use]
+    pub fn implied_objective(&self) -> Option<Objective> {
+        let is_weighted = self.positive_weight != 1.0 || self.negative_weight != 1.0;
+        let has_classes = is_weighted || self.rule != LabelRule::Number;
+        self.objective.or_else(|| has_classes.then_some(Objective::Binary))
+    }
+
     pub(super) fn new(spec: &LabelSpec) -> Result<Self> {
         let name = spec.name.clone().unwrap_or_else(|| spec.column.clone());
         let invalid = |problem: &str| Error::schema(format!("label {name:?}: {problem}"));

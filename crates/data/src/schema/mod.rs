@@ -52,6 +52,27 @@ pub struct Feature {
     pub source: Source,
 }
 
+impl Feature {
+    /// Returns the columns from which the keys are made.
+    #[must_use]
+    pub fn columns(&self) -> Vec<&str> {
+        match &self.source {
+            Source::Column { column, .. } => vec![column],
+            Source::Bucket { bucket, .. } => vec![&bucket.column],
+            Source::Cross { parts, .. } => parts.iter().map(Part::column).collect(),
+        }
+    }
+
+    /// Returns the column that has the weights of the keys.
+    #[must_use]
+    pub fn weight_column(&self) -> Option<&str> {
+        match &self.source {
+            Source::Column { weights, .. } => weights.as_deref(),
+            Source::Bucket { .. } | Source::Cross { .. } => None,
+        }
+    }
+}
+
 /// The source of a [`Feature`]'s keys.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Source {

@@ -6,6 +6,7 @@ use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
 use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES};
+use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 
 use super::Job;
@@ -13,18 +14,45 @@ use crate::spec::Layout;
 use crate::{Error, Result};
 
 impl Job {
-    /// Returns the model stored with the job. It is empty if the job has not been trained.
+    /// Returns the model stored with the job. It is empty if the job has not been trained. Its
+    /// signature may be older than that of [`Job::signature`].
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn model(&self) -> Result<ModelSpec> {
-        // Once there is a description, later changes do not affect comparisons.
-        if let Some(cached) = self.inner.model.lock().clone() {
-            return Ok(cached);
-        }
+        // Once there is a schema, later changes do not affect comparisons.
+        let cached = self.model_in_use();
+        if cached.schema.is_some() { Ok(cached) } else { self.read_model() }
+    }
+
+    fn read_model(&self) -> Result<ModelSpec> {
         let stored = self.labels().get(DESCRIPTION)?;
         self.inner.model.lock().clone_from(&stored);
         Ok(stored.unwrap_or_default())
+    }
+
+    /// Returns what the job knows about its model's outputs and columns.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn signature(&self) -> Result<Signature> {
+        Ok(self.read_model()?.signature)
+    }
+
+    /// [Merges](Signature::merge) `given` into the job's signature atomically, and returns the
+    /// result. Later checkpoints and exports have it too.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn store_signature(&self, given: &Signature) -> Result<Signature> {
+        let stored = self.labels().despite_stop().update(DESCRIPTION, |stored| {
+            if !given.is_empty() {
+                stored.get_or_insert_default().signature.merge(given);
+            }
+            Ok(())
+        })?;
+        self.inner.model.lock().clone_from(&stored);
+        Ok(stored.unwrap_or_default().signature)
     }
 
     /// Checks that `model` matches the stored one, and changes nothing. Training and evaluation
@@ -70,7 +98,7 @@ impl Job {
     /// Fails as [`Job::store_model`] does.
     pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
         let network = Some(Network::Custom(model.into()));
-        self.store_model(&ModelSpec { network, schema: Some(schema.clone()) })
+        self.store_model(&ModelSpec::new(network, Some(schema.clone())))
     }
 
     /// Stores the dense network of a model that is not built in, so that it is in later checkpoints
@@ -128,6 +156,19 @@ impl Job {
         model_of(layout).map_or(Ok(()), |model| self.store_model(&model))
     }
 
+    /// Records which labels are binary in the training data that this worker has seen.
+    pub(crate) fn store_objectives(&self, data: &DataCheck) -> Result<()> {
+        let objectives = data.objectives().into_iter().collect();
+        let seen = Signature { objectives, ..Signature::default() };
+        let known = self.model_in_use().signature;
+        let mut merged = known.clone();
+        merged.merge(&seen);
+        if merged != known {
+            self.store_signature(&seen)?;
+        }
+        Ok(())
+    }
+
     /// Records which features are lists in the training data. Exports refuse a list for the others.
     pub(crate) fn store_list_features(&self, data: &DataCheck) -> Result<()> {
         self.labels().update(LIST_FEATURES, |features| {
@@ -167,5 +208,5 @@ impl Job {
 
 fn model_of(layout: &Layout) -> Option<ModelSpec> {
     let schema = Some(Schema::clone(&layout.schema));
-    layout.checked.then_some(ModelSpec { network: None, schema })
+    layout.checked.then_some(ModelSpec::new(None, schema))
 }

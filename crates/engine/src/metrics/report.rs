@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema};
+use downpour_model::signature::{OutputKind, Signature};
 use serde::Serialize;
 
 use super::{
@@ -80,11 +81,26 @@ impl Scorer {
         Self { labels: labels.collect(), samples: 0 }
     }
 
-    /// Sets for each label whether the model returns probabilities in place of logits. This does
-    /// not affect a regression. Default: logits.
-    pub fn expect_probabilities(&mut self, probabilities: &[bool]) {
-        for ((_, metrics), &is_probability) in self.labels.iter_mut().zip(probabilities) {
-            metrics.is_probability = is_probability;
+    /// Takes from `signature` what the model returns, and the objectives that are still open.
+    pub(crate) fn follow(&mut self, signature: &Signature) {
+        for (label, metrics) in &mut self.labels {
+            metrics.objective =
+                metrics.objective.or_else(|| signature.objectives.get(label).copied());
+            metrics.is_probability = signature.kind_for(label) == Some(OutputKind::Probabilities);
+        }
+    }
+
+    /// Sets what the results for each label are, if they are not those of the job's signature.
+    pub fn expect(&mut self, kinds: &[OutputKind]) {
+        for ((_, metrics), &kind) in self.labels.iter_mut().zip(kinds) {
+            metrics.is_probability = kind == OutputKind::Probabilities;
+            metrics.objective = match kind {
+                OutputKind::Values | OutputKind::Vectors => Some(Objective::Regression),
+                // Before any training, the values of the label still decide.
+                OutputKind::Logits | OutputKind::Probabilities => {
+                    metrics.objective.and(Some(Objective::Binary))
+                }
+            };
         }
     }
 

@@ -45,6 +45,10 @@ impl Steps {
         let (Some(data), false) = (&self.data, self.start_position.is_stream) else {
             return Ok(());
         };
+        if data.options().trains && !self.job.stopping() {
+            // The sample may have had only the zeros and ones of a rare count.
+            self.job.store_objectives(data)?;
+        }
         if self.job.stopping() || !(self.finished_by_us || self.start_position.done) {
             return Ok(());
         }

@@ -42,8 +42,8 @@ impl Job {
 }
 
 impl EvaluateBuilder {
-    /// Sets the objective of labels that name none in the schema. By default, the model's outputs
-    /// for such a label are logits if all its values are 0 or 1, and predictions otherwise.
+    /// Sets the objective of labels that name none in the schema. Default: the one in the job's
+    /// [signature](Job::signature), or else binary if all values of the label are 0 or 1.
     pub fn objective(self, objective: Objective) -> Self {
         Self { objective: Some(objective), ..self }
     }
@@ -93,6 +93,9 @@ impl EvaluateBuilder {
         }
         let (layout, data) = self.steps.check_data()?;
         let mut scorer = Scorer::new(&layout.schema, self.objective);
+        if !self.steps.job.stopping() {
+            scorer.follow(&self.steps.job.signature()?);
+        }
         if self.is_sampled {
             scorer.expect_sampled_data()?;
         }

@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
-use downpour_data::{Chunk, Encoded, Feature, Keys, Source};
+use downpour_data::{Chunk, Encoded, Keys};
 use parking_lot::Mutex;
 
 use super::split::split;
 use super::{Predictions, Predictor, SOURCE};
-use crate::feed::{Lookups, columns_of};
+use crate::feed::Lookups;
 use crate::runtime::{Network, Port, Values};
 use crate::{Error, Result, Tally};
 
@@ -132,8 +132,8 @@ impl Predictor {
         // These columns are read for every row, for example as part of a cross with the item.
         let mut repeated = Vec::from_iter(schema.numbers().iter().map(|number| &*number.column));
         for feature in schema.features() {
-            let weights = weights_of(feature);
-            let names = Vec::from_iter(columns_of(feature).into_iter().chain(weights));
+            let weights = feature.weight_column();
+            let names = Vec::from_iter(feature.columns().into_iter().chain(weights));
             let is_shared = names.iter().all(|name| users.contains(name));
             shared.push(is_shared);
             if !is_shared || weights.is_some() {
@@ -235,11 +235,4 @@ fn row_bytes(array: &ArrayRef) -> usize {
     let data = array.to_data();
     let encoded: usize = data.child_data().iter().map(|list| list.len() * ELEMENT_BYTES).sum();
     encoded + data.get_slice_memory_size().unwrap_or_else(|_| data.get_buffer_memory_size())
-}
-
-fn weights_of(feature: &Feature) -> Option<&str> {
-    match &feature.source {
-        Source::Column { weights, .. } => weights.as_deref(),
-        _ => None,
-    }
 }

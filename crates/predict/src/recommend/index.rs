@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
 use downpour_core::model::init::NormalSamples;
-use downpour_data::Catalog;
+use downpour_data::{Catalog, Feature};
+use downpour_model::signature::Side;
 use foldhash::quality::FixedState;
 
 use super::search::{BLOCK_ITEMS, Block};
-use super::towers::vector_outputs;
-use crate::feed::columns_of;
+use super::towers::require_separable;
+use crate::sides::vector_outputs;
 use crate::table::Row;
 use crate::{Encoded, Error, Predictions, Predictor, Result};
 
@@ -22,7 +23,8 @@ pub(super) const POPULARITY: &str = "popularity";
 
 /// Answers [requests](super::Request) for one version of a model and of a catalog.
 ///
-/// The model's columns that the catalog has belong to the item, and all others to the user.
+/// The model's columns that the catalog has belong to the item, and all others to the user. For a
+/// retrieval model, that must agree with the sides in its signature.
 #[derive(Clone)]
 pub struct Index {
     pub(super) model: Arc<Predictor>,
@@ -173,20 +175,30 @@ impl Index {
                 names.join(", ")
             )));
         }
-        for feature in self.model.schema().features().iter().filter(|_| self.towers.is_some()) {
-            let columns = columns_of(feature);
-            if columns.iter().any(|name| self.is_of_item(name) != self.is_of_item(columns[0])) {
-                return Err(in_catalog(format!(
-                    "it has only some columns of the cross {:?}, so the item's vector would depend \
-                     on the user; add the others, or leave the cross out of the model",
-                    feature.name
-                )));
-            }
+        if self.towers.is_none() {
+            return Ok(());
+        }
+        require_separable(&self.model)?;
+        for name in names {
+            let (state, vector, fix) =
+                match (self.model.signature().sides.get(name), self.is_of_item(name)) {
+                    (Some(Side::User), true) => {
+                        ("has", "user", "leave out the columns that describe users")
+                    }
+                    (Some(Side::Item), false) => ("lacks", "item", "add that to the catalog"),
+                    _ => continue,
+                };
+            return Err(in_catalog(format!(
+                "it {state} the column {name:?}, on which the {vector}'s vector of model {:?} \
+                 depends; {fix}",
+                self.model.job()
+            )));
         }
         Ok(())
     }
 
-    /// Returns true if one side's vectors differ from those for missing values.
+    /// Returns true if one side's vectors differ from those for missing values. A column has no
+    /// side if it had no effect at the time of the export, but training can give it one.
     pub(super) fn has_moved(&self, output: usize, predictions: &Predictions) -> bool {
         let blank = &self.blank.1[output];
         let limit = 1e-4 * blank.iter().fold(1e-3, |largest, x| x.abs().max(largest));
@@ -196,7 +208,7 @@ impl Index {
 
     /// Returns true if the model reads keys of the user, and has a row for none of them.
     pub(super) fn is_unknown(&self, user: &Encoded) -> bool {
-        let mut columns = self.model.schema().features().iter().flat_map(columns_of);
+        let mut columns = self.model.schema().features().iter().flat_map(Feature::columns);
         // A model that computes its IDs has stand-ins for the item's, which must not count.
         let blank = &self.blank.0.features;
         let is_own =

@@ -64,17 +64,17 @@ async fn model(directory: &std::path::Path, second: &str) -> Predictor {
         name: "towers".into(),
         initializer: Vec::new(),
         input: ["in.user", "in.tags"].map(|name| ValueInfoProto::batch(name, &[2])).into(),
-        output: SIDES.map(|name| ValueInfoProto::batch(name, &[2])).into(),
+        output: VECTORS.map(|name| ValueInfoProto::batch(name, &[2])).into(),
     };
     let inputs = ["user", "tags"].map(|name| {
         let part = json!({"table": name, "features": [name], "pool": "feature"});
         json!({"name": format!("in.{name}"), "kind": "rows", "parts": [part]})
     });
-    let predictions = SIDES.map(
+    let predictions = VECTORS.map(
         |side| json!({"name": side, "output": side, "start": 0, "width": 2, "sigmoid": false}),
     );
     let described =
-        json!({"weights": [], "inputs": inputs, "outputs": SIDES, "predictions": predictions});
+        json!({"weights": [], "inputs": inputs, "outputs": VECTORS, "predictions": predictions});
     let graph = Graph {
         template: graph.into_model(),
         ..serde_json::from_value(described).expect("a graph")
@@ -143,4 +143,20 @@ async fn other_models_are_refused() {
     let ranker = Predictor::load(&path.to_string_lossy()).expect("the export loads");
     let error = open(&ranker, SEPARATE).err().expect("refused").to_string();
     assert!(error.contains("not a retrieval model"), "{error}");
+}
+
+#[tokio::test]
+async fn export_has_its_sides_and_an_older_one_gets_them() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let model = model(directory.path(), "in.user").await;
+    let path = directory.path().join("model");
+    let file = path.join("features.json");
+    let mut features: serde_json::Map<_, _> =
+        serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
+    let stored = features.remove("signature").expect("a signature");
+    assert_eq!(stored["sides"], json!({"user": "user", "tags": "item"}));
+    assert_eq!(stored["ids"], json!({"user": "user", "item": "tags"}));
+    std::fs::write(&file, json!(features).to_string()).expect("written");
+    let older = Predictor::load(&path.to_string_lossy()).expect("the export loads");
+    assert_eq!(older.signature(), model.signature());
 }

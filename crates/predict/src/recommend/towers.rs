@@ -1,18 +1,15 @@
 //! Runs one side of a retrieval model, and checks that it does not depend on the other.
-//!
-//! An export does not say which columns feed which vector. A column belongs to the side whose
-//! vector changes when the column is replaced with missing values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch};
 use arrow_schema::{DataType, Field};
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Encoded, Encoder, Feature, Rows, Source};
+use downpour_data::{Chunk, Encoded, Encoder, Rows};
+use downpour_model::signature::Side;
 
-use super::SIDES;
-use crate::feed::columns_of;
+use crate::sides::{SIDES, VECTORS, vector_outputs};
 use crate::{ColumnKind, Error, Predictions, Predictor, Result, Tally, onnx};
 
 /// The largest accepted difference between a score and the dot product, relative to its terms.
@@ -23,19 +20,25 @@ pub(super) struct Towers<'a> {
     encoder: Encoder,
     /// The indices of the outputs `user` and `item`.
     outputs: [usize; 2],
-    /// The features that the network reads.
-    features: Vec<&'a Feature>,
-    /// The columns that the network reads, each with its side once that is known.
-    sides: BTreeMap<&'a str, Option<usize>>,
-    /// The key column of each column of weights.
-    weighted: BTreeMap<&'a str, &'a str>,
+    /// The columns that the network reads.
+    columns: BTreeSet<&'a str>,
 }
 
-/// Returns the indices of the outputs `user` and `item` of a retrieval model.
-pub(super) fn vector_outputs(model: &Predictor) -> Option<[usize; 2]> {
-    let all = model.outputs();
-    let [user, item] = SIDES.map(|side| all.iter().position(|output| output.name == side));
-    (all[user?].width == all[item?].width).then_some([user?, item?])
+/// Fails if both vectors of a retrieval model depend on one column.
+pub(super) fn require_separable(model: &Predictor) -> Result<()> {
+    let mut names = model.columns().iter().map(|column| &column.name);
+    match names.find(|&name| model.signature().sides.get(name) == Some(&Side::Both)) {
+        Some(name) => Err(inseparable(model, &format!("both vectors depend on {name:?}"))),
+        None => Ok(()),
+    }
+}
+
+fn inseparable(model: &Predictor, cause: &str) -> Error {
+    let problem = format!(
+        "its users and items cannot be scored separately, because {cause}; write one row per \
+         user and candidate item, and score them with `psctl predict`"
+    );
+    Error::model(format!("model {:?}", model.job()), problem)
 }
 
 impl<'a> Towers<'a> {
@@ -47,9 +50,10 @@ impl<'a> Towers<'a> {
                     model (docs/guides/predict.md)";
             return Err(Error::model(format!("model {:?}", model.job()), problem));
         };
+        require_separable(model)?;
         let schema = model.schema();
         let mut names = BTreeSet::new();
-        let mut columns = Vec::new();
+        let mut columns = BTreeSet::new();
         for input in &model.shared.graph.inputs {
             match &input.source {
                 onnx::Source::Rows { parts } => {
@@ -64,25 +68,11 @@ impl<'a> Towers<'a> {
                 onnx::Source::Argument => {}
             }
         }
-        let features = Vec::from_iter(
-            schema.features().iter().filter(|feature| names.contains(&feature.name)),
-        );
-        columns.extend(features.iter().copied().flat_map(columns_of));
-        let weighted = features.iter().filter_map(|&feature| match &feature.source {
-            Source::Column { column, weights, .. } => Some((weights.as_deref()?, column.as_str())),
-            _ => None,
-        });
-        let weighted = BTreeMap::from_iter(weighted);
-        columns.extend(weighted.keys());
-        let sides = columns.into_iter().map(|column| (column, None)).collect();
-        Ok(Self {
-            model,
-            encoder: Encoder::new(schema.clone()),
-            outputs,
-            features,
-            sides,
-            weighted,
-        })
+        for feature in schema.features().iter().filter(|feature| names.contains(&feature.name)) {
+            columns.extend(feature.columns());
+            columns.extend(feature.weight_column());
+        }
+        Ok(Self { model, encoder: Encoder::new(schema.clone()), outputs, columns })
     }
 
     pub(super) fn dim(&self) -> usize {
@@ -90,29 +80,19 @@ impl<'a> Towers<'a> {
     }
 
     pub(super) fn columns(&self) -> Vec<&'a str> {
-        self.sides.keys().copied().collect()
+        self.columns.iter().copied().collect()
     }
 
     fn side_of(&self, column: &str) -> Option<usize> {
-        *self.sides.get(self.weighted.get(column).copied().unwrap_or(column))?
+        let side = self.model.signature().sides.get(column)?;
+        SIDES.iter().position(|known| known == side)
     }
 
     pub(super) fn id_column(&self, side: usize) -> Result<&'a str> {
-        let name = SIDES[side];
-        let columns = self.model.columns();
-        let keys = columns
-            .iter()
-            .filter(|column| column.kind == ColumnKind::Key)
-            .map(|column| column.name.as_str());
-        let is_named = |column: &&str| {
-            let rest = column.to_lowercase().replace(['_', '.', '-'], "");
-            matches!(rest.strip_prefix(name), Some("" | "id"))
-                && self.side_of(column) != Some(1 - side)
-        };
-        let own = Vec::from_iter(keys.clone().filter(|key| self.side_of(key) == Some(side)));
-        let only = own.first().copied().filter(|_| own.len() == 1);
-        keys.clone().find(is_named).or(only).ok_or_else(|| {
-            let known = Vec::from_iter(keys).join(", ");
+        self.model.signature().ids.get(&SIDES[side]).map(String::as_str).ok_or_else(|| {
+            let name = VECTORS[side];
+            let keys = self.model.columns().iter().filter(|column| column.kind == ColumnKind::Key);
+            let known = Vec::from_iter(keys.map(|column| column.name.as_str())).join(", ");
             let fix = format!("name the column of {name} IDs with {}", Setting::EntityIds);
             self.error(format!("it has the keys {known}; {fix}"))
         })
@@ -130,7 +110,7 @@ impl<'a> Towers<'a> {
             .map(|column| {
                 let name = column.name.as_str();
                 let batch = source(name).map(|rows| &rows.chunk.batch);
-                let batch = batch.filter(|_| self.sides.contains_key(name));
+                let batch = batch.filter(|_| self.columns.contains(name));
                 match batch
                     .and_then(|batch| Some((batch, batch.schema_ref().column_with_name(name)?)))
                 {
@@ -154,44 +134,15 @@ impl<'a> Towers<'a> {
         Ok(encoded)
     }
 
-    /// Runs the model on the columns of `rows` that pass the test.
-    fn run(&self, rows: &Rows, is_used: impl Fn(&str) -> bool) -> Result<Predictions> {
-        self.model.run(&[&self.encode(rows, |name| is_used(name).then_some(rows))?])
-    }
-
     fn differ(&self, side: usize, a: &Predictions, b: &Predictions) -> bool {
         let [a, b] = [a, b]
             .map(|predictions| predictions.values[self.outputs[side]].iter().map(|x| x.to_bits()));
         a.ne(b)
     }
 
-    /// Assigns a side to each column of `rows` that has none yet, if it has an effect there.
-    /// Returns the outputs for all columns.
-    pub(super) fn observe(&mut self, rows: &Rows) -> Result<Predictions> {
-        let full = self.run(rows, |_| true)?;
-        for column in self.columns() {
-            let is_known = self.sides[column].is_some() || self.weighted.contains_key(column);
-            if is_known || rows.chunk.batch.column_by_name(column).is_none() {
-                continue;
-            }
-            let without = self.run(rows, |name| name != column)?;
-            let changed = [0, 1].map(|side| self.differ(side, &full, &without));
-            if changed == [true, true] {
-                return Err(self.inseparable(&format!("both vectors depend on {column:?}")));
-            }
-            self.sides.insert(column, changed.iter().position(|&has_changed| has_changed));
-        }
-        Ok(full)
-    }
-
     /// Returns the vectors of one side, computed without the other side's columns.
-    pub(super) fn vectors(
-        &mut self,
-        side: usize,
-        rows: &Rows,
-        tally: &mut Tally,
-    ) -> Result<Vec<f32>> {
-        let full = self.observe(rows)?;
+    pub(super) fn vectors(&self, side: usize, rows: &Rows, tally: &mut Tally) -> Result<Vec<f32>> {
+        let full = self.model.run(&[&self.encode(rows, |_| Some(rows))?])?;
         let own =
             self.encode(rows, |name| (self.side_of(name) != Some(1 - side)).then_some(rows))?;
         let mut own = self.model.run_and_count(&[&own], tally)?;
@@ -202,7 +153,7 @@ impl<'a> Towers<'a> {
         if let Some(at) = vectors.iter().position(|x| !x.is_finite()) {
             let file = rows.split.file.clone();
             let row = rows.chunk.rows[at / self.dim()];
-            let reason = format!("the model's `{}` vector is not finite", SIDES[side]);
+            let reason = format!("the model's `{}` vector is not finite", VECTORS[side]);
             return Err(downpour_data::Error::Row { file, row, reason }.into());
         }
         Ok(vectors)
@@ -229,13 +180,6 @@ impl<'a> Towers<'a> {
 
     /// Checks that rows made of a user and an item get the scores that the search computes.
     pub(super) fn check_pairs(&self, samples: [&Rows; 2]) -> Result<()> {
-        for feature in &self.features {
-            let sides =
-                Vec::from_iter(columns_of(feature).into_iter().map(|column| self.side_of(column)));
-            if sides.contains(&Some(0)) && sides.contains(&Some(1)) {
-                return Err(self.inseparable(&format!("the cross {:?} uses both", feature.name)));
-            }
-        }
         let shorter =
             samples[usize::from(samples[1].chunk.rows.len() < samples[0].chunk.rows.len())];
         let side_of = |name: &str| {
@@ -265,23 +209,19 @@ impl<'a> Towers<'a> {
             let terms = user.iter().zip(item).map(|(a, b)| a * b);
             let limit = SCORE_TOLERANCE * terms.clone().map(f32::abs).sum::<f32>();
             if (terms.sum::<f32>() - score).abs() > limit + f32::EPSILON {
-                return Err(self.inseparable("`score` is not the dot product of the vectors"));
+                return Err(inseparable(
+                    self.model,
+                    "`score` is not the dot product of the vectors",
+                ));
             }
         }
         Ok(())
     }
 
     fn depends_on_other(&self, side: usize) -> Error {
-        let name = SIDES[side];
-        let other = SIDES[1 - side];
-        self.inseparable(&format!("the {name} vector depends on the {other}'s columns"))
-    }
-
-    fn inseparable(&self, cause: &str) -> Error {
-        self.error(format!(
-            "its users and items cannot be scored separately, because {cause}; write one row per \
-             user and candidate item, and score them with `psctl predict`"
-        ))
+        let name = VECTORS[side];
+        let other = VECTORS[1 - side];
+        inseparable(self.model, &format!("the {name} vector depends on the {other}'s columns"))
     }
 
     fn error(&self, problem: impl std::fmt::Display) -> Error {

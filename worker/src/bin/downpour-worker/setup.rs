@@ -96,7 +96,7 @@ impl LocalSetup {
     fn model(&self, options: &Options) -> ModelSpec {
         let options = options.model_options(self.kind);
         let network = BuiltIn { kind: self.kind, options, check: self.check.clone() };
-        ModelSpec { network: Some(Network::BuiltIn(network)), schema: Some(self.schema.clone()) }
+        ModelSpec::new(Some(Network::BuiltIn(network)), Some(self.schema.clone()))
     }
 
     /// Returns the model and the shapes of the variables that training will define.

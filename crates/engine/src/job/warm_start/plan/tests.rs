@@ -30,7 +30,7 @@ fn model(name: &str, schema: &str, hidden: &[u64]) -> Fixture {
         Ok(kind) => Network::BuiltIn(BuiltIn { kind, options: Options::default(), check: None }),
         Err(_) => Network::Custom(name.into()),
     };
-    (ModelSpec { network: Some(network), schema: Some(schema) }, variables)
+    (ModelSpec::new(Some(network), Some(schema)), variables)
 }
 
 fn plan(warm_start: &WarmStart, old: &Fixture, new: &Fixture) -> std::result::Result<Plan, String> {

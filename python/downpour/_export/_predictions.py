@@ -1,0 +1,84 @@
+"""Names the predictions of an export, and says how each follows from the network's outputs."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from downpour import _outputs
+from downpour._export._sampling import rate_to_correct
+from downpour._outputs import Outputs, Reading, Result
+from downpour.data._batch import Batch
+from downpour.data._schema import Schema
+from downpour.errors import UsageError
+
+_log = logging.getLogger("downpour")
+
+#: The results of a retrieval model.
+_RETRIEVAL = {"score": "values", "user": "vectors", "item": "vectors"}
+
+
+def describe(
+    reading: Reading,
+    schema: Schema | None,
+    batch: Batch | None,
+    tensors: Mapping[str, Tensor],
+    outputs: Outputs,
+) -> tuple[list[dict[str, Any]], dict[str, str]]:
+    """Returns the `predictions` for the graph's output `tensors`, and a sentence on each."""
+    named = {output.removeprefix("output."): tensor for output, tensor in tensors.items()}
+    fixed = _RETRIEVAL if _outputs.is_retrieval(named) else {}
+    if fixed:
+        _require_dot_product(named)
+    spans = _spans(schema, tensors)
+    results = [result for _, result in spans if result.name not in fixed]
+    names = [result.name for result in results]
+    kinds = fixed | dict(zip(names, reading.decide(results, batch), strict=True))
+    if message := reading.contradiction(results, batch):
+        raise UsageError(message)
+    of_labels = {result.name: kinds[result.name] if result.label else None for result in results}
+    rate = None if fixed else rate_to_correct(schema, batch, of_labels, outputs)
+    reading.store()
+    predictions = []
+    notes = {}
+    for output, (name, label, _, start, width) in spans:
+        kind = kinds[name]
+        prediction = {"name": name, "output": output, "start": start, "width": width}
+        prediction |= {"sigmoid": kind == "logits", "optional": kind == "vectors"}
+        note = "the sigmoid of the model's result" if kind == "logits" else "the model's result"
+        if kind == "values" and not (label or fixed or _outputs.declared(outputs, name)):
+            note += ", which predicts no label; pass outputs='logits' to apply the sigmoid"
+        if rate and label:
+            prediction["negative_sampling_rate"] = rate
+            note += f", corrected for a negative sampling rate of {rate}"
+        _log.info("%r is %s", name, note)
+        predictions.append(prediction)
+        notes[name] = note
+    return predictions, notes
+
+
+def _spans(schema: Schema | None, tensors: Mapping[str, Tensor]) -> list[tuple[str, Result]]:
+    """Returns each result with the output of the graph that has it."""
+    labels = schema.labels if schema else ()
+    spans = []
+    for output, tensor in tensors.items():
+        width = tensor[0].numel()
+        if schema and len(tensors) == 1 and width == len(labels):
+            return [(output, result) for result in _outputs.per_label(schema, tensor)]
+        key = output.removeprefix("output.")
+        name = output if key.isdigit() else key
+        label = name if name in labels and width == 1 else None
+        spans.append((output, Result(name, label, tensor, 0, width)))
+    return spans
+
+
+def _require_dot_product(named: Mapping[str, Tensor]) -> None:
+    product = (named["user"] * named["item"]).sum(1).float()
+    score = named["score"].float().flatten()
+    if score.shape != product.shape or not torch.allclose(score, product, 1e-3, 1e-5, True):
+        raise UsageError(
+            "model returns a `score` that is not the dot product of `user` and `item`, by "
+            "which items are ranked; scale the vectors instead, or give the score another name"
+        )
