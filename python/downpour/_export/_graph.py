@@ -69,7 +69,7 @@ def build(
             )
         session.warn_of_nested_tensors()
         predictions, notes = _predictions.describe(
-            reading, dense.schema, dense.batch, results, outputs
+            reading, dense.schema, dense.batch, results, outputs, _predictions.is_untrained(model)
         )
         check = session.check()
     inputs = {name: source for name, source in dense.inputs.items() if name in session.used}

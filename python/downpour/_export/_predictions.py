@@ -9,6 +9,7 @@ from torch import Tensor
 
 from downpour import _outputs
 from downpour._export._sampling import rate_to_correct
+from downpour._model import AttachedModel
 from downpour._outputs import Outputs, Reading, Result
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
@@ -16,8 +17,17 @@ from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
+#: On a stream, `Job.fit` converts the model within these steps.
+_FIRST_STEPS = 5
 #: The results of a retrieval model.
 _RETRIEVAL = {"score": "values", "user": "vectors", "item": "vectors"}
+
+
+def is_untrained(model: AttachedModel) -> bool:
+    """Returns whether the logits may still be near 0, where they pass for small probabilities."""
+    pushes = model.step.pushes
+    is_resumed = pushes == 0 and model.native.schema() is not None
+    return model.trains and pushes < _FIRST_STEPS and not is_resumed
 
 
 def describe(
@@ -26,6 +36,7 @@ def describe(
     batch: Batch | None,
     tensors: Mapping[str, Tensor],
     outputs: Outputs,
+    is_untrained: bool,
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Returns the `predictions` for the graph's output `tensors`, and a sentence on each."""
     named = {output.removeprefix("output."): tensor for output, tensor in tensors.items()}
@@ -37,7 +48,9 @@ def describe(
     names = [result.name for result in results]
     kinds = fixed | dict(zip(names, reading.decide(results, batch), strict=True))
     if message := reading.contradiction(results, batch):
-        raise UsageError(message)
+        if not is_untrained:
+            raise UsageError(message)
+        _log.warning("%s. Ignore this if the model has hardly trained", message)
     of_labels = {result.name: kinds[result.name] if result.label else None for result in results}
     rate = None if fixed else rate_to_correct(schema, batch, of_labels, outputs)
     reading.store()
