@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how fast Downpour reads data, as described in docs/benchmarks.md.
 
-    cargo xtask bench --data -o json
+    cargo xtask bench data -o json
 
 `read` compares reading, hashing and batching Criteo-format rows with pyarrow only reading the same
 file, each in a new process on one core. `train` compares training from SeaweedFS on loopback with

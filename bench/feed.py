@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how fast one Python worker can feed an accelerator.
 
-    cargo xtask bench --feed -o json
+    cargo xtask bench feed -o json
 
 The model has 26 tables of 32 floats and no dense part, so a step costs only reading, pulling,
 pooling and pushing. The data has the shape of the Criteo logs: 1.2 million rows in 4 Parquet files,

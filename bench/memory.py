@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares compact tables with the defaults, as described in docs/benchmarks.md.
 
-    cargo xtask bench --memory -o json
+    cargo xtask bench memory -o json
 
 Generates clicks whose keys follow a power law, and trains DeepFM with dim 32 twice, each time on a
 new server. The baseline has the default storage and Adagrad. The compact run has admission, half

@@ -1,11 +1,7 @@
 #!/usr/bin/env python3
 """Compares each of `downpour.models` with another library's implementation, on MovieLens 100K.
 
-    pip install torch==2.11.0 deepctr-torch==0.3.0 torch-rechub==0.9.0 requests \\
-        fbgemm-gpu-cpu==1.6.0 tensordict torchmetrics pyre-extensions iopath
-    pip install --no-deps torchrec==1.5.1
-    pip download --no-deps recbole==1.2.1
-    python bench/models.py recbole-1.2.1-py3-none-any.whl
+    cargo xtask bench models
 
 RecBole's wheel only supplies the data. The last 10 ratings of each user are the test set. Both
 sides have the same inputs, layer sizes, initial distributions, optimizers and number of epochs, and
@@ -336,12 +332,12 @@ def compare(cluster, directory, name, train, test, seed):
 
 def main():
     parser = script.parser(__doc__, bin_dir=False)
-    parser.add_argument("wheel", help="RecBole's wheel")
     parser.add_argument("--models", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--seeds", type=int, default=5)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    frame = read(args.wheel)
+    with tempfile.TemporaryDirectory() as directory:
+        frame = read(script.download_movielens(directory))
     train = frame[frame.later >= 10]
     test = frame[frame.later < 10]
     popularity = recall(np.bincount(train["item"] - 1, minlength=IDS), train, test)

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Measures what TLS and network latency cost the two `job.loader` workers of python_sdk.py.
 
-    cargo build --release -p downpour-chaos-tests --example slow_network
-    python bench/network.py -o json
+    cargo xtask bench network -o json
 
 Each round trains on four new clusters in turn. A share is the throughput relative to that round's
 plain cluster, and all figures are medians. Requires the `downpour` package and pyarrow.

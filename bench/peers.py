@@ -1,6 +1,6 @@
 """Compares the two Python workers of python_sdk.py with the systems that users would choose.
 
-    cargo xtask bench --peers -o json
+    cargo xtask bench peers -o json
 
 Each round trains the same model for one epoch on the same data with every system in turn. The peers
 have their batches in memory, as Downpour has with a `DataLoader`. With `job.loader`, Downpour also
@@ -48,7 +48,7 @@ def main():
     with tempfile.TemporaryDirectory() as temporary:
         data = Path(temporary)
         peers = {
-            "pytorch": [sys.executable, HERE / "pytorch_e.py", data],
+            "pytorch": [sys.executable, HERE / "pytorch_clicks.py", data],
             "ddp": [sys.executable, HERE / "pytorch_sync.py", data, "ddp"],
             "torchrec": [args.torchrec_python, HERE / "pytorch_sync.py", data, "torchrec"],
             "tensorflow": [args.tensorflow_python, HERE / "tensorflow_ps.py", data],

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Compares the Python SDK with one PyTorch process on the click benchmark in docs/benchmarks.md.
 
-    cargo xtask bench --python -o json
+    cargo xtask bench python -o json
 
-Each round runs three programs in turn on the same model and data: pytorch_e.py on two threads, two
-workers with `job.loader`, and two workers with a `DataLoader`. The workers have one thread each and
-share one server. The loader shuffles a Parquet file, and the other two have batches in memory.
+Each round runs three programs in turn on the same model and data: pytorch_clicks.py on two threads,
+two workers with `job.loader`, and two workers with a `DataLoader`. The workers have one thread each
+and share one server. The loader shuffles a Parquet file, and the other two have batches in memory.
 A ratio is the median over the rounds, and `auc` is the median of the loader's runs.
 
 Requires the `downpour` package and pyarrow.
@@ -23,17 +23,17 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import click_data
 import pyarrow as pa
 import pyarrow.parquet as pq
-import pytorch_e
+import pytorch_clicks
 import script
 import torch
 import torch.nn.functional as F
-from pytorch_e import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
+from click_data import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
 from torch.utils.data import DataLoader
 
 import downpour
-from downpour._programs import LAUNCHER
 
 WORKERS = 2
 WARM_UP_BATCHES = 10
@@ -46,26 +46,25 @@ SCHEMA = {
 
 
 class ClickModel(torch.nn.Module):
-    """The model of pytorch_e.py, with its table on the servers."""
+    """The model of pytorch_clicks.py, with its table on the servers."""
 
     def __init__(self, data):
         super().__init__()
         self.embedding = downpour.nn.Embedding("ids", EMBEDDING + 1)
         shapes = [shape for layer in LAYERS for shape in (layer, layer[1:])] + [(1,)]
-        chunks = pytorch_e.read(data, "e_mlp_init.f32").split([math.prod(it) for it in shapes])
+        chunks = pytorch_clicks.read(data, "mlp_init.f32").split([math.prod(it) for it in shapes])
         self.dense = torch.nn.ParameterList(
             it.view(shape) for it, shape in zip(chunks, shapes, strict=True)
         )
 
     def forward(self, ids, numbers):
-        return pytorch_e.logits(self.embedding(ids), numbers, list(self.dense))
+        return pytorch_clicks.logits(self.embedding(ids), numbers, list(self.dense))
 
 
 def prepare(data, batches):
     """Generates the benchmark's files, and a Parquet copy of the training data."""
-    options = ["--local", "--data", str(data), "--batches", str(batches), "--data-only"]
-    subprocess.run([*LAUNCHER, "psctl", "bench", "train", *options], check=True)
-    ids, numbers, labels = map(torch.cat, zip(*pytorch_e.batches(data, "train"), strict=True))
+    click_data.write(data, batches)
+    ids, numbers, labels = map(torch.cat, zip(*pytorch_clicks.batches(data, "train"), strict=True))
     columns = {f"c{n}": ids[:, n] for n in range(FIELDS)}
     columns |= {f"x{n}": numbers[:, n] for n in range(NUMBERS)} | {"click": labels}
     table = pa.table({name: column.numpy() for name, column in columns.items()})
@@ -91,7 +90,7 @@ def work(data, kind, depth):
             loader = job.loader(data / "train.parquet", SCHEMA, BATCH_SIZE, **options)
             batches = ((batch.ids(), batch.numbers, batch.labels) for batch in loader)
         else:
-            own = pytorch_e.batches(data, "train")[job.worker :: WORKERS]
+            own = pytorch_clicks.batches(data, "train")[job.worker :: WORKERS]
             batches = DataLoader(own, batch_size=None)
         ask("started")
         samples = 0
@@ -105,7 +104,7 @@ def work(data, kind, depth):
             optimizer.step()
             samples += len(labels)
         ask({"start_s": started, "end_s": time.time(), "samples": samples})
-        test = pytorch_e.batches(data, "test")
+        test = pytorch_clicks.batches(data, "test")
         model.eval()
         with torch.no_grad():
             scores = torch.cat([model(ids, numbers) for ids, numbers, _ in test])
@@ -138,7 +137,7 @@ def measure(data, kind, depth):
 def compare(data, rounds, depth):
     results = []
     for number in range(rounds):
-        baseline = subprocess.check_output([sys.executable, pytorch_e.__file__, data])
+        baseline = subprocess.check_output([sys.executable, pytorch_clicks.__file__, data])
         pytorch = json.loads(baseline)["samples_s"]
         loader, auc = measure(data, "loader", depth)
         dataloader, dataloader_auc = measure(data, "dataloader", depth)

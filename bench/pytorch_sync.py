@@ -1,7 +1,7 @@
-"""Trains the model of pytorch_e.py synchronously, in two processes with one thread each.
+"""Trains the model of pytorch_clicks.py synchronously, in two processes with one thread each.
 
-    python bench/pytorch_sync.py e ddp         # DistributedDataParallel, with sparse gradients
-    python bench/pytorch_sync.py e torchrec    # DistributedModelParallel, with FBGEMM's kernels
+    python bench/pytorch_sync.py DATA ddp         # DistributedDataParallel, with sparse gradients
+    python bench/pytorch_sync.py DATA torchrec    # DistributedModelParallel, with FBGEMM's kernels
 
 Each process takes a batch per step, and they communicate through gloo on loopback. Prints one JSON
 object. Requires torch and numpy, and for the second form TorchRec.
@@ -15,11 +15,11 @@ import tempfile
 import time
 from pathlib import Path
 
-import pytorch_e
+import pytorch_clicks
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from pytorch_e import EMBEDDING, FIELDS, LAYERS, WARM_UP_BATCHES
+from pytorch_clicks import EMBEDDING, FIELDS, LAYERS, WARM_UP_BATCHES
 
 WORKERS = 2
 
@@ -29,13 +29,13 @@ class Model(torch.nn.Module):
         super().__init__()
         self.table = table
         shapes = [shape for layer in LAYERS for shape in (layer, layer[1:])] + [(1,)]
-        chunks = pytorch_e.read(data, "e_mlp_init.f32").split([math.prod(it) for it in shapes])
+        chunks = pytorch_clicks.read(data, "mlp_init.f32").split([math.prod(it) for it in shapes])
         self.dense = torch.nn.ParameterList(
             chunk.view(shape).clone() for chunk, shape in zip(chunks, shapes, strict=True)
         )
 
     def forward(self, ids, numbers):
-        return pytorch_e.logits(self.table(ids), numbers, list(self.dense))
+        return pytorch_clicks.logits(self.table(ids), numbers, list(self.dense))
 
 
 class DistinctRows(torch.nn.Module):
@@ -91,10 +91,10 @@ def work(rank, data, system, store):
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=WORKERS)
-    rows = pytorch_e.read(data, "e_emb_init.f32", EMBEDDING + 1)
+    rows = pytorch_clicks.read(data, "emb_init.f32", EMBEDDING + 1)
     model, optimizer = {"ddp": with_ddp, "torchrec": with_torchrec}[system](data, rows)
     samples = 0
-    for step, (ids, numbers, labels) in enumerate(pytorch_e.batches(data, "train")[rank::WORKERS]):
+    for step, (ids, numbers, labels) in enumerate(pytorch_clicks.batches(data, "train")[rank::WORKERS]):
         if step == WARM_UP_BATCHES // WORKERS:
             started = time.monotonic()
             samples = 0
@@ -103,10 +103,10 @@ def work(rank, data, system, store):
         optimizer.step()
         samples += WORKERS * len(labels)
     samples_s = samples / (time.monotonic() - started)
-    test = pytorch_e.batches(data, "test")
+    test = pytorch_clicks.batches(data, "test")
     with torch.no_grad():
         scores = torch.cat([model(ids, numbers) for ids, numbers, _ in test])
-    auc = pytorch_e.auc(scores, torch.cat([labels for *_, labels in test]))
+    auc = pytorch_clicks.auc(scores, torch.cat([labels for *_, labels in test]))
     if rank == 0:
         print(json.dumps({"samples_s": samples_s, "auc": auc}))
     dist.destroy_process_group()
@@ -114,7 +114,7 @@ def work(rank, data, system, store):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("data", type=Path, help="directory written by `psctl bench train --data`")
+    parser.add_argument("data", type=Path, help="directory written by click_data.py")
     parser.add_argument("system", choices=["ddp", "torchrec"])
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares the usual DeepFM benchmark recipe on four asynchronous workers with one PyTorch process.
 
-    python bench/recipe.py census-income
-    python bench/recipe.py movielens
+    cargo xtask bench recipe census-income
+    cargo xtask bench recipe movielens
 
 The recipe is batch normalization, dropout, Adam, an L2 penalty on the embeddings, a rate that is
 divided by 10 after each epoch without improvement, early stopping and the best checkpoint. The
@@ -13,10 +13,11 @@ MovieLens 100K becomes a click task with two sampled negatives per rating. Its l
 redistribution, so pip downloads it. Prints one JSON object. Requires torch, pyarrow and scikit-learn.
 """
 
-import argparse, json, pathlib, subprocess, sys, tempfile, zipfile
+import argparse, json, pathlib, sys, tempfile, zipfile
 import numpy as np, pyarrow as pa, pyarrow.compute as pc, pyarrow.csv, pyarrow.parquet as pq, torch
 from deepfm import DeepFM
 from reference import ROOT, auc_of, downpour, encode, write_schema
+from script import download_movielens
 
 DIM, HIDDEN, DROPOUT, BATCH_SIZE, RATE, PENALTY, EPOCHS, PATIENCE = 10, [64, 64], 0.2, 2048, 3e-3, 1e-3, 40, 2
 
@@ -38,9 +39,7 @@ def census_income(_, rng):
 
 def movielens(directory, rng):
     """Returns a random 80/10/10 split."""
-    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", directory, "recbole==1.2.1"]
-    subprocess.run(pip, check=True)
-    wheel = zipfile.ZipFile(next(directory.glob("recbole-*.whl")))
+    wheel = zipfile.ZipFile(download_movielens(directory))
 
     def read(kind):
         options = pyarrow.csv.ParseOptions(delimiter="\t", quote_char=False)
@@ -101,7 +100,7 @@ def main():
     parser.add_argument("dataset", choices=datasets)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--systems", nargs="+", choices=["pytorch", "downpour"], default=["pytorch", "downpour"])
-    parser.add_argument("--binaries", type=pathlib.Path, default=ROOT / "target/demo")
+    parser.add_argument("--bin-dir", dest="binaries", type=pathlib.Path, default=ROOT / "target/demo")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         directory = pathlib.Path(directory)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the model server's top k with faiss, and measures how it ranks one user's candidates.
 
-    cargo xtask bench --recommend -o json
+    cargo xtask bench recommend -o json
 
 Every program has one core, and each ratio is the median of five rounds. The search finds the best
 100 of 1 million items of 64 floats, which lie in clusters and differ in norm. The ranking scores

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the model server, as described in docs/benchmarks.md.
 
-    cargo xtask bench --serve -o json
+    cargo xtask bench serve -o json
 
 Trains DeepFM on Criteo-format rows, and serves it with downpour-serve and with serve_baseline.py.
 Each server has one core, and the clients have another. Each round measures both servers in turn,

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares a week of daily training runs with the same steps in one PyTorch process.
 
-    python bench/seven_days.py
+    cargo xtask bench seven-days
 
 Each day trains that day's generated clicks on a new cluster, which resumes from the previous day's
 checkpoint. Day 3 adds a feature with a warm start, and day 5 lowers the learning rates. Prints one
@@ -54,7 +54,7 @@ def cluster(binaries, directory, days, test):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=pathlib.Path, default=ROOT / "target/demo")
+    parser.add_argument("--bin-dir", dest="binaries", type=pathlib.Path, default=ROOT / "target/demo")
     binaries = parser.parse_args().binaries
     with tempfile.TemporaryDirectory() as directory:
         directory = pathlib.Path(directory)

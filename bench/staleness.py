@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """Measures what pipeline depth costs in AUC, on loopback and with network latency.
 
-    cargo build --release --bins --example slow_network --workspace
-    python bench/staleness.py target/release
+    cargo xtask bench staleness
 
 Generates clicks with 10 mostly low-cardinality features, and trains DeepFM on them with one worker
-and one server. Prints one JSON object per run. Give several directories to compare builds. Flags
+and one server. Prints one JSON object per run. Repeat `--bin-dir` to compare builds. Flags
 after `--` go to the worker. Requires numpy.
 """
 
@@ -89,7 +88,7 @@ def train(binaries, coordinator, data, out, depth, seed, flags):
 def main():
     split = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("binaries", nargs="+", type=pathlib.Path, help="directories of builds")
+    parser.add_argument("--bin-dir", dest="binaries", action="append", type=pathlib.Path, required=True)
     parser.add_argument("--proxy", default="target/release/examples/slow_network")
     parser.add_argument("--data", type=pathlib.Path, help="has schema.toml, train.csv, test.csv")
     parser.add_argument("--delays", nargs="+", type=int, default=[0, 10], help="ms each way")

@@ -1,6 +1,6 @@
-"""Trains the model of pytorch_e.py with TensorFlow's `ParameterServerStrategy`.
+"""Trains the model of pytorch_clicks.py with TensorFlow's `ParameterServerStrategy`.
 
-    python bench/tensorflow_ps.py e
+    python bench/tensorflow_ps.py DATA
 
 Two workers with one compute thread each and one parameter server run as processes on loopback.
 This process coordinates them. As in Downpour, a step pulls only the distinct rows, and the server
@@ -34,7 +34,7 @@ def batches(directory, name):
     """Returns the IDs, numbers and labels, each with the shape [batches, BATCH_SIZE, width]."""
 
     def read(file, dtype, width):
-        values = tf.io.decode_raw(tf.io.read_file(str(directory / f"e_{name}_{file}")), dtype)
+        values = tf.io.decode_raw(tf.io.read_file(str(directory / f"{name}_{file}")), dtype)
         return tf.reshape(values, [-1, BATCH_SIZE, width])
 
     return tuple(read(file, *layout) for file, layout in FILES.items())
@@ -52,10 +52,10 @@ def logits(rows, numbers, dense):
 
 class Model:
     def __init__(self, directory):
-        table = np.fromfile(directory / "e_emb_init.f32", "<f4").reshape(-1, EMBEDDING + 1)
+        table = np.fromfile(directory / "emb_init.f32", "<f4").reshape(-1, EMBEDDING + 1)
         shapes = [shape for layer in LAYERS for shape in (layer, layer[1:])] + [(1,)]
         ends = np.cumsum([np.prod(shape) for shape in shapes])
-        chunks = np.split(np.fromfile(directory / "e_mlp_init.f32", "<f4"), ends[:-1])
+        chunks = np.split(np.fromfile(directory / "mlp_init.f32", "<f4"), ends[:-1])
         values = [table, *map(np.reshape, chunks, shapes)]
         self.table, *self.dense = map(tf.Variable, values)
         self.table_sums, *self.dense_sums = (tf.Variable(np.zeros_like(it)) for it in values)
@@ -136,7 +136,7 @@ def free_address():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("data", type=Path, help="directory written by `psctl bench train --data`")
+    parser.add_argument("data", type=Path, help="directory written by click_data.py")
     parser.add_argument("--serve", type=json.loads, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.serve:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what many asynchronous workers cost in AUC, and what they gain on uneven machines.
 
-    cargo xtask bench --workers -o json
+    cargo xtask bench workers -o json
 
 Worker processes train DeepFM on 1 million generated clicks. `auc_N` is the test AUC with N workers:
 the mean over the seeds, at the best of the table rates.

@@ -35,7 +35,7 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the process or its reader thread cannot be started.
-    pub fn start(name: &str, program: PathBuf, args: Vec<OsString>) -> anyhow::Result<Self> {
+    fn start(name: &str, program: PathBuf, args: Vec<OsString>) -> anyhow::Result<Self> {
         let mut command = process::Command::new(&program);
         // Use a separate process group so that Ctrl-C reaches only the parent, which then stops its
         // children in order.
@@ -63,8 +63,8 @@ impl Child {
         role: &Role,
         system: &mut dyn System,
     ) -> anyhow::Result<(Self, Option<String>)> {
-        let this = std::env::current_exe().context("cannot locate the current executable")?;
-        let args = CHILD_ARGS.iter().map(OsString::from).collect();
+        let (this, mut args) = downpour_local::own_command("psctl")?;
+        args.extend(CHILD_ARGS.map(OsString::from));
         let mut child = Self::start(name, this, args)?;
         child.send(role)?;
         match child.response(system)? {
@@ -86,14 +86,6 @@ impl Child {
     pub fn send<T: Serialize>(&mut self, line: &T) -> anyhow::Result<()> {
         let mut text = serde_json::to_string(line)?;
         text.push('\n');
-        self.send_text(&text)
-    }
-
-    /// Writes `text` to the child's stdin unchanged.
-    ///
-    /// # Errors
-    /// Fails if the write fails. A broken pipe is not an error.
-    pub fn send_text(&mut self, text: &str) -> anyhow::Result<()> {
         let stdin = self.stdin.as_mut().context("stdin of the child process is closed")?;
         // Ignore a broken pipe: a child that has exited gives the cause in its last response, which
         // the caller reads next.

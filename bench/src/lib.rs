@@ -6,8 +6,6 @@
 //!   [`random`] and are deduplicated by [`dedup`].
 //! - [`sparse`], [`dense`]: benchmark drivers and their reports. They run worker processes
 //!   ([`child`], [`protocol`]) against a [`System`].
-//! - [`train`]: the training benchmark (`E`), which runs `downpour-bench-worker` on data from
-//!   [`click`].
 //!
 //! In one repetition of the sparse benchmark, [`sparse::Run::repeat`] commands every worker to run
 //! its steps. `worker::sparse` deduplicates, pulls, pushes and waits in sequence, through a `peer`
@@ -22,7 +20,6 @@
 #![warn(missing_docs)]
 
 pub mod child;
-pub mod click;
 pub mod clock;
 pub mod dedup;
 pub mod dense;
@@ -31,7 +28,6 @@ pub mod protocol;
 pub mod random;
 pub mod sparse;
 pub mod statistics;
-pub mod train;
 pub mod worker;
 pub mod workload;
 

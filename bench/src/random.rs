@@ -1,8 +1,6 @@
 //! Random numbers for the workloads. Only SplitMix64 is used, so any implementation can reproduce
 //! them.
 
-use std::f64::consts::TAU;
-
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
@@ -18,16 +16,6 @@ fn output(seed: u64, index: u64) -> u64 {
 #[must_use]
 pub fn uniform(seed: u64, index: u64) -> f64 {
     (output(seed, index) >> 11) as f64 / (1u64 << 53) as f64
-}
-
-/// Returns `count` standard normal values. Applies the Box-Muller transform (cosine branch only) to
-/// uniform values `0..2 * count` of the seed.
-pub fn normals(seed: u64, count: u64) -> impl Iterator<Item = f64> {
-    (0..count).map(move |index| {
-        let radius = uniform(seed, index);
-        let angle = uniform(seed, count + index);
-        (-2.0 * (1.0 - radius).ln()).sqrt() * (TAU * angle).cos()
-    })
 }
 
 /// A Zipf distribution over ranks `0..n`, with P(rank) proportional to (rank + 1)^-1.05.

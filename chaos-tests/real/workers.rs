@@ -5,11 +5,11 @@ use anyhow::{Result, ensure};
 use downpour_chaos_tests::workers::{Sizes, run};
 use downpour_local::{Interrupt, binary};
 
-/// Skipped if `downpour-worker`, which needs LibTorch, has not been built.
+/// Skipped if `downpour-chaos-worker`, which needs LibTorch, has not been built.
 #[test]
 #[ignore = "slow"]
 fn every_sample_is_trained_when_a_worker_is_replaced() -> Result<()> {
-    if let Err(missing) = binary("downpour-bench-worker", None) {
+    if let Err(missing) = binary("downpour-chaos-worker", None) {
         eprintln!("skipped: {missing}");
         return Ok(());
     }

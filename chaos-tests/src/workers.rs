@@ -1,7 +1,7 @@
 //! The `workers` scenario: kills and adds workers in the middle of an epoch, and checks sample
 //! coverage and model quality (docs/internals/protocol.md 7.7).
 //!
-//! `downpour-gen` generates click data with numbered rows. Six `downpour-worker count-clicks`
+//! `downpour-gen` generates click data with numbered rows. Six `downpour-chaos-worker`
 //! processes train a factorization machine on it, and count in a separate table how often each
 //! sample is trained. The first run has no faults. In each later run, three workers chosen by the
 //! seed are killed and two new ones join. A victim is paused before it is killed, to record its
@@ -260,10 +260,10 @@ impl Runner<'_> {
         let coordinators = self.cluster.processes.coordinator_addresses();
         let data = self.data.display().to_string();
         let batch = self.sizes.batch.to_string();
-        let args = ["count-clicks", mode, "--name", &name, "--coordinators", &coordinators];
+        let args = [mode, "--name", &name, "--coordinators", &coordinators];
         let more = ["--job", job, "--data", &data, "--batch-size", &batch];
         let args = args.into_iter().chain(more).map(String::from).collect();
-        Ok(self.cluster.processes.run(&name, "downpour-bench-worker", args)?)
+        Ok(self.cluster.processes.run(&name, "downpour-chaos-worker", args)?)
     }
 
     fn training(&mut self, job: &str, seed: Option<u64>) -> Result<TrainingRun> {

@@ -45,6 +45,3 @@ mod throttle;
 pub use config::Config;
 pub use server::run;
 pub use storage::allocator::Allocator;
-// For `downpour-bench table`.
-pub use storage::memory::resident_bytes;
-pub use storage::table::{RowHints, Table, TableConfig};

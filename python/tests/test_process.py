@@ -1,5 +1,6 @@
 """Exits, signals, threads and forks."""
 
+import json
 import multiprocessing
 import os
 import signal
@@ -196,3 +197,11 @@ def test_the_stubs_list_what_the_native_module_has():
         real = getattr(downpour._native, name)
         assert name in stubs or name in stubs["__annotations__"]
         assert not isinstance(real, type) or public(real) == public(stubs[name])
+
+
+@pytest.mark.parametrize(
+    "workload", ["sparse --rows 100 --steps 2 --ids-per-step 10 --repeats 1", "dense --mb 1"]
+)
+def test_psctl_of_the_package_runs_benchmarks(cluster: downpour.Cluster, workload: str) -> None:
+    report = json.loads(psctl(cluster, "bench", *workload.split(), "--shards=2", "-o", "json"))
+    assert report["check_err"] < 1e-4

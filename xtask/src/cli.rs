@@ -1,10 +1,9 @@
 //! The command line of `cargo xtask`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 
 use clap::builder::{BoolValueParser, PossibleValuesParser, TypedValueParser};
-use clap::{ArgAction, Args, Parser, ValueEnum};
+use clap::{ArgAction, Parser, ValueEnum};
 
 use crate::steps::{STEPS, Step, Tier};
 
@@ -13,10 +12,9 @@ Examples:
   cargo xtask demo --python
   cargo xtask demo -o json
   cargo xtask train -- train --model deepfm --schema schema.toml --train train.parquet
-  cargo xtask bench --quick
-  cargo xtask bench --python -o json
-  cargo xtask bench --data
-  cargo xtask bench --state -o json
+  cargo xtask bench throughput --quick
+  cargo xtask bench python -o json
+  cargo xtask bench --profile release state -o json
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask chaos --scenario soak --seconds 7200
   cargo xtask sim --seeds 1..101
@@ -41,8 +39,16 @@ pub(crate) enum Command {
     },
     /// Train on a local cluster; passes all arguments to `psctl local`
     Train { args: Vec<OsString> },
-    /// Benchmark a release build against a baseline of bare sockets
-    Bench(Bench),
+    /// Build and run a benchmark; without a name, list them
+    #[command(after_help = crate::bench::list(), arg_required_else_help = true)]
+    Bench {
+        /// The build to measure: `demo` is that of `pip install .`, and `release` that of the images
+        #[arg(long, default_value = "demo", value_parser = ["demo", "release"])]
+        profile: String,
+        /// The benchmark, followed by its own options, such as `-o json` or `--help`
+        #[arg(value_name = "NAME", required = true, trailing_var_arg = true)]
+        words: Vec<OsString>,
+    },
     /// Inject faults into a local cluster; passes all arguments to `downpour-chaos`, or with
     /// `--scenario soak` to chaos-tests/soak.py
     Chaos { args: Vec<OsString> },
@@ -90,58 +96,6 @@ pub(crate) enum Command {
     Libtorch,
     /// Download ONNX Runtime into .cache/onnxruntime, unless ORT_DYLIB_PATH is set
     Onnxruntime,
-}
-
-#[derive(Args, Clone, PartialEq, Eq)]
-pub(crate) struct Bench {
-    /// Run a shorter benchmark
-    #[arg(long)]
-    pub(crate) quick: bool,
-    /// Also benchmark training, which needs LibTorch
-    #[arg(long, group = "kind")]
-    pub(crate) train: bool,
-    /// Compare the Python package with plain PyTorch instead
-    #[arg(long, group = "kind")]
-    pub(crate) python: bool,
-    /// Compare it with PyTorch, DistributedDataParallel, TorchRec and TensorFlow instead
-    #[arg(long, group = "kind")]
-    pub(crate) peers: bool,
-    /// Measure how well a Python worker feeds an accelerator, next to FBGEMM, instead
-    #[arg(long, group = "kind")]
-    pub(crate) feed: bool,
-    /// Compare the model server's top k with faiss, and measure its ranking of candidates, instead
-    #[arg(long, group = "kind")]
-    pub(crate) recommend: bool,
-    /// Measure training from Kafka instead: its speed, its freshness, and its updates under faults
-    #[arg(long, group = "kind")]
-    pub(crate) stream: bool,
-    /// Compare the AUC of 1, 8 and 32 workers, and uneven ones with synchronous training, instead
-    #[arg(long, group = "kind")]
-    pub(crate) workers: bool,
-    /// Compare the file readers with pyarrow, and an object store with local files, instead
-    #[arg(long, group = "kind")]
-    pub(crate) data: bool,
-    /// Compare the model server with PyTorch behind FastAPI instead
-    #[arg(long, group = "kind")]
-    pub(crate) serve: bool,
-    /// Time drains, checkpoints and recovery, next to the disk and a raw socket, instead
-    #[arg(long, group = "kind")]
-    pub(crate) state: bool,
-    /// Size of the job of --state, in MiB [default: 2048, or 256 with --quick]
-    #[arg(long, requires = "state")]
-    pub(crate) mib: Option<u64>,
-    /// Directory with the binaries that --state measures, such as those of an older build
-    #[arg(long, requires = "state", value_name = "DIR")]
-    pub(crate) bin_dir: Option<PathBuf>,
-    /// Measure a coordinator with up to 200 simulated servers and 2,000 workers instead
-    #[arg(long, group = "kind")]
-    pub(crate) coordinator: bool,
-    /// Compare the memory and the AUC of compact tables with those of the defaults instead
-    #[arg(long, group = "kind")]
-    pub(crate) memory: bool,
-    /// Format of the report
-    #[arg(short, long, default_value = "text")]
-    pub(crate) output: Output,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -221,35 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn bench_accepts_options_in_any_order() {
-        let bench = |quick, train, output| Bench {
-            workers: false,
-            peers: false,
-            feed: false,
-            recommend: false,
-            stream: false,
-            quick,
-            train,
-            python: false,
-            data: false,
-            serve: false,
-            state: false,
-            mib: None,
-            bin_dir: None,
-            coordinator: false,
-            memory: false,
-            output,
-        };
-        for (line, expected) in [
-            ("bench", bench(false, false, Output::Text)),
-            ("bench -o json --quick", bench(true, false, Output::Json)),
-            ("bench --python", Bench { python: true, ..bench(false, false, Output::Text) }),
-            ("bench --data", Bench { data: true, ..bench(false, false, Output::Text) }),
-            ("bench --serve", Bench { serve: true, ..bench(false, false, Output::Text) }),
-            ("bench --state", Bench { state: true, ..bench(false, false, Output::Text) }),
-            ("bench --train --output=json", bench(false, true, Output::Json)),
-        ] {
-            assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));
+    fn bench_passes_the_options_after_the_name_through() {
+        for rest in ["python", "python --help", "state -o json --mib 1", "data --profile x"] {
+            let Ok(Command::Bench { profile, words }) = parse_line(&format!("bench {rest}")) else {
+                panic!("{rest}")
+            };
+            assert_eq!(profile, "demo");
+            assert_eq!(words, Vec::from_iter(rest.split_whitespace()));
         }
     }
 
@@ -265,9 +197,8 @@ mod tests {
             ("demo -o", "--output"),
             ("demo -o yaml", "yaml"),
             ("bench --slow", "--slow"),
-            ("bench --python --train", "--train"),
-            ("bench --data --python", "--python"),
-            ("bench -o", "--output"),
+            ("bench", "throughput"),
+            ("bench --profile fast data", "fast"),
             ("fuzz parquet", "parquet"),
             ("fuzz --minutes 0", "--minutes"),
             ("libtorch now", "now"),

@@ -1,14 +1,15 @@
 //! Development tasks, run as `cargo xtask <command>`.
 //!
 //! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
-//! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
-//! - [`fuzz`] implements `fuzz` and `asan`.
-//! - [`sdk`] builds, tests, benchmarks and packages the Python package, and builds the docs site.
+//! - [`cluster`] implements `demo`, `train` and `chaos`; [`sim`] builds the simulator.
+//! - [`fuzz`] implements `fuzz` and `asan`, and [`mod@bench`] lists the benchmarks.
+//! - [`sdk`] builds, tests and packages the Python package, and builds the docs site.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules, [`cycles`] for imports and [`features`] for the wheel.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
 //! - [`libtorch`], [`onnxruntime`], [`python`] and [`wheels`] download pinned dependencies.
 
+mod bench;
 mod cli;
 mod cluster;
 mod cycles;
@@ -53,7 +54,7 @@ fn run(command: Command) -> Result<()> {
         Command::Demo { python: true, output } => sdk::demo(root, output)?,
         Command::Demo { output, .. } => cluster::demo(root, output)?,
         Command::Train { args } => cluster::train(root, &args)?,
-        Command::Bench(bench) => cluster::bench(root, &bench)?,
+        Command::Bench { profile, words } => bench::run(root, &profile, &words)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {
             process::exec(process::command(root, sim::build(root, steps::Tier::Full)?).args(args))?;

@@ -1,4 +1,4 @@
-//! Tests, demonstrates and benchmarks the Python package, in virtual environments under `.cache/`.
+//! Builds, tests and demonstrates the Python package, in virtual environments under `.cache/`.
 //!
 //! uv creates the environments. It is many times faster than pip with PyTorch's gigabytes of CUDA
 //! libraries, and environments with the same packages share their files.
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, thread};
 
-use crate::cli::{Bench, Output};
+use crate::cli::Output;
 use crate::steps::{self, Tier};
 use crate::wheels::{self, Keep, Package, Wheel};
 use crate::{Result, process};
@@ -49,29 +49,9 @@ import importlib.util, pathlib
 spec = importlib.util.find_spec('torch')
 print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 
-/// The baseline of `cargo xtask bench --serve`.
-const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
-                                torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
-
-/// What `cargo xtask bench --stream` and the soak test need.
-const STREAM_PACKAGES: &str =
+/// What `cargo xtask bench stream` and the soak test need.
+pub(crate) const STREAM_PACKAGES: &str =
     "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas psutil pytest";
-
-/// The environments of `cargo xtask bench --peers`. TorchRec depends on the CUDA build of FBGEMM.
-const PEERS: [(&str, &[&str]); 2] = [
-    ("tensorflow", &["tensorflow-cpu==2.22.1"]),
-    (
-        "torchrec",
-        &[
-            "torch==2.11.0 fbgemm-gpu-cpu==1.6.0 iopath numpy pyre-extensions tensordict \
-             torchmetrics==1.0.3 setuptools==80.9.0 tqdm",
-            "--no-deps torchrec==1.6.1",
-        ],
-    ),
-];
-
-/// The peer of `cargo xtask bench --feed`. Each FBGEMM imports with only one version of PyTorch.
-const FBGEMM_PACKAGES: &str = "fbgemm-gpu-cpu==1.6.0 numpy pyarrow torch==2.11.0";
 
 /// One pytest process keeps less than a core busy. The tests of a file share its fixtures.
 const IN_PARALLEL: [&str; 2] = ["--numprocesses=2", "--dist=loadfile"];
@@ -84,7 +64,7 @@ const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o 
 const RUST_AUC_MIN: f64 = 0.89;
 
 /// A virtual environment in `.cache/venv/<name>`.
-struct Environment<'a> {
+pub(crate) struct Environment<'a> {
     root: &'a Path,
     directory: PathBuf,
     /// The variables that activate the environment and configure uv, which tests may run too.
@@ -92,7 +72,7 @@ struct Environment<'a> {
 }
 
 impl<'a> Environment<'a> {
-    fn create(root: &'a Path, name: &str) -> Result<Self> {
+    pub(crate) fn create(root: &'a Path, name: &str) -> Result<Self> {
         let python = python()?;
         let directory = root.join(".cache/venv").join(name);
         let mut path = vec![directory.join("bin")];
@@ -148,17 +128,17 @@ impl<'a> Environment<'a> {
         Ok(())
     }
 
-    /// Creates an environment with a wheel of the Cargo profile `profile`, and of that name.
-    fn with_wheel(root: &'a Path, profile: &str) -> Result<Self> {
+    /// Creates an environment with a wheel of the Cargo profile `profile`.
+    pub(crate) fn with_wheel(root: &'a Path, profile: &str) -> Result<Self> {
         eprintln!(
-            "The Python package is built and installed in .cache/venv/{profile}. The first run \
-             takes:\n\
+            "The Python package is built and installed in .cache/venv/{profile}-wheel. The first \
+             run takes:\n\
              \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
              \x20 disk      up to 7 GB in .cache/ and target/\n\
              \x20 time      on 2 cores, 8 to 25 min to compile, and twice that with the release \
              profile; 1 min to download at 50 MB/s"
         );
-        let environment = Self::create(root, profile)?;
+        let environment = Self::create(root, &format!("{profile}-wheel"))?;
         environment.install(MATURIN)?;
         environment.provide_torch()?;
         // An installer would hide cargo's progress, so maturin is run directly.
@@ -211,10 +191,14 @@ impl<'a> Environment<'a> {
     }
 
     /// Installs packages, whose requirements are separated by spaces.
-    fn install(&self, packages: &str) -> Result<()> {
+    pub(crate) fn install(&self, packages: &str) -> Result<()> {
         process::run_to_stderr(
             self.command("uv").args(["pip", "install"]).args(packages.split(' ')),
         )
+    }
+
+    pub(crate) fn python(&self) -> PathBuf {
+        self.directory.join("bin/python")
     }
 
     fn site_packages(&self) -> Result<PathBuf> {
@@ -222,7 +206,7 @@ impl<'a> Environment<'a> {
         Ok(process::stdout(self.command("python").args(locate))?.trim_end().into())
     }
 
-    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = process::command(self.root, program);
         command.envs(self.variables.iter().cloned());
         command
@@ -367,13 +351,6 @@ pub(crate) fn dist(root: &Path) -> Result<()> {
     process::run(python.arg("xtask/src/dist.py").arg(&directory))
 }
 
-/// Returns a Python that has the packages of the serving benchmark.
-pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
-    let environment = Environment::create(root, "fastapi")?;
-    environment.install(FASTAPI_PACKAGES)?;
-    Ok(environment.command("python"))
-}
-
 /// Runs the README's example on the build of the tests, so that they need not compile it again.
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     eprintln!(
@@ -409,47 +386,11 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn bench_recommend(root: &Path, options: &Bench) -> Result<Command> {
-    let python = bench(root, options, "bench/recommend.py")?;
-    Environment::create(root, "release")?.install("faiss-cpu==1.16.1 onnx onnxscript")?;
-    Ok(python)
-}
-
 /// Returns a Python that has the wheel, and what the broker and the faults of the tests need.
 pub(crate) fn with_kafka(root: &Path) -> Result<Command> {
     let environment = Environment::with_wheel(root, "release")?;
     environment.install(STREAM_PACKAGES)?;
     Ok(environment.command("python"))
-}
-
-pub(crate) fn bench_stream(root: &Path, options: &Bench) -> Result<Command> {
-    let mut python = with_kafka(root)?;
-    python.arg("bench/stream.py").args(options.quick.then_some("--quick"));
-    Ok(python)
-}
-
-pub(crate) fn bench_peers(root: &Path, options: &Bench) -> Result<Command> {
-    let mut python = bench(root, options, "bench/peers.py")?;
-    for (name, installs) in PEERS {
-        let peer = Environment::create(root, name)?;
-        installs.iter().try_for_each(|packages| peer.install(packages))?;
-        python.arg(format!("--{name}-python")).arg(peer.directory.join("bin/python"));
-    }
-    Ok(python)
-}
-
-pub(crate) fn bench_feed(root: &Path, options: &Bench) -> Result<Command> {
-    let peer = Environment::create(root, "fbgemm")?;
-    peer.install(FBGEMM_PACKAGES)?;
-    let mut python = bench(root, options, "bench/feed.py")?;
-    python.arg("--peer-python").arg(peer.directory.join("bin/python"));
-    Ok(python)
-}
-
-pub(crate) fn bench(root: &Path, bench: &Bench, script: &str) -> Result<Command> {
-    let mut python = Environment::with_wheel(root, "release")?.command("python");
-    python.arg(script).args(bench.quick.then_some("--quick"));
-    Ok(python)
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@ mod baseline;
 mod commands;
 mod coordinator;
 mod huge_pages;
-mod table;
 
 /// The allocator of `psctl`, so that benchmark workers perform the same under both programs.
 #[global_allocator]
@@ -40,7 +39,6 @@ enum Command {
     Baseline(commands::baseline::Args),
     State(commands::state::Args),
     Coordinator(coordinator::Args),
-    Table(table::Args),
 }
 
 fn main() -> ExitCode {
@@ -54,7 +52,6 @@ fn main() -> ExitCode {
         Command::Baseline(args) => commands::baseline::run(&args, output),
         Command::State(args) => commands::state::run(&args, output),
         Command::Coordinator(args) => coordinator::run(&args, output),
-        Command::Table(args) => table::run(&args, output),
     };
     exit_code("downpour-bench", result)
 }

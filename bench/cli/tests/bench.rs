@@ -49,16 +49,6 @@ fn bench_all_reports_ratio_to_baseline() {
 }
 
 #[test]
-fn table_bench_runs_without_a_cluster() {
-    let line = "-o json table --rows 2000 --batch 500 --batches 2 --repeats 1";
-    let report = json(line);
-    assert_eq!((&report["rows"], &report["batch"]), (&2000.into(), &500.into()));
-    let variants = report["variants"].as_array().expect("a list");
-    assert_eq!(variants.len(), 1, "{report}");
-    assert!(number(&variants[0], "lookup_share") > 0.0, "{report}");
-}
-
-#[test]
 fn invalid_option_is_named_in_the_error() {
     let cases = [("baseline S-17", "S-17"), ("all --local --quick --repeats 2", "--repeats")];
     for (line, option) in cases {

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use super::Error;
 
 /// The programs that a launcher can start.
-const EMBEDDED: [&str; 2] = ["downpour-coordinator", "downpour-ps"];
+const EMBEDDED: [&str; 3] = ["downpour-coordinator", "downpour-ps", "psctl"];
 
 /// The launcher's executable and arguments.
 static LAUNCHER: OnceLock<(PathBuf, Vec<OsString>)> = OnceLock::new();
@@ -26,9 +26,10 @@ pub fn set_launcher(command: Vec<OsString>) {
     }
 }
 
-/// Returns true if the current executable is the Python interpreter, not a Downpour binary.
-pub fn is_embedded() -> bool {
-    LAUNCHER.get().is_some()
+/// Returns the executable and the first arguments that start the current program again. In the
+/// Python package, the current executable is the interpreter, so the program needs its `name`.
+pub fn own_command(name: &str) -> Result<(PathBuf, Vec<OsString>), Error> {
+    if LAUNCHER.get().is_some() { command(name, None) } else { Ok((executable()?, Vec::new())) }
 }
 
 /// Returns the executable and the first arguments that run the Downpour program `name`.
@@ -44,7 +45,7 @@ pub(super) fn command(name: &str, dir: Option<&Path>) -> Result<(PathBuf, Vec<Os
 /// Returns the path of a Downpour binary in `dir`. Without `dir`, looks next to the current
 /// executable, or on `PATH` if a [launcher](set_launcher) is set.
 pub fn binary(name: &str, dir: Option<&Path>) -> Result<PathBuf, Error> {
-    if dir.is_none() && is_embedded() {
+    if dir.is_none() && LAUNCHER.get().is_some() {
         return find_executable(name)
             .ok_or_else(|| Error::NotInPackage { binary: name.to_owned() });
     }
@@ -68,8 +69,11 @@ pub fn find_executable(name: &str) -> Option<PathBuf> {
 /// Returns the directory of the current executable, or its parent for a test binary in Cargo's
 /// `deps` directory.
 fn executable_dir() -> Result<PathBuf, Error> {
-    let executable =
-        std::env::current_exe().map_err(Error::io("cannot locate the current executable"))?;
+    let executable = executable()?;
     let dir = executable.parent().unwrap_or_else(|| Path::new("."));
     Ok(if dir.ends_with("deps") { dir.join("..") } else { dir.to_owned() })
+}
+
+fn executable() -> Result<PathBuf, Error> {
+    std::env::current_exe().map_err(Error::io("cannot locate the current executable"))
 }

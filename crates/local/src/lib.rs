@@ -51,7 +51,7 @@ pub mod testing;
 mod tests;
 pub mod workers;
 
-pub use binaries::{binary, find_executable, is_embedded, set_launcher};
+pub use binaries::{binary, find_executable, own_command, set_launcher};
 pub use error::Error;
 use ports::Port;
 pub use ports::free_port;

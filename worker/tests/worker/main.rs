@@ -2,7 +2,6 @@
 
 mod binary;
 mod cases;
-mod click;
 mod clocks;
 mod docs;
 mod elastic;

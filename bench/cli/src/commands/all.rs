@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use downpour_bench::{System, dense, sparse};
 use downpour_local::Interrupt;
+use downpour_psctl::bench::require_correct;
 use downpour_psctl::bench::target::Target;
-use downpour_psctl::bench::{require_correct, train};
 use downpour_psctl::cli::Exit;
 use downpour_psctl::output::{self, Format};
 use serde::Serialize;
@@ -38,10 +38,6 @@ pub(crate) struct Args {
     /// Workloads to run
     #[arg(long, value_enum, value_name = "NAME", num_args = 1.., default_values_t = Workload::ALL)]
     workload: Vec<Workload>,
-    /// Also run the training benchmark (workload E), which needs downpour-bench-worker and has no
-    /// baseline
-    #[arg(long)]
-    train: bool,
     /// Replicas per shard, each on its own server; the baseline relays every push to the same
     /// number of servers
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
@@ -52,14 +48,12 @@ pub(crate) struct Args {
     /// Number of repetitions; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Run only three repetitions and one training run
+    /// Run only three repetitions
     #[arg(long, conflicts_with = "repeats")]
     quick: bool,
 }
 
 const QUICK_REPEATS: u32 = 3;
-/// Number of repetitions of the training benchmark.
-const TRAIN_REPEATS: u32 = 3;
 
 /// Baseline and Downpour reports, keyed by workload name.
 #[derive(Default, Serialize)]
@@ -151,26 +145,13 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         })?;
         comparison.add(baseline, ours);
     }
-    if args.train {
-        let train_repeats = if args.quick { 1 } else { TRAIN_REPEATS };
-        let report =
-            train::measure(&target, &train::Model::default(), None, train_repeats, &interrupt)?;
-        comparison.ours.insert(report.workload.clone(), Report::Train(report));
-    }
     match format {
         Format::Json => output::json(&comparison)?,
-        Format::Table => {
-            output::line(&comparison.table())?;
-            if let Some(Report::Train(report)) = comparison.ours.get("E") {
-                output::line("")?;
-                output::properties(format, report, train::properties)?;
-            }
-        }
+        Format::Table => output::line(&comparison.table())?,
     }
     comparison.ours.iter().try_for_each(|(name, report)| match report {
         Report::Sparse(report) => require_correct(name, report.check_err, report.is_correct()),
         Report::Dense(report) => require_correct(name, report.check_err, report.is_correct()),
-        Report::Train(_) => Ok(()),
     })
 }
 

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use downpour_bench::protocol::BaselineConfig;
 use downpour_bench::workload::{Dense, Sparse};
-use downpour_bench::{dense, sparse, train};
+use downpour_bench::{dense, sparse};
 use downpour_core::model::spec::BLOCK_FLOATS_DEFAULT;
 use downpour_local::Interrupt;
 use downpour_psctl::bench::target::not_interrupted;
@@ -100,7 +100,6 @@ pub(super) fn start(
 pub(super) enum Report {
     Sparse(sparse::Report),
     Dense(dense::Report),
-    Train(train::Report),
 }
 
 pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
@@ -130,7 +129,6 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         output::properties(format, report, |report| match report {
             Report::Sparse(report) => downpour_psctl::bench::sparse::properties(report),
             Report::Dense(report) => downpour_psctl::bench::dense::properties(report),
-            Report::Train(report) => downpour_psctl::bench::train::properties(report),
         })?;
         output::line("")?;
     }

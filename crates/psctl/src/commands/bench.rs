@@ -2,14 +2,12 @@
 //! `downpour_bench`.
 
 use downpour_bench::worker;
-use downpour_local::is_embedded;
 
 use crate::output::Format;
 
 pub mod dense;
 pub mod sparse;
 pub mod target;
-pub mod train;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -17,8 +15,6 @@ pub(crate) enum Command {
     Sparse(sparse::Args),
     /// Benchmark pulls and pushes of one large dense tensor
     Dense(dense::Args),
-    /// Benchmark training of a click model with two workers
-    Train(train::Args),
     /// Run as a child process of another benchmark (internal)
     #[command(
         hide = true,
@@ -34,15 +30,8 @@ Examples:
 impl Command {
     pub(crate) fn run(self, format: Format) -> anyhow::Result<()> {
         match self {
-            // These benchmarks start copies of the current executable.
-            Self::Sparse(_) | Self::Dense(_) if is_embedded() => anyhow::bail!(
-                "the psctl of the Python package cannot run this benchmark; build psctl in a clone \
-                 of the Downpour repository with `cargo build --release` and run \
-                 target/release/psctl"
-            ),
             Self::Sparse(args) => sparse::run(args, format),
             Self::Dense(args) => dense::run(&args, format),
-            Self::Train(args) => train::run(&args, format),
             Self::Child => match worker::main(worker::run_on_cluster) {
                 Ok(()) => Ok(()),
                 // The error has already been sent to the parent.

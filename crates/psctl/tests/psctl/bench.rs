@@ -1,7 +1,6 @@
 //! Tests `psctl bench` with the real binaries. Build them first with `cargo build --bins`.
 
 use std::io::{BufRead as _, BufReader};
-use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
@@ -70,55 +69,6 @@ fn dense_bench_verifies_and_reports_throughput() {
     assert!(number(&report, "check_err") < 1e-6, "{report}");
 }
 
-/// Returns a directory with the real server binaries and the script `worker` as a fake worker.
-fn binaries(worker: &str) -> TempDir {
-    let bin = tempfile::tempdir().expect("directory");
-    let psctl = Path::new(env!("CARGO_BIN_EXE_psctl"));
-    for name in ["downpour-coordinator", "downpour-ps"] {
-        symlink(psctl.with_file_name(name), bin.path().join(name)).expect("link");
-    }
-    let path = bin.path().join("downpour-bench-worker");
-    std::fs::write(&path, worker).expect("write");
-    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("executable");
-    bin
-}
-
-/// The fake worker implements the interface that `downpour_bench::train` documents.
-#[test]
-#[ignore = "slow"]
-fn training_is_timed_from_first_start_to_last_end() {
-    let script = r#"#!/bin/sh
-        [ "$1 $6 $7 $9" = "bench-click --data $7 $9" ] && [ "$8" = --worker ] && [ -f "$7/e_emb_init.f32" ] || exit 9
-        case "$*" in *" --shards 8 --replicas 2"*) ;; *) exit 9 ;; esac
-        echo '{"ready":true}'; read go
-        echo "{\"start_s\":1$9,\"end_s\":2$9,\"samples\":110,\"wait_s\":2}"
-        [ "$9" = 1 ] || { read go; echo '{"auc":0.75,"logloss":0.5}'; }
-"#;
-    let bin = binaries(script);
-    let line =
-        "-o json bench train --local --shards 8 --replicas 2 --batches 22 --repeats 1 --bin-dir";
-    let report = json(&format!("{line} {}", bin.path().display()));
-    assert_eq!((number(&report, "samples_s"), number(&report, "wait_share")), (20.0, 0.2));
-    assert_eq!((number(&report, "auc"), number(&report, "logloss")), (0.75, 0.5));
-}
-
-#[test]
-fn failed_data_generation_invalidates_the_marker() {
-    let bin = binaries("");
-    let data = tempfile::tempdir().expect("directory");
-    let complete = data.path().join("e_complete");
-    std::fs::write(&complete, "other data").expect("write");
-    // Put a directory at a data file's path, so that writing it fails.
-    std::fs::create_dir(data.path().join("e_test_y.f32")).expect("directory");
-    let bin = bin.path().display();
-    let data = data.path().display();
-    let line = format!("bench train --local --batches 22 --bin-dir {bin} --data {data}");
-    let output = run(&line);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && error.contains("e_test_y.f32"), "{error}");
-    assert_eq!(std::fs::read_to_string(&complete).expect("read"), "");
-}
-
 #[test]
 fn custom_ids_are_validated() {
     let dir = tempfile::tempdir().expect("directory");
@@ -156,8 +106,7 @@ fn invalid_option_is_named_in_the_error() {
         ("bench sparse --local --workers 2 --ids one", "--ids"),
         ("bench sparse --local --optimizer magic", "--optimizer"),
         ("bench dense --local --mb 0", "--mb"),
-        ("bench train --local --tables 25", "--tables"),
-        ("bench train --local --bin-dir /dev", "--bin-dir"),
+        ("bench dense --local --bin-dir /dev", "--bin-dir"),
     ] {
         let output = run(line);
         let error = String::from_utf8_lossy(&output.stderr);

@@ -112,10 +112,6 @@ impl Target {
     }
 
     /// Returns the directory given by `--bin-dir`.
-    pub(super) fn bin_dir(&self) -> Option<&Path> {
-        self.bin_dir.as_deref()
-    }
-
     fn start(&self, interrupt: &Interrupt) -> Result<LocalCluster, Error> {
         let servers = self.servers.map_or(self.replicas as usize, usize::from);
         print_status!("starting 1 coordinator and {}", plural(servers, "server"));

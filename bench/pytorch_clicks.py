@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """Single-process PyTorch baseline for the DeepFM training benchmark in docs/benchmarks.md.
 
-    psctl bench train --local --data e      # generates the dataset in the directory e
-    python bench/pytorch_e.py e
+    python bench/click_data.py DATA
+    python bench/pytorch_clicks.py DATA
 
-Runs on two threads. The model, optimizer and timing match bench/src/train.rs, and the data files
-are written by bench/src/click.rs. Adagrad is implemented by hand on the unique rows of each batch,
+Runs on two threads. Adagrad is implemented by hand on the unique rows of each batch,
 because torch.optim.Adagrad is slower with sparse gradients. Prints one JSON object. Requires torch
 and numpy.
 """
@@ -14,9 +13,8 @@ import argparse, json, pathlib, time
 import numpy as np, torch
 import torch.nn.functional as F
 import deepfm
+from click_data import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
 
-FIELDS, NUMBERS, EMBEDDING, BATCH_SIZE = 26, 13, 16, 1024
-LAYERS = [(FIELDS * EMBEDDING + NUMBERS, 256), (256, 128), (128, 1)]
 WARM_UP_BATCHES = 20
 
 
@@ -27,7 +25,7 @@ def read(directory, name, *shape):
 
 def batches(directory, name):
     files = [("ids.u32", (FIELDS,)), ("x.f32", (NUMBERS,)), ("y.f32", ())]
-    return list(zip(*(read(directory, f"e_{name}_{file}", BATCH_SIZE, *shape) for file, shape in files)))
+    return list(zip(*(read(directory, f"{name}_{file}", BATCH_SIZE, *shape) for file, shape in files)))
 
 
 def logits(rows, numbers, dense):
@@ -55,12 +53,12 @@ def auc(scores, labels):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=pathlib.Path, help="directory written by `psctl bench train --data`")
+    parser.add_argument("data", type=pathlib.Path, help="directory written by click_data.py")
     directory = parser.parse_args().data
     torch.set_num_threads(2)
-    table = read(directory, "e_emb_init.f32", EMBEDDING + 1)
+    table = read(directory, "emb_init.f32", EMBEDDING + 1)
     shapes = [shape for inputs, outputs in LAYERS for shape in [(inputs, outputs), (outputs,)]] + [(1,)]
-    chunks = read(directory, "e_mlp_init.f32").split([int(np.prod(shape)) for shape in shapes])
+    chunks = read(directory, "mlp_init.f32").split([int(np.prod(shape)) for shape in shapes])
     dense = [piece.reshape(shape).clone().requires_grad_() for piece, shape in zip(chunks, shapes)]
     table_sums, dense_sums = torch.zeros_like(table), [torch.zeros_like(tensor) for tensor in dense]
     train = batches(directory, "train")

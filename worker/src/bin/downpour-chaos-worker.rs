@@ -4,18 +4,22 @@
 //! Each sample also has an embedding row that counts how often it was trained. The row starts at
 //! zero and uses SGD with learning rate 1 and a constant gradient of 1.
 
+mod common;
+
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::{Args, ValueEnum};
+use clap::{Parser, ValueEnum};
 use downpour::{Adagrad, Adam, Cluster, Features, Init, Paths, Result, Schema, Sgd, Step, Table};
 use tch::nn::{self, Module as _, VarStore};
 use tch::{Device, Kind, Reduction, Tensor};
 
-/// Options of `count-clicks`.
-#[derive(Args, Debug)]
-pub(crate) struct Options {
+/// Runs a worker for a fault-injection test
+#[derive(Debug, Parser)]
+#[command(name = "downpour-chaos-worker", version)]
+struct Options {
     /// Whether to train or evaluate
     #[arg(value_enum)]
     mode: Mode,
@@ -47,7 +51,12 @@ enum Mode {
 const DIM: usize = 8;
 const SHARDS: u32 = 16;
 
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+fn main() -> ExitCode {
+    common::init();
+    common::exit(run(&Options::parse()), ExitCode::SUCCESS, ExitCode::FAILURE)
+}
+
+fn run(options: &Options) -> anyhow::Result<()> {
     tch::set_num_threads(1);
     tch::manual_seed(1);
     let schema = Schema::load(options.data.join("schema.toml"))?;

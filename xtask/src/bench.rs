@@ -1,0 +1,203 @@
+//! The list of benchmarks. Each is a program with options of its own, which `cargo xtask bench`
+//! builds, installs and runs.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::Command;
+
+use crate::sdk::{Environment, STREAM_PACKAGES};
+use crate::{Result, cluster, process};
+
+pub(crate) struct Benchmark {
+    pub(crate) name: &'static str,
+    description: &'static str,
+    prepare: fn(&Build<'_>) -> Result<Command>,
+}
+
+pub(crate) static BENCHMARKS: [Benchmark; 17] = [
+    Benchmark {
+        name: "python",
+        description: "the Python package against one PyTorch process",
+        prepare: |build| build.on_wheel("python_sdk.py", &[]),
+    },
+    Benchmark {
+        name: "peers",
+        description: "the same against DistributedDataParallel, TorchRec and TensorFlow",
+        prepare: |build| {
+            let mut python = build.on_wheel("peers.py", &[])?;
+            python.arg("--tensorflow-python").arg(build.peer("tensorflow", TENSORFLOW)?.python());
+            python.arg("--torchrec-python").arg(build.peer("torchrec", TORCHREC)?.python());
+            Ok(python)
+        },
+    },
+    Benchmark {
+        name: "network",
+        description: "what TLS and latency cost in speed",
+        prepare: |build| build.with_proxy(build.on_wheel("network.py", &[])?),
+    },
+    Benchmark {
+        name: "staleness",
+        description: "what the pipeline's depth costs in AUC",
+        prepare: |build| build.with_proxy(build.on_programs("staleness.py", "numpy")?),
+    },
+    Benchmark {
+        name: "feed",
+        description: "how well a worker feeds an accelerator, against FBGEMM",
+        prepare: |build| {
+            let mut python = build.on_wheel("feed.py", &[])?;
+            python.arg("--peer-python").arg(build.peer("fbgemm", FBGEMM)?.python());
+            Ok(python)
+        },
+    },
+    Benchmark {
+        name: "throughput",
+        description: "pulls and pushes, against bare sockets",
+        prepare: |build| build.native(&["all", "--local"]),
+    },
+    Benchmark {
+        name: "workers",
+        description: "the AUC of 1, 8 and 32 workers, and the speed of uneven ones",
+        prepare: |build| build.on_wheel("workers.py", &["matplotlib"]),
+    },
+    Benchmark {
+        name: "data",
+        description: "the file readers against pyarrow, and a bucket against local files",
+        prepare: |build| build.on_programs("data.py", "numpy pyarrow"),
+    },
+    Benchmark {
+        name: "serve",
+        description: "the model server against PyTorch behind FastAPI",
+        prepare: |build| build.on_programs("serve.py", FASTAPI),
+    },
+    Benchmark {
+        name: "recommend",
+        description: "the model server's top k against faiss, and its ranking of candidates",
+        prepare: |build| build.on_wheel("recommend.py", &["faiss-cpu==1.16.1 onnx onnxscript"]),
+    },
+    Benchmark {
+        name: "stream",
+        description: "training from Kafka: speed, freshness, and updates under faults",
+        prepare: |build| build.on_wheel("stream.py", &[STREAM_PACKAGES]),
+    },
+    Benchmark {
+        name: "state",
+        description: "drains, checkpoints and recovery, against the disk and a bare socket",
+        prepare: |build| build.native(&["state"]),
+    },
+    Benchmark {
+        name: "coordinator",
+        description: "a coordinator with up to 200 simulated servers and 2,000 workers",
+        prepare: |build| build.native(&["coordinator"]),
+    },
+    Benchmark {
+        name: "memory",
+        description: "the memory and the AUC of compact tables, against the defaults",
+        prepare: |build| build.on_programs("memory.py", "numpy"),
+    },
+    Benchmark {
+        name: "models",
+        description: "the ready models against other libraries, on MovieLens",
+        prepare: |build| build.on_wheel("models.py", &[TORCHREC, &[MODEL_LIBRARIES]].concat()),
+    },
+    Benchmark {
+        name: "recipe",
+        description: "the usual DeepFM recipe on four workers, against one PyTorch process",
+        prepare: |build| build.on_programs("recipe.py", PYTORCH),
+    },
+    Benchmark {
+        name: "seven-days",
+        description: "a week of daily runs, against one PyTorch process",
+        prepare: |build| build.on_programs("seven_days.py", PYTORCH),
+    },
+];
+
+const PYTORCH: &str = "numpy pip pyarrow scikit-learn torch==2.11.0";
+const MODEL_LIBRARIES: &str = "deepctr-torch==0.3.0 pandas pip requests torch-rechub==0.9.0";
+const FASTAPI: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
+                       torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
+const TENSORFLOW: &[&str] = &["tensorflow-cpu==2.22.1"];
+/// Each FBGEMM imports with only one version of PyTorch.
+const FBGEMM: &[&str] = &["fbgemm-gpu-cpu==1.6.0 numpy pyarrow torch==2.11.0"];
+/// TorchRec depends on the CUDA build of FBGEMM, so it is installed without its dependencies.
+const TORCHREC: &[&str] = &[
+    "torch==2.11.0 fbgemm-gpu-cpu==1.6.0 iopath numpy pyre-extensions tensordict \
+     torchmetrics==1.0.3 setuptools==80.9.0 tqdm",
+    "--no-deps torchrec==1.6.1",
+];
+
+/// Returns the name and description of every benchmark, for the help.
+pub(crate) fn list() -> String {
+    let line =
+        |benchmark: &Benchmark| format!("  {:13}{}\n", benchmark.name, benchmark.description);
+    format!("Benchmarks:\n{}", String::from_iter(BENCHMARKS.iter().map(line)))
+}
+
+/// Runs the benchmark that the first word names, and passes the other words to it.
+pub(crate) fn run(root: &Path, profile: &str, words: &[OsString]) -> Result<()> {
+    let (name, args) = words.split_first().ok_or_else(list)?;
+    let benchmark = BENCHMARKS.iter().find(|benchmark| name == benchmark.name);
+    let benchmark =
+        benchmark.ok_or_else(|| format!("there is no benchmark {name:?}\n\n{}", list()))?;
+    process::exec((benchmark.prepare)(&Build { root, profile })?.args(args))
+}
+
+/// The build of Downpour that a benchmark measures.
+struct Build<'a> {
+    root: &'a Path,
+    profile: &'a str,
+}
+
+impl Build<'_> {
+    fn native(&self, args: &[&str]) -> Result<Command> {
+        let program = "downpour-bench";
+        let mut command = cluster::build(self.root, self.profile, &[program], program)?;
+        command.args(args);
+        Ok(command)
+    }
+
+    /// Prepares a script that imports the Python package.
+    fn on_wheel(&self, script: &str, installs: &[&str]) -> Result<Command> {
+        let environment = Environment::with_wheel(self.root, self.profile)?;
+        installs.iter().try_for_each(|packages| environment.install(packages))?;
+        Ok(run_script(&environment, script))
+    }
+
+    /// Prepares a script that runs the Rust programs.
+    fn on_programs(&self, script: &str, packages: &str) -> Result<Command> {
+        cluster::build(self.root, self.profile, &cluster::PROGRAMS, "psctl")?;
+        let mut python = run_script(&self.peer("bench", &[packages])?, script);
+        python.arg("--bin-dir").arg(process::binaries(self.profile)?);
+        Ok(python)
+    }
+
+    fn with_proxy(&self, mut script: Command) -> Result<Command> {
+        let mut cargo = process::cargo(self.root);
+        cargo.args(["build", "--locked", "--package=downpour-chaos-tests"]);
+        process::run(cargo.args(["--example=slow_network", "--profile", self.profile]))?;
+        script.arg("--proxy").arg(process::binaries(self.profile)?.join("examples/slow_network"));
+        Ok(script)
+    }
+
+    fn peer(&self, name: &str, installs: &[&str]) -> Result<Environment<'_>> {
+        let environment = Environment::create(self.root, name)?;
+        installs.iter().try_for_each(|packages| environment.install(packages))?;
+        Ok(environment)
+    }
+}
+
+fn run_script(environment: &Environment<'_>, script: &str) -> Command {
+    let mut python = environment.command("python");
+    python.arg(Path::new("bench").join(script));
+    python
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_benchmark_is_refused_with_the_list() {
+        let error = run(Path::new("."), "demo", &["pyhton".into()]).unwrap_err();
+        assert!(error.contains("pyhton") && error.contains("  python "), "{error}");
+    }
+}
