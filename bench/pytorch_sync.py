@@ -94,7 +94,9 @@ def work(rank, data, system, store):
     rows = pytorch_clicks.read(data, "emb_init.f32", EMBEDDING + 1)
     model, optimizer = {"ddp": with_ddp, "torchrec": with_torchrec}[system](data, rows)
     samples = 0
-    for step, (ids, numbers, labels) in enumerate(pytorch_clicks.batches(data, "train")[rank::WORKERS]):
+    for step, (ids, numbers, labels) in enumerate(
+        pytorch_clicks.batches(data, "train")[rank::WORKERS]
+    ):
         if step == WARM_UP_BATCHES // WORKERS:
             started = time.monotonic()
             samples = 0

@@ -88,3 +88,11 @@ def location(name: str, value: object) -> _native.Location:
         return _native.Location(text)
     except ValueError as error:
         raise UsageError(f"{name}: {error}") from None
+
+
+def optional_integer(name: str, value: object, low: int = 0, high: int = 2**31) -> int | None:
+    return None if value is None else integer(name, value, low, high)
+
+
+def optional_fraction(name: str, value: object) -> float | None:
+    return None if value is None else number(name, value, 0, 1)

@@ -9,10 +9,11 @@ import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from downpour import _check, _environment, _native, _signals, _torchrun
 from downpour._job import Job
+from downpour._native import Job as NativeJob
 from downpour._programs import LAUNCHER
 from downpour._session import Session
 from downpour._worker import Worker
@@ -161,12 +162,15 @@ class Cluster:
         fresh: bool = False,
         warm_start: _check.Path | None = None,
         warm_start_variables: Sequence[str] = (),
+        warm_start_overlap: bool = False,
         consistency: str | None = None,
+        row_format: Literal["f32", "bf16"] | None = None,
         replicas: int | None = None,
+        min_in_sync: int | None = None,
         shards: int | None = None,
         seed: int | None = None,
         worker: int | None = None,
-        timeout: float = 30.0,
+        timeout: float = 60.0,
     ) -> Job:
         """Joins a job as a worker. Restores it from its checkpoints or creates it if necessary.
 
@@ -185,21 +189,25 @@ class Cluster:
                 new job (docs/guides/warm-start.md).
             warm_start_variables: Patterns of the variables to take. Tables have their own names,
                 and dense weights are `model/` and their name in the state dict. Default: all.
+            warm_start_overlap: Whether to also take tables and layers of another size, by copying
+                the part that both have.
             consistency: See `Job.consistency`. Default: unchanged.
+            row_format: The type of rows and their gradients on the network. "bf16" halves their
+                size. A table keeps the format that it was created with. Default: "f32".
             replicas: The copies of each shard. A job survives the loss of one server with 2.
                 Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
+            min_in_sync: The up-to-date copies that a shard needs to accept a push. With 2, training
+                waits instead of making an update that only one server has. Default: 1.
             shards: The number of parts that every variable is split into. Default: 64.
             seed: The seed of the rows' initial values. A warm start takes its source's. Default: 0.
             worker: The index of this worker. Default: `worker_index()`.
             timeout: The seconds that a pull or a push may take, including any failover.
 
         Raises:
-            UsageError: `replicas`, `shards` or `seed` differs from that of the existing job.
+            UsageError: `replicas`, `min_in_sync`, `shards` or `seed` differs from that of the
+                existing job, or an option of the warm start is set without `warm_start`.
         """
-
-        def optional(argument: str, value: int | None, low: int, high: int = 2**31) -> int | None:
-            return None if value is None else _check.integer(argument, value, low, high)
-
+        _check.instance("name", name, str)
         worker = _environment.worker_index() if worker is None else worker
         location = (
             None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
@@ -217,13 +225,19 @@ class Cluster:
             _native.check_consistency(_check.instance("consistency", consistency, str))
         options = {
             "worker": _check.integer("worker", worker),
-            "shards": optional("shards", shards, 1),
-            "replicas": optional("replicas", replicas, 1),
-            "replicas_if_new": _environment.integer("DOWNPOUR_REPLICAS"),
-            "seed": optional("seed", seed, 0, 2**64 - 1),
+            "shards": _check.optional_integer("shards", shards, 1),
+            "replicas": _check.optional_integer("replicas", replicas, 1),
+            "min_in_sync": _check.optional_integer("min_in_sync", min_in_sync, 1),
+            "seed": _check.optional_integer("seed", seed, 0, 2**64 - 1),
+            "row_format": row_format and _check.instance("row_format", row_format, str),
+            "timeout": _check.number("timeout", timeout, 0.001, 1e9),
             "fresh": bool(fresh),
-            "checkpoints": location and (location, every, keep),
-            "warm_start": source and (source, patterns),
+            "checkpoints": location,
+            "checkpoint_every": every,
+            "keep_checkpoints": keep,
+            "warm_start": source,
+            "warm_start_variables": patterns,
+            "warm_start_overlap": bool(warm_start_overlap),
         }
         if fresh:
             self._trained.discard((name, worker))
@@ -245,25 +259,25 @@ class Cluster:
                 # Otherwise its next checkpoint would replace the newer ones of this cluster.
                 old.job.close()
                 old.cluster.delete_job(name)
-        same = [
-            handle
-            for handle in here
-            if handle.cluster is self and _workers[handle] == (options, timeout)
-        ]
-        new = same[0] if same and not fresh else self._open(name, timeout, options, location)
+        same = [handle for handle in here if handle.cluster is self and _workers[handle] == options]
+        if same and not fresh:
+            new = same[0]
+        else:
+            native = self._native.join(name, options, _environment.integer("DOWNPOUR_REPLICAS"))
+            new = self._add(native, name, int(worker), location)
         for old in here:
             if old is not new:
                 # The new handle may have replaced an empty job by its checkpoint.
                 with suppress(RolledBackError):
                     old.job.close()
         with _lock:
-            _workers[new] = (options, timeout)
+            _workers[new] = options
         if consistency is not None:
             new.job.consistency = consistency
         return new.job
 
     def open(
-        self, name: str, *, checkpoint: _check.Path | None = None, timeout: float = 30.0
+        self, name: str, *, checkpoint: _check.Path | None = None, timeout: float = 60.0
     ) -> Job:
         """Opens a trained job for `Job.attach`, `Job.table` and `Job.export`, not as a worker.
 
@@ -278,28 +292,21 @@ class Cluster:
             NotFoundError: There is no such job.
         """
         source = None if checkpoint is None else _check.location("checkpoint", checkpoint).uri()
-        return self._open(name, timeout, {"evaluator": True, "from_checkpoint": source}, None).job
+        timeout = _check.number("timeout", timeout, 0.001, 1e9)
+        native = self._native.open(_check.instance("name", name, str), source, timeout)
+        return self._add(native, name, index=None, location=None).job
 
-    def _open(
-        self, name: str, timeout: float, given: dict[str, Any], location: str | None
+    def _add(
+        self, native: NativeJob, name: str, index: int | None, location: str | None
     ) -> _Handle:
-        unset = "shards replicas replicas_if_new seed checkpoints warm_start from_checkpoint"
-        options = {
-            **dict.fromkeys(unset.split()),
-            "name": _check.instance("name", name, str),
-            "timeout": _check.number("timeout", timeout, 0.001, 1e9),
-            "worker": 0,
-            "fresh": False,
-            "evaluator": False,
-            **given,
-        }
+        """Wraps a job that was just opened. Only a worker has an `index`."""
         session = Session(
-            self._native.open(options),
+            native,
             name,
-            options["worker"],
+            index or 0,
             location,
-            is_worker=not options["evaluator"],
-            is_on_this_machine=self._is_on_this_machine(),
+            is_worker=index is not None,
+            is_on_this_machine=self._native.is_on_this_machine(),
             trained=self._trained,
         )
         worker = Worker(session)
@@ -327,11 +334,6 @@ class Cluster:
     def close(self) -> None:
         """Closes all jobs of this connection, and stops the cluster if it is a local one."""
         self.__exit__(None, None, None)
-
-    def _is_on_this_machine(self) -> bool:
-        # tidy: not a location: these are the addresses of coordinators.
-        hosts = (one.strip().removeprefix("http://") for one in self.address.split(","))
-        return all(host.startswith(("127.", "localhost:", "[::1]")) for host in hosts)
 
     def _close_at_exit(self) -> None:
         error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)

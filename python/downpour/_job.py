@@ -275,7 +275,9 @@ class Job:
         validation: Validation | None = None,
         check_schema: bool = True,
         allow_unlearnable: bool = False,
+        restart_schedule: bool = False,
         log_dir: _check.Path | None = None,
+        log_every: str = "100steps",
         progress: bool | None = None,
     ) -> Loader:
         """Returns an iterable of batches that come with their rows and dense weights.
@@ -315,7 +317,10 @@ class Job:
                 `False` to predict rows that have no label column.
             allow_unlearnable: Whether to only warn if a model cannot learn from the data, for
                 example because a label's `positive` values match no row.
+            restart_schedule: Whether each iteration starts the rules' `lr_schedule` and `warm_up`
+                again, once for all workers (docs/guides/hyperparameters.md).
             log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
+            log_every: The interval between the lines of `metrics.jsonl`, such as "10s" or "1epoch".
             progress: Whether to draw a progress bar. Default: on the chief, if it has a terminal.
                 When training under `psctl local`, psctl draws the bar instead.
 
@@ -348,6 +353,8 @@ class Job:
             validation=None if validation is None else ValidationOptions.checked(validation),
             check_schema=bool(check_schema),
             allow_unlearnable=bool(allow_unlearnable),
+            restart_schedule=bool(restart_schedule),
+            log_every=_check.instance("log_every", log_every, str),
             log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
             progress=progress,
         )

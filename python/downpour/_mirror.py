@@ -14,7 +14,7 @@ from downpour._device import Download, Floats, Upload, download, floats
 from downpour.errors import UsageError
 
 #: The name and the options of an update rule.
-Definition = tuple[str, dict[str, float]]
+Definition = tuple[str, dict[str, float], dict[str, str | float]]
 #: The names and shapes of variables, their initial values, and their rule.
 DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
 
@@ -249,11 +249,11 @@ class Mirror:
             rule = None
             if rule_of is not None:
                 momentum = variable.momentum
-                rule = ("Average", {"momentum": momentum}) if momentum else rule_of(variable)
+                rule = ("Average", {"momentum": momentum}, {}) if momentum else rule_of(variable)
             groups.setdefault(repr(rule), ([], rule))[0].append(variable)
         dense = [_dense_group(group, rule) for group, rule in groups.values()]
         # No step pushes to these variables, so their rule only marks them as untrained.
-        untrained = ("Average", {"momentum": 1.0}) if rule_of else None
+        untrained: Definition | None = ("Average", {"momentum": 1.0}, {}) if rule_of else None
         exact = _dense_group(self.exact_buffers, untrained) if self.exact_buffers else None
         self.variables = [variable for group, _ in groups.values() for variable in group]
         return dense, exact

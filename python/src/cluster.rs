@@ -4,13 +4,15 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use downpour_engine::{self as engine, CancellationToken, Checkpoints, Result, WarmStart};
+use downpour_engine::options::JobOptions;
+use downpour_engine::{self as engine, CancellationToken, Result};
 use downpour_local as local;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 
 use crate::error::{exception, usage};
 use crate::job::Job;
+use crate::spec::Json;
 use crate::wait::{Local, wait};
 
 /// Time that a process of a local cluster gets to exit after SIGTERM.
@@ -69,56 +71,6 @@ impl LocalCluster {
     }
 }
 
-/// The arguments of `Cluster.job`.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct JobOptions {
-    name: String,
-    worker: usize,
-    shards: Option<u32>,
-    replicas: Option<u32>,
-    replicas_if_new: Option<u32>,
-    seed: Option<u64>,
-    timeout: f64,
-    fresh: bool,
-    evaluator: bool,
-    /// The location, the interval and the number to keep.
-    checkpoints: Option<(String, String, u32)>,
-    /// The source and the patterns of variables.
-    warm_start: Option<(String, Vec<String>)>,
-    /// The checkpoint to open as a temporary job.
-    from_checkpoint: Option<String>,
-}
-
-impl JobOptions {
-    fn open(self, cluster: &engine::Cluster) -> Result<engine::Job> {
-        let mut job = cluster.job(&self.name).deadline(seconds(self.timeout)?);
-        if let Some(location) = &self.from_checkpoint {
-            return job.open_checkpoint(location);
-        }
-        job = if self.evaluator { job.existing().evaluator() } else { job.worker(self.worker) };
-        let is_new = self.fresh || !cluster.jobs()?.contains(&self.name);
-        if let Some(replicas) = self.replicas.or_else(|| self.replicas_if_new.filter(|_| is_new)) {
-            job = job.replicas(replicas);
-        }
-        if let Some(shards) = self.shards {
-            job = job.shards(shards);
-        }
-        if let Some(seed) = self.seed {
-            job = job.seed(seed);
-        }
-        if let Some((to, every, keep)) = self.checkpoints {
-            let every =
-                every.parse().map_err(|error| usage(format!("checkpoint_every: {error}")))?;
-            job = job.checkpoints(Checkpoints { to, every, keep });
-        }
-        if let Some((source, variables)) = self.warm_start {
-            job = job.warm_start(WarmStart { source, variables, ..WarmStart::default() });
-        }
-        if self.fresh { job.start_over() } else { job }.open()
-    }
-}
-
 fn seconds(timeout: f64) -> Result<Duration> {
     Duration::try_from_secs_f64(timeout).map_err(|error| usage(format!("timeout: {error}")))
 }
@@ -138,12 +90,41 @@ impl Cluster {
         Ok(Self { cluster: Local::new(cluster), address, timeout })
     }
 
-    /// Opens a job on a connection of its own, so that stopping it leaves other jobs running.
-    fn open(&self, py: Python<'_>, options: JobOptions) -> PyResult<Job> {
-        self.cluster.get(py)?;
-        connect(py, self.address.clone(), self.timeout, |cluster, stop| {
-            Ok(Job::new(options.open(&cluster)?, stop))
+    fn join(
+        &self,
+        py: Python<'_>,
+        name: String,
+        options: Json<JobOptions>,
+        replicas_if_new: Option<u32>,
+    ) -> PyResult<Job> {
+        let Json(mut options) = options;
+        self.job(py, move |cluster| {
+            if options.fresh || !cluster.jobs()?.contains(&name) {
+                options.replicas = options.replicas.or(replicas_if_new);
+            }
+            cluster.job(&name).options(&options)?.open()
         })
+    }
+
+    /// Opens the running job as an evaluator, or a checkpoint as a temporary job.
+    fn open(
+        &self,
+        py: Python<'_>,
+        name: String,
+        checkpoint: Option<String>,
+        timeout: f64,
+    ) -> PyResult<Job> {
+        self.job(py, move |cluster| {
+            let job = cluster.job(&name).deadline(seconds(timeout)?);
+            match checkpoint {
+                Some(location) => job.open_checkpoint(&location),
+                None => job.existing().evaluator().open(),
+            }
+        })
+    }
+
+    fn is_on_this_machine(&self, py: Python<'_>) -> PyResult<bool> {
+        self.cluster.wait(py, |cluster| Ok(cluster.is_on_this_machine()))
     }
 
     fn jobs(&self, py: Python<'_>) -> PyResult<Vec<String>> {
@@ -152,6 +133,20 @@ impl Cluster {
 
     fn delete_job(&self, py: Python<'_>, name: String) -> PyResult<()> {
         self.cluster.wait(py, move |cluster| cluster.delete_job(&name))
+    }
+}
+
+impl Cluster {
+    /// Opens a job on a connection of its own, so that stopping it leaves other jobs running.
+    fn job(
+        &self,
+        py: Python<'_>,
+        open: impl FnOnce(&engine::Cluster) -> Result<engine::Job> + Send + 'static,
+    ) -> PyResult<Job> {
+        self.cluster.get(py)?;
+        connect(py, self.address.clone(), self.timeout, |cluster, stop| {
+            Ok(Job::new(open(&cluster)?, stop))
+        })
     }
 }
 

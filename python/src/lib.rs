@@ -79,6 +79,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(location::restore_slashes, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
+    module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;
+    module.add_function(wrap_pyfunction!(spec::check_length, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_optimizer, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_table, module)?)
 }

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
+use downpour_engine::options::{TrainOptions, ValidationOptions};
 use downpour_engine::{
-    BatchRows, CheckOptions, DenseValues, Error, Evaluation, Event, Features, Feed, Paths, Plateau,
-    Result, Step, StepState, Steps, Validation,
+    BatchRows, CheckOptions, DenseValues, Error, Evaluation, Event, Features, Feed, Paths, Result,
+    Step, StepState, Steps,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -18,6 +19,7 @@ use crate::arrays::{FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::{Columns, Schema};
 use crate::error::usage;
 use crate::job::{Job, Shared, dense_arrays};
+use crate::spec::Json;
 use crate::wait::{Local, wait};
 
 /// The arguments of `Job.loader`.
@@ -39,38 +41,9 @@ struct Options {
     pipeline_depth: Option<usize>,
     check_schema: bool,
     log_dir: Option<PathBuf>,
-    validation: Option<ValidationOptions>,
-}
-
-/// The fields of `downpour.Validation`.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct ValidationOptions {
-    every: String,
-    monitor: Option<String>,
-    min_delta: f64,
-    patience: Option<u32>,
-    keep_best: bool,
-    /// The factor and the patience.
-    plateau: Option<(f64, u32)>,
-}
-
-impl ValidationOptions {
-    fn validation(self) -> Result<Validation> {
-        let Self { every, monitor, min_delta, patience, keep_best, plateau } = self;
-        let every = every.parse().map_err(|error| usage(format!("every: {error}")))?;
-        let monitor = monitor.map(|monitor| monitor.parse()).transpose();
-        let monitor = monitor.map_err(|error| usage(format!("monitor: {error}")))?;
-        let plateau = plateau.map(|(factor, patience)| Plateau { factor, patience, floor: 0.0 });
-        Ok(Validation {
-            monitor,
-            min_delta,
-            patience,
-            keep_best,
-            plateau,
-            ..Validation::every(every)
-        })
-    }
+    log_every: String,
+    restart_schedule: bool,
+    validation: Option<Json<ValidationOptions>>,
 }
 
 enum Running {
@@ -151,17 +124,18 @@ impl Running {
         let mut builder = job
             .train(paths, features)
             .checks(CheckOptions { allow_unlearnable, ..CheckOptions::TRAINING })
-            .batch_size(options.batch_size)
-            .shuffle(options.shuffle)
-            .seed(options.seed)
-            .on_nonfinite(state.on_nonfinite());
-        if let Some(depth) = options.pipeline_depth {
-            builder = builder.pipeline_depth(depth);
-        }
-        if let Some(dir) = options.log_dir {
-            builder = builder.out(dir);
-        }
-        if let Some(validation) = options.validation {
+            .on_nonfinite(state.on_nonfinite())
+            .options(&TrainOptions {
+                batch_size: options.batch_size,
+                epochs: options.epochs,
+                shuffle: options.shuffle,
+                seed: options.seed,
+                pipeline_depth: options.pipeline_depth,
+                restart_schedule: options.restart_schedule,
+                log_dir: options.log_dir,
+                log_every: options.log_every,
+            })?;
+        if let Some(Json(validation)) = options.validation {
             builder = builder.validation(validation.validation()?);
         }
         let Some(steps) =

@@ -1,20 +1,44 @@
-//! Definitions of tables and optimizers, from the dictionaries that the package builds.
+//! Options, tables and optimizers, from the dictionaries that the package builds.
 
 use std::collections::HashMap;
 
+use downpour_core::model::optimizer::OptimizerOptions;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_engine::{
     Adagrad, Adam, AdamW, Average, Ftrl, Init, Momentum, OptimizerSpec, Result, RmsProp,
     RowwiseAdagrad, Sgd, Storage, Table,
 };
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use serde::de::DeserializeOwned;
 
 use crate::error::{raise, usage};
 
-/// The name of a class in `downpour.optim`, and its numeric options.
+/// An option struct of the engine, which the package passes as a dictionary of plain values.
+pub(crate) struct Json<T>(pub(crate) T);
+
+impl<T: DeserializeOwned> FromPyObject<'_, '_> for Json<T> {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let text: String =
+            object.py().import("json")?.call_method1("dumps", (object,))?.extract()?;
+        // The errors of a value have no line and column, which would mean nothing to the caller.
+        let parsed = serde_json::from_str(&text).and_then(serde_json::from_value);
+        parsed.map(Self).map_err(|error| PyValueError::new_err(error.to_string()))
+    }
+}
+
+/// Returns the engine's options and their defaults, as JSON.
+#[pyfunction]
+pub(crate) fn option_defaults() -> String {
+    downpour_engine::options::defaults().to_string()
+}
+
+/// The name of a class in `downpour.optim`, its numeric options, and those of its schedule.
 #[derive(FromPyObject)]
-pub(crate) struct Optimizer(String, HashMap<String, f64>);
+pub(crate) struct Optimizer(String, HashMap<String, f64>, Json<OptimizerOptions>);
 
 /// A table's name, dimension, initializer with its two parameters, and storage settings.
 #[derive(FromPyObject)]
@@ -59,6 +83,8 @@ impl Optimizer {
             other => return Err(usage(format!("the servers have no optimizer {other:?}"))),
         };
         spec.clip_row_norm = self.1.get("clip_row_norm").map(|&norm| norm as f32);
+        let Json(schedule) = &self.2;
+        let spec = schedule.apply(spec).map_err(usage)?;
         spec.validate().map_err(|invalid| usage(InvalidSpec::from(invalid)))?;
         Ok(spec)
     }
@@ -95,6 +121,10 @@ pub(crate) fn check_table(py: Python<'_>, table: TableDefinition) -> PyResult<()
 pub(crate) fn consistency(mode: &str) -> Result<Consistency> {
     mode.parse().map_err(|error| usage(format!("consistency: {error}")))
 }
+
+/// Raises `ValueError` unless the value is a number of steps or a text such as "5epochs".
+#[pyfunction]
+pub(crate) fn check_length(_length: Json<downpour_engine::Length>) {}
 
 /// Raises `UsageError` if there is no such mode.
 #[pyfunction]

@@ -27,11 +27,12 @@ pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
         Setting::Labels => "`label`",
         Setting::WeightsOnly => "weights_only=True",
         Setting::MinCount => "min_count",
+        Setting::Named(name) => name,
+        Setting::WarmStartOverlap => "warm_start_overlap=True",
+        Setting::RestartSchedule => "restart_schedule=True",
+        Setting::ConstantSchedule => "lr_schedule=\"constant\"",
+        Setting::PlateauFloor => "`plateau_floor`",
         Setting::ModelOption(_)
-        | Setting::WarmStartOverlap
-        | Setting::RestartSchedule
-        | Setting::ConstantSchedule
-        | Setting::PlateauFloor
         | Setting::IdColumn
         | Setting::IdFile
         | Setting::ImportKeys

@@ -35,7 +35,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to a cluster, waiting up to 10 seconds for it to respond.
+    /// Connects to a cluster, waiting up to 30 seconds for it to respond.
     ///
     /// `coordinators` is a comma-separated list of `host:port` addresses of some or all
     /// coordinators. An `http://` prefix is allowed.
@@ -92,6 +92,7 @@ forward!(JobBuilder {
         fn min_in_sync(min_in_sync: u32);
         fn seed(seed: u64);
         fn seed_if_new(seed: u64);
+        fn row_format(row_format: crate::RowFormat);
         fn existing();
         fn worker_name(name: impl Into<String>);
         fn deadline(deadline: Duration);
@@ -105,6 +106,15 @@ forward!(JobBuilder {
 });
 
 impl JobBuilder {
+    /// See [`downpour_engine::JobBuilder::options`].
+    ///
+    /// # Errors
+    /// Fails if an option is invalid.
+    pub fn options(mut self, options: &downpour_engine::options::JobOptions) -> Result<Self> {
+        self.inner = self.inner.options(options)?;
+        Ok(self)
+    }
+
     /// Creates or joins the job.
     ///
     /// # Errors

@@ -67,6 +67,15 @@ forward!(TrainBuilder {
 });
 
 impl TrainBuilder {
+    /// See [`downpour_engine::TrainBuilder::options`].
+    ///
+    /// # Errors
+    /// Fails if an option is invalid.
+    pub fn options(mut self, options: &downpour_engine::options::TrainOptions) -> Result<Self> {
+        self.inner = self.inner.options(options)?;
+        Ok(self)
+    }
+
     /// Sets the device of each step's tensors, including the embeddings. Default: the CPU.
     pub fn device(mut self, device: Device) -> Self {
         self.device = device;

@@ -32,6 +32,8 @@ pub enum Setting<'a> {
     Model,
     /// The option of a model that has this name, in snake case.
     ModelOption(&'a str),
+    /// The field of this name in one of the option structs that all front ends fill.
+    Named(&'a str),
     /// The source of a warm start.
     WarmStart,
     /// A warm start from this source.
@@ -103,13 +105,6 @@ pub fn set_wording(wording: Wording) {
 }
 
 impl Setting<'_> {
-    /// Returns `advice`, or an empty string if the front end's users cannot follow it because they
-    /// lack this setting.
-    #[must_use]
-    pub fn if_offered(self, advice: impl FnOnce(Self) -> String) -> String {
-        if self.words().is_some() { advice(self) } else { String::new() }
-    }
-
     fn words(self) -> Option<String> {
         WORDING.read().unwrap_or_else(PoisonError::into_inner)(self)
     }
@@ -121,7 +116,7 @@ impl Setting<'_> {
             Self::WorkerIndex => "`JobBuilder::worker`",
             Self::Checkpoints => "`JobBuilder::checkpoints`",
             Self::Model => "the `ModelSpec`",
-            Self::ModelOption(name) => &format!("`{name}`"),
+            Self::ModelOption(name) | Self::Named(name) => &format!("`{name}`"),
             Self::WarmStart => "`JobBuilder::warm_start`",
             Self::WarmStartFrom(source) => &format!("`WarmStart::new({source:?})`"),
             Self::WarmStartVariables => "`WarmStart::variables`",

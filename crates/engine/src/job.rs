@@ -35,9 +35,11 @@ use downpour_client::{
 };
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
+use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -77,6 +79,8 @@ pub struct JobBuilder {
     min_in_sync: Option<u32>,
     seed: Option<u64>,
     seed_if_new: u64,
+    consistency: Option<Consistency>,
+    row_format: Option<RowFormat>,
     must_exist: bool,
     checkpoints: Option<Checkpoints>,
     start_over: bool,
@@ -107,9 +111,12 @@ const FULL_EVERY: u32 = 10;
 const SHARDS_DEFAULT: u32 = 64;
 
 impl JobBuilder {
+    pub(crate) const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
+
     pub(crate) fn new(cluster: Cluster, name: &str) -> Self {
         let worker = SessionOptions::worker(format!("{}:{}", host_name(), std::process::id()));
-        let session = SessionOptions { defer_optimizers: true, ..worker };
+        let session =
+            SessionOptions { defer_optimizers: true, deadline: Self::DEADLINE_DEFAULT, ..worker };
         Self {
             cluster,
             name: name.into(),
@@ -118,6 +125,8 @@ impl JobBuilder {
             min_in_sync: None,
             seed: None,
             seed_if_new: 0,
+            consistency: None,
+            row_format: None,
             must_exist: false,
             checkpoints: None,
             start_over: false,
@@ -158,6 +167,19 @@ impl JobBuilder {
         self
     }
 
+    /// Sets the consistency mode, as [`Job::set_consistency`] does. Default: unchanged.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = Some(consistency);
+        self
+    }
+
+    /// Sets the [wire format](Table::row_format) of the tables that name none. Default: that of the
+    /// existing table, or [`RowFormat::F32`].
+    pub fn row_format(mut self, row_format: RowFormat) -> Self {
+        self.row_format = Some(row_format);
+        self
+    }
+
     /// Makes [`JobBuilder::open`] fail if the job does not exist, instead of creating it.
     pub fn existing(mut self) -> Self {
         self.must_exist = true;
@@ -170,7 +192,7 @@ impl JobBuilder {
         self
     }
 
-    /// Sets the timeout for a pull or for the acknowledgment of a push. Default: 30 seconds.
+    /// Sets the timeout for a pull or for the acknowledgment of a push. Default: 60 seconds.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.session.deadline = deadline;
         self
@@ -286,6 +308,7 @@ impl JobBuilder {
             sessions: Sessions::new(session, self.session),
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
+            row_format: self.row_format,
             model: Mutex::default(),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),
@@ -302,6 +325,9 @@ impl JobBuilder {
         let job = Job { inner: Arc::new(inner) };
         if let Some(warm_start) = &job.inner.warm_start {
             warm_start.announce(&job)?;
+        }
+        if let Some(consistency) = &self.consistency {
+            job.set_consistency(consistency)?;
         }
         Ok(job)
     }
@@ -338,6 +364,7 @@ struct Inner {
     sessions: Sessions,
     checkpoints: Option<Checkpoints>,
     warm_start: Option<WarmStart>,
+    row_format: Option<RowFormat>,
     /// The stored model, as last seen.
     model: Mutex<Option<ModelSpec>>,
     /// Set if the job exists only to evaluate a checkpoint.
@@ -436,7 +463,9 @@ impl Job {
             return Ok(Vec::new());
         }
         let storage = Vec::from_iter(tables.iter().map(|(_, table)| table.storage));
-        let specs: Vec<_> = tables.into_iter().map(|(name, table)| table.spec(name)).collect();
+        let specs = Vec::from_iter(
+            tables.into_iter().map(|(name, table)| table.spec(name, self.row_format(name))),
+        );
         let defined = self.cluster().block_on_interruptible(self.session().define(&specs))?;
         let handles = specs.iter().zip(defined).zip(storage).map(|((spec, defined), storage)| {
             let id = defined.variable.id;
@@ -445,6 +474,15 @@ impl Job {
             self.handle(spec, id)
         });
         handles.collect()
+    }
+
+    /// Returns the wire format of a table whose definition names none.
+    fn row_format(&self, table: &str) -> RowFormat {
+        let existing = || match &self.session().state().variable_named(table)?.spec.shape {
+            Shape::Table(spec) => Some(spec.row_format),
+            Shape::Dense(_) => None,
+        };
+        self.inner.row_format.or_else(existing).unwrap_or_default()
     }
 
     fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {

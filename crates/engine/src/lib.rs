@@ -60,6 +60,7 @@ mod error;
 mod job;
 mod loss;
 pub mod metrics;
+pub mod options;
 mod spec;
 mod train;
 

@@ -121,15 +121,14 @@ impl Job {
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });
-        let read_options = ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0 };
         TrainBuilder {
             job: self.clone(),
             opened,
             source: Box::new(source),
             checks: CheckOptions::TRAINING,
-            read_options,
+            read_options: TrainBuilder::READ_DEFAULT,
             options: LoopOptions::default(),
-            log_every: Every::Steps(100),
+            log_every: TrainBuilder::LOG_EVERY_DEFAULT,
             dynamic_sharding: false,
             restart_schedule: false,
             visit: None,
@@ -138,6 +137,10 @@ impl Job {
 }
 
 impl TrainBuilder {
+    pub(crate) const READ_DEFAULT: ReadOptions =
+        ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0 };
+    pub(crate) const LOG_EVERY_DEFAULT: Every = Every::Steps(100);
+
     /// Sets the batch size, in samples. Default: 1024.
     pub fn batch_size(mut self, samples: usize) -> Self {
         self.read_options.batch_size = samples;

@@ -4,6 +4,7 @@ use downpour_core::setting::Setting;
 
 pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
     let words = match setting {
+        Setting::Named(name) => &format!("--{}", name.replace('_', "-")),
         Setting::ExportData => "--data",
         Setting::WeightsOnly => "--weights-only",
         Setting::MinCount => "--min-count",

@@ -44,8 +44,11 @@ class Validation:
             `keep_best`.
         keep_best: Whether to checkpoint each best model, and to restore it when training ends.
             A model that is already trained is validated first, and may stay the best.
-        plateau_factor: If set, multiplies all learning rates by this factor when more than
-            `plateau_patience` validations in a row bring no improvement.
+        plateau_factor: Multiplies all learning rates by this factor on a plateau. Default: 0.1 if
+            `plateau_patience` is set. Without either, the rates stay as they are.
+        plateau_patience: A plateau is more than this many validations in a row without
+            improvement. Default: 10.
+        plateau_floor: The lowest rate that plateaus lead to, as a fraction of `lr`. Default: 0.
 
     Examples:
         >>> job, model = cluster.job("validated", checkpoints="checkpoints"), Net()
@@ -68,7 +71,8 @@ class Validation:
     patience: int | None = None
     keep_best: bool = False
     plateau_factor: float | None = None
-    plateau_patience: int = 10
+    plateau_patience: int | None = None
+    plateau_floor: float | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,25 +84,24 @@ class ValidationOptions:
     min_delta: float
     patience: int | None
     keep_best: bool
-    #: The factor and the patience.
-    plateau: tuple[float, int] | None
+    plateau_factor: float | None
+    plateau_patience: int | None
+    plateau_floor: float | None
 
     @staticmethod
     def checked(given: Validation) -> "ValidationOptions":
         _check.instance("validation", given, Validation, "a downpour.Validation")
         if not callable(given.evaluate):
             raise TypeError("evaluate must be a function that returns a dictionary of metrics")
-        plateau = None
-        if given.plateau_factor is not None:
-            factor = _check.number("plateau_factor", given.plateau_factor, 0, 1)
-            plateau = (factor, _check.integer("plateau_patience", given.plateau_patience))
         return ValidationOptions(
             every=_check.instance("every", given.every, str),
             monitor=given.monitor and _check.instance("monitor", given.monitor, str),
             min_delta=_check.number("min_delta", given.min_delta, 0),
             patience=given.patience and _check.integer("patience", given.patience),
             keep_best=bool(given.keep_best),
-            plateau=plateau,
+            plateau_factor=_check.optional_fraction("plateau_factor", given.plateau_factor),
+            plateau_patience=_check.optional_integer("plateau_patience", given.plateau_patience),
+            plateau_floor=_check.optional_fraction("plateau_floor", given.plateau_floor),
         )
 
 
@@ -117,7 +120,9 @@ class LoaderOptions:
     validation: ValidationOptions | None
     check_schema: bool
     allow_unlearnable: bool
+    restart_schedule: bool
     log_dir: str | None
+    log_every: str
     progress: bool | None
     #: The argument of `Loader.set_epoch`.
     first_epoch: int | None = None

@@ -4,6 +4,15 @@ Names and defaults are those of `torch.optim`. A table's rule updates only the r
 used, so momentum and weight decay do not move other rows. Every rule accepts `clip_row_norm`, which
 scales the gradient of each table row down to at most that Euclidean norm.
 
+Every rule also accepts a schedule, which all workers share and checkpoints include
+(docs/guides/hyperparameters.md). A length is a number of steps, or a text such as "2epochs".
+
+- `warm_up`: The length of a linear warm-up. Default: 0.
+- `lr_schedule`: "constant", "step" or "cosine". Default: "constant".
+- `lr_steps`: The length between two decays of "step", or until "cosine" reaches its floor.
+- `lr_factor`: The factor of each decay of "step". Default: 0.1.
+- `lr_floor`: The final rate of "cosine", as a fraction of `lr`. Default: 0.
+
 An option that the servers do not apply raises a `TypeError` or a `ValueError` that names it.
 """
 
@@ -18,6 +27,22 @@ _OFF = {"amsgrad", "centered", "dampening", "differentiable", "lr_decay", "maxim
 # Options of torch.optim that choose an implementation and do not affect the result.
 _IGNORED = {"capturable", "foreach", "fused"}
 _FLOAT32_MAX = 3.4e38
+SCHEDULE_OPTIONS = ("warm_up", "lr_schedule", "lr_steps", "lr_factor", "lr_floor")
+
+
+def _schedule_option(name: str, value: str | float) -> str | float:
+    if name in ("lr_factor", "lr_floor"):
+        return _check.number(name, value, 0, _FLOAT32_MAX)
+    if name == "lr_schedule":
+        if value not in ("constant", "step", "cosine"):
+            raise ValueError(f"lr_schedule must be 'constant', 'step' or 'cosine', got {value!r}")
+        return value
+    length = value if isinstance(value, str) else _check.integer(name, value)
+    try:
+        _native.check_length(length)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+    return length
 
 
 class Rule:
@@ -37,23 +62,26 @@ class Rule:
         kind = type(self).__name__
         self.options = options
         for name, value in extra.items():
-            if name == "clip_row_norm":
+            if name == "clip_row_norm" or name in SCHEDULE_OPTIONS:
                 if value is not None:
                     self.options[name] = value
             elif name in _OFF and value:
                 raise ValueError(f"{kind}: the servers do not apply {name}={value!r}; remove it")
             elif name not in _OFF | _IGNORED:
-                known = ", ".join([*options, "clip_row_norm"])
+                known = ", ".join([*options, "clip_row_norm", *SCHEDULE_OPTIONS])
                 raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
         _native.check_optimizer(self.definition())
 
     def with_options(self, options: dict[str, Any]) -> "Rule":
         return type(self)(**{**self.options, **options})
 
-    def definition(self) -> tuple[str, dict[str, float]]:
+    def definition(self) -> tuple[str, dict[str, float], dict[str, str | float]]:
         values = {}
+        schedule = {}
         for name, value in self.options.items():
-            if name == "betas":
+            if name in SCHEDULE_OPTIONS:
+                schedule[name] = _schedule_option(name, value)
+            elif name == "betas":
                 if not isinstance(value, tuple | list) or len(value) != 2:
                     raise TypeError(f"betas must be a pair of numbers, got {value!r}")
                 betas = (_check.number("betas", beta, 0, 1 - 1e-12) for beta in value)
@@ -66,7 +94,7 @@ class Rule:
                 values[name] = _check.number(name, value, 0, _FLOAT32_MAX)
         # A scheduler's rate is sent as a multiple of this one, which therefore cannot be 0.
         values["lr"] = values["lr"] or 1.0
-        return type(self).__name__, values
+        return type(self).__name__, values, schedule
 
     def __repr__(self) -> str:
         options = ", ".join(f"{name}={value!r}" for name, value in self.options.items())

@@ -15,7 +15,7 @@ from downpour._mirror import Definition, Variable
 from downpour._model import AttachedModel
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
-from downpour.optim import SGD, Adagrad, Adam, AdamW, RMSprop, Rule
+from downpour.optim import SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule
 
 _log = logging.getLogger("downpour")
 
@@ -72,6 +72,7 @@ class _Group:
 
 # Options that would have no effect in a group whose rule lacks them.
 _OPTIONS = {"amsgrad", "betas", "clip_row_norm", "lr_decay", "maximize", "momentum", "weight_decay"}
+_OPTIONS.update(SCHEDULE_OPTIONS)
 
 
 def _rule(argument: str, rule: object) -> Rule:

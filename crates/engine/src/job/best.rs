@@ -3,7 +3,6 @@
 //! A restore replaces the job, which ends its sessions. Each worker therefore leaves the job first,
 //! and joins its replacement afterward.
 
-use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -135,10 +134,7 @@ pub(super) fn is_due(status: &v1::JobStatus) -> bool {
 
 /// Returns the default directory for the best model, or `None` if the cluster is on other machines.
 fn default_dir(coordinators: &[String], out: Option<&Path>) -> Option<PathBuf> {
-    let is_local = |address: &String| {
-        address.to_socket_addrs().is_ok_and(|mut all| all.all(|one| one.ip().is_loopback()))
-    };
-    if !coordinators.iter().all(is_local) {
+    if !super::cluster::are_loopback(coordinators) {
         return None;
     }
     if let Some(out) = out {

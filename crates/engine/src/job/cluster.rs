@@ -1,4 +1,5 @@
 use std::future::Future;
+use std::net::ToSocketAddrs as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,10 @@ struct Inner {
 }
 
 impl Cluster {
-    /// Connects to a cluster, waiting up to 10 seconds for a coordinator to respond.
+    /// The time that [`Cluster::connect`] waits for a cluster.
+    pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+    /// Connects to a cluster, waiting up to 30 seconds for a coordinator to respond.
     ///
     /// `coordinators` is a comma-separated list of `host:port`, each with an optional `http://`.
     ///
@@ -39,7 +43,7 @@ impl Cluster {
     /// Fails if an address is invalid, if no coordinator responds in time, or if called inside an
     /// async runtime.
     pub fn connect(coordinators: &str, stop: CancellationToken) -> Result<Self> {
-        Self::connect_timeout(coordinators, CONNECT_TIMEOUT, stop)
+        Self::connect_timeout(coordinators, Self::TIMEOUT_DEFAULT, stop)
     }
 
     /// Like [`Cluster::connect`], but for a cluster that may still be starting.
@@ -80,13 +84,20 @@ impl Cluster {
         JobBuilder::new(self.clone(), name)
     }
 
+    /// Returns true if all coordinators have loopback addresses, so that the cluster sees this
+    /// machine's files.
+    #[must_use]
+    pub fn is_on_this_machine(&self) -> bool {
+        are_loopback(self.coordinators().addresses())
+    }
+
     /// Waits for `replicas` live servers before a job is created. Returns early enough to leave the
     /// rest of the wait to the coordinators.
     pub(crate) async fn wait_for_servers(
         &self,
         replicas: u32,
     ) -> std::result::Result<(), ClientError> {
-        let end = Instant::now() + self.inner.timeout.saturating_sub(CONNECT_TIMEOUT);
+        let end = Instant::now() + self.inner.timeout.saturating_sub(CREATE_TIMEOUT);
         let mut logged = None;
         while Instant::now() < end {
             let nodes = self.coordinators().cluster().await?.nodes;
@@ -162,6 +173,12 @@ impl Cluster {
     }
 }
 
+pub(super) fn are_loopback(addresses: &[String]) -> bool {
+    addresses.iter().all(|address| {
+        address.to_socket_addrs().is_ok_and(|mut all| all.all(|one| one.ip().is_loopback()))
+    })
+}
+
 /// Runs a setup future, or returns [`Error::Stopped`] as soon as a stop signal arrives.
 async fn until_stopped<T, E>(
     stop: &CancellationToken,
@@ -176,8 +193,8 @@ where
     }
 }
 
-/// Default timeout for reaching the coordinators.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a request to create a job waits for servers by itself.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between checks for enough live servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -70,6 +70,19 @@ impl Optimizers {
         self.0.lock().storage.extend(storage.map(|storage| (table, storage)));
     }
 
+    /// Fails if this process has declared a schedule in epochs, which would stand still in a loop
+    /// that has none. `what` names that loop.
+    pub(crate) fn require_schedules_in_steps(&self, what: &str) -> Result<()> {
+        if !self.0.lock().declared.values().any(|spec| spec.schedule.counts_epochs()) {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "the learning rate schedule counts epochs, but {what} has none; give {} and {} in steps",
+            Setting::Named("warm_up"),
+            Setting::Named("lr_steps")
+        )))
+    }
+
     /// Returns the multipliers that are in force.
     pub(crate) fn scales(&self) -> LrScales {
         let state = self.0.lock();
@@ -480,10 +493,12 @@ fn is_about_to_end(variable: &Variable, now: ScheduleTime) -> bool {
 }
 
 fn restart_hint(job: &str) -> String {
-    let restart = Setting::RestartSchedule.if_offered(|restart| format!("{restart} or "));
-    let replace = Setting::ConstantSchedule
-        .if_offered(|constant| format!(", or replace it, for example with {constant}"));
-    format!("restart the schedule with {restart}`psctl job set {job} --restart-schedule`{replace}")
+    format!(
+        "restart the schedule with {} or `psctl job set {job} --restart-schedule`, or replace it, \
+         for example with {}",
+        Setting::RestartSchedule,
+        Setting::ConstantSchedule
+    )
 }
 
 /// Applies `change` to an optimizer. Running statistics can only be frozen and unfrozen.

@@ -31,6 +31,7 @@ impl TrainBuilder {
     pub(super) fn prepare_stream(&mut self) -> Result<Option<FirstSave>> {
         let Some(stream) = self.stream() else { return Ok(None) };
         self.dynamic_sharding = true;
+        self.job.optimizers().require_schedules_in_steps("a stream")?;
         let problem = if self.read_options.epochs != 1 {
             "each record of a stream is trained once; leave the number of epochs at 1"
         } else if self.options.validation.as_ref().is_some_and(Validation::keeps_best) {

@@ -14,7 +14,7 @@ use super::step::{Context, GradientSource, NOT_FINITE};
 use super::{OnNonFinite, traces};
 use crate::Result;
 use crate::batch::{TableGradient, pull};
-use crate::job::{Every, Job, TrainProgress, with_session_error};
+use crate::job::{Job, TrainProgress, with_session_error};
 use crate::spec::TableHandle;
 
 /// A loop of [`pull`](ManualLoop::pull) and [`push`](ManualLoop::push) calls, returned by
@@ -47,6 +47,7 @@ pub struct ManualLoop {
 impl Job {
     /// Prepares the job for a loop on the caller's data. Returns the loop's logger and first clock.
     pub(super) fn start_own_loop(&self) -> Result<(MetricsLogger, u64)> {
+        self.optimizers().require_schedules_in_steps("a loop on the program's own batches")?;
         self.finish_warm_start()?;
         self.require_whole_model()?;
         self.apply_optimizers()?;
@@ -54,7 +55,7 @@ impl Job {
         self.optimizers().set_plateau_scale(1.0);
         let TrainProgress { clock, samples, .. } = self.progress();
         self.tracker().start_loop(self, clock, serde_json::Value::Null);
-        let every = Every::Steps(100);
+        let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
         Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
     }
 

@@ -116,9 +116,9 @@ impl Validator {
         if state.lr_scale < 1.0 && !view.stopped && tasks.epochs_done() < tasks.plan().epochs {
             tracing::warn!(
                 "earlier plateaus have multiplied the learning rates by {:e}; to undo that, use \
-                 {}another learning rate",
+                 {} or another learning rate",
                 state.lr_scale as f32,
-                Setting::RestartSchedule.if_offered(|restart| format!("{restart} or "))
+                Setting::RestartSchedule
             );
         }
         let best = BestModel::new(job, &tasks);
@@ -279,10 +279,10 @@ impl Steps {
             tracing::warn!(
                 clock,
                 "plateaus have multiplied the learning rates by {:e}, so training hardly changes \
-                 the model; stop earlier with {}{}",
+                 the model; stop earlier with {}, or set {}",
                 state.lr_scale as f32,
                 Setting::Patience,
-                Setting::PlateauFloor.if_offered(|floor| format!(", or set {floor}"))
+                Setting::PlateauFloor
             );
         }
         if value.is_none() {

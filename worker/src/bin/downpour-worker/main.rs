@@ -167,7 +167,7 @@ fn check_options(command: Command, is_local: bool) -> anyhow::Result<()> {
             }
             let options = options.with_file()?;
             options.validation()?;
-            options.checkpoints()?;
+            options.job_options()?;
         }
         Command::Evaluate { checkpoint, options, .. } => {
             if is_local {

@@ -118,6 +118,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use downpour::{Ftrl, Momentum};
+    use downpour_core::setting::set_wording;
 
     use super::*;
 
@@ -151,12 +152,14 @@ mod tests {
 
     #[test]
     fn schedule_without_lr_steps_is_rejected() {
+        set_wording(crate::wording::flag);
         let options = Options { lr_schedule: Some(LrSchedule::Step), ..Options::default() };
         assert!(options.dense_optimizer().unwrap_err().to_string().contains("--lr-steps"));
     }
 
     #[test]
     fn flags_unused_by_the_schedule_are_rejected() {
+        set_wording(crate::wording::flag);
         let plain = Options::default;
         for (options, flag) in [
             (Options { lr_steps: Some(5.into()), ..plain() }, "--lr-steps"),

@@ -3,11 +3,10 @@
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Duration;
 
-use anyhow::bail;
 use clap::{Arg, Args, ValueEnum};
-use downpour::{Checkpoints, Every, Length, RowFormat};
+use downpour::engine::options::{JobOptions, TrainOptions};
+use downpour::{EngineError, Length, RowFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::optimizers::{LrSchedule, Optimizer};
@@ -17,6 +16,12 @@ use crate::stream::StreamMode;
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
+
+impl From<EngineError> for Usage {
+    fn from(error: EngineError) -> Self {
+        Self(error.to_string())
+    }
+}
 
 /// Options of `train` and `evaluate`. Unset options use the default shown in their help.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
@@ -51,8 +56,11 @@ pub(crate) struct Options {
     /// [default: 1]
     #[arg(long, help_heading = "Cluster")]
     pub(crate) min_in_sync: Option<u32>,
+    /// Consistency mode of all workers, such as async or sync [default: unchanged]
+    #[arg(long, value_name = "MODE", help_heading = "Cluster")]
+    pub(crate) consistency: Option<String>,
     /// Seconds to wait for a starting cluster: for its coordinators, and for one server per replica
-    /// [default: 10]
+    /// [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
     pub(crate) wait_s: Option<u64>,
     /// Timeout of a pull or push in seconds, including failovers [default: 60]
@@ -65,7 +73,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "LOCATION", help_heading = "Checkpoints")]
     pub(crate) checkpoint_to: Option<String>,
     /// Interval between the starts of consecutive checkpoints, such as 10m, 5000steps or 1epoch
-    /// [default: 60s]
+    /// [default: 10m]
     #[arg(long, value_name = "INTERVAL", help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Option<String>,
     /// Number of most recent checkpoints to keep, along with their base checkpoints; 0 keeps all
@@ -435,19 +443,50 @@ pub(crate) fn parsed<T: FromStr<Err = String>>(
 }
 
 impl Options {
-    /// Returns the checkpoint configuration, or `None` if checkpoints are disabled.
-    pub(crate) fn checkpoints(&self) -> anyhow::Result<Option<Checkpoints>> {
-        let every = Every::Time(Duration::from_secs(60));
-        let every = parsed(&self.checkpoint_every, "--checkpoint-every", every)?;
-        if self.checkpoint_to.is_none()
-            && (self.checkpoint_every.is_some() || self.checkpoint_keep.is_some())
-        {
-            bail!(Usage(
-                "--checkpoint-to is required with --checkpoint-every or --checkpoint-keep".into()
-            ));
+    /// Returns the options with which a training worker joins its job.
+    pub(crate) fn job_options(&self) -> Result<JobOptions, Usage> {
+        let default = JobOptions::default();
+        let options = JobOptions {
+            worker: Some(self.worker_index.unwrap_or(0)),
+            shards: self.shards,
+            replicas: self.replicas,
+            min_in_sync: self.min_in_sync,
+            // `--seed` also shuffles, so it may differ from the seed of an existing job.
+            seed: None,
+            consistency: self.consistency.clone(),
+            row_format: self.row_format.map(|format| RowFormat::from(format).name().into()),
+            timeout: self.deadline_s.map_or(default.timeout, |seconds| seconds as f64),
+            fresh: self.fresh,
+            checkpoints: self.checkpoint_to.clone(),
+            checkpoint_every: self.checkpoint_every.clone().unwrap_or(default.checkpoint_every),
+            keep_checkpoints: self.checkpoint_keep.unwrap_or(default.keep_checkpoints),
+            warm_start: self.warm_start.clone(),
+            warm_start_variables: self.warm_start_variables.clone().unwrap_or_default(),
+            warm_start_overlap: self.warm_start_overlap.unwrap_or(default.warm_start_overlap),
+        };
+        let has_schedule = self.checkpoint_every.is_some() || self.checkpoint_keep.is_some();
+        if options.checkpoints()?.is_none() && has_schedule {
+            let problem =
+                "--checkpoint-to is required with --checkpoint-every or --checkpoint-keep";
+            return Err(Usage(problem.into()));
         }
-        let keep = self.checkpoint_keep.unwrap_or(3);
-        Ok(self.checkpoint_to.clone().map(|to| Checkpoints { to, every, keep }))
+        Ok(options)
+    }
+
+    pub(crate) fn train_options(&self) -> Result<TrainOptions, Usage> {
+        let default = TrainOptions::default();
+        let options = TrainOptions {
+            batch_size: self.batch_size.unwrap_or(default.batch_size),
+            epochs: self.epochs.map_or(default.epochs, NonZeroU64::get),
+            shuffle: self.shuffle.unwrap_or(default.shuffle),
+            seed: self.seed(),
+            pipeline_depth: self.pipeline_depth,
+            restart_schedule: self.restart_schedule.unwrap_or(default.restart_schedule),
+            log_dir: self.out.clone(),
+            log_every: self.log_every.clone().unwrap_or(default.log_every),
+        };
+        options.check()?;
+        Ok(options)
     }
 }
 
@@ -481,6 +520,9 @@ impl From<OnNonFinite> for downpour::OnNonFinite {
 
 #[cfg(test)]
 mod tests {
+    use downpour_core::setting::Setting;
+    use serde_json::Value;
+
     use super::*;
 
     fn merged(file: &str, flags: Options) -> anyhow::Result<Options> {
@@ -488,6 +530,29 @@ mod tests {
         let path = dir.path().join("run.toml");
         std::fs::write(&path, file).unwrap();
         Options { config: Some(path), ..flags }.with_file()
+    }
+
+    #[test]
+    fn help_states_the_defaults_of_the_engine() {
+        let command = Options::augment_args(clap::Command::new("train"));
+        let defaults = downpour::engine::options::defaults();
+        for group in ["job", "train", "validation"] {
+            for (name, default) in defaults[group].as_object().unwrap() {
+                let flag = crate::wording::flag(Setting::Named(name)).unwrap();
+                let mut arguments = command.get_arguments();
+                let argument = arguments.find(|argument| argument.get_long() == Some(&flag[2..]));
+                let help = argument.expect(&flag).get_help().unwrap().to_string();
+                let default = match default {
+                    Value::Bool(value) => value.to_string(),
+                    Value::Number(value) => value.as_f64().unwrap().to_string(),
+                    Value::String(value) => value.clone(),
+                    _ => continue,
+                };
+                if let Some((_, stated)) = help.split_once("[default: ") {
+                    assert_eq!(stated, format!("{default}]"), "{flag}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -154,7 +154,8 @@ impl Setup {
         if let Some(dir) = &options.tls_dir {
             downpour_client::tls::install(Some(dir))?;
         }
-        let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
+        let timeout =
+            options.wait_s.map_or(downpour::engine::Cluster::TIMEOUT_DEFAULT, Duration::from_secs);
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
         // A job that starts over loses the checkpoint location that it had.
         if options.fresh
@@ -312,41 +313,22 @@ fn open(
     new: Option<&LocalSetup>,
 ) -> anyhow::Result<Job> {
     let creates = new.is_some();
-    let mut builder =
-        cluster.job(name).deadline(Duration::from_secs(options.deadline_s.unwrap_or(60)));
+    let mut builder = cluster.job(name);
     if purpose == Purpose::Evaluate {
+        if let Some(seconds) = options.deadline_s {
+            builder = builder.deadline(Duration::from_secs(seconds));
+        }
         let builder = builder.worker_name("evaluate");
         return Ok(match &options.checkpoint {
             Some(location) => builder.open_checkpoint(location)?,
             None => builder.existing().evaluator().open()?,
         });
     }
-    let worker = options.worker_index.unwrap_or(0);
-    builder = builder.worker(worker);
-    if let Some(checkpoints) = options.checkpoints()? {
-        builder = builder.checkpoints(checkpoints);
-    }
-    if options.fresh {
-        builder = builder.start_over();
-    }
-    let variables = options.warm_start_variables.clone();
-    let overlap = options.warm_start_overlap;
-    if options.warm_start.is_some() || variables.is_some() || overlap == Some(true) {
-        builder = builder.warm_start(downpour::WarmStart {
-            source: required(&options.warm_start, "--warm-start")?.clone(),
-            variables: variables.unwrap_or_default(),
-            overlap: overlap.unwrap_or(false),
-            expected: new.map(|new| new.expected(options)).transpose()?,
-        });
-    }
-    if let Some(shards) = options.shards {
-        builder = builder.shards(shards);
-    }
-    if let Some(replicas) = options.replicas {
-        builder = builder.replicas(replicas);
-    }
-    if let Some(min_in_sync) = options.min_in_sync {
-        builder = builder.min_in_sync(min_in_sync);
+    let job_options = options.job_options()?;
+    builder = builder.options(&job_options).map_err(to_usage_error)?;
+    if let Some((warm_start, new)) = job_options.warm_start()?.zip(new) {
+        let expected = Some(new.expected(options)?);
+        builder = builder.warm_start(downpour::WarmStart { expected, ..warm_start });
     }
     if !creates {
         builder = builder.existing();
@@ -366,11 +348,7 @@ fn open(
 
 /// Validates the table and dense variable definitions locally, as the coordinator would.
 fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
-    for (value, flag) in
-        [(options.batch_size, "--batch-size"), (options.pipeline_depth, "--pipeline-depth")]
-    {
-        ensure!(value != Some(0), Usage(format!("{flag} must be positive")));
-    }
+    options.train_options()?;
     ensure!(
         local.kind != Kind::MatrixFactorization
             || matches!(local.schema.features(), [user, item, ..] if user.dim == item.dim),

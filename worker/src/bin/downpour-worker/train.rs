@@ -1,18 +1,17 @@
 //! The training loop for the built-in models.
 
 use std::io::Write as _;
-use std::num::NonZeroU64;
 
 use anyhow::{Context as _, ensure};
 use downpour::{
-    EngineError, Error, Event, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
+    EngineError, Error, Event, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
     Validation,
 };
 use tch::{Kind, Tensor};
 
 use crate::data::{Data, training_checks};
 use crate::local::Local;
-use crate::options::{Options, Usage, parsed, required};
+use crate::options::{Options, Usage, required};
 use crate::setup::{BuiltinModel, Purpose, Setup};
 use crate::validation;
 
@@ -68,17 +67,17 @@ fn train(
     local: Option<&Local>,
 ) -> anyhow::Result<()> {
     let train = required(&data.train, "--train")?;
-    let log_every = parsed(&options.log_every, "--log-every", Every::Steps(100))?;
     if let Some(norm) = options.clip_norm {
         ensure!(
             norm > 0.0 && norm.is_finite(),
             Usage(format!("--clip-norm is {norm}, but must be positive"))
         );
     }
+    options.train_options()?;
     let validation = options.validation()?;
     let setup = Setup::new(options, Purpose::Train, data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
-    let trained = train_on(&setup, options, (train, log_every), validation, local);
+    let trained = train_on(&setup, options, train, validation, local);
     lost.unreported = trained.is_err();
     let ended = trained.and_then(|trained| finish_training(&setup, options, &trained, local));
     lost.rolled_back = setup.job.rolled_back();
@@ -102,7 +101,7 @@ pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
 fn train_on(
     setup: &Setup,
     options: &Options,
-    (train, log_every): (&Paths, Every),
+    train: &Paths,
     validation: Option<Validation>,
     local: Option<&Local>,
 ) -> anyhow::Result<Steps> {
@@ -110,21 +109,10 @@ fn train_on(
         .job
         .train(train.clone(), setup.features())
         .checks(training_checks(setup.kind, options))
-        .batch_size(batch_size(options))
-        .epochs(options.epochs.map_or(1, NonZeroU64::get))
-        .shuffle(options.shuffle.unwrap_or(true))
-        .seed(options.seed())
+        .options(&options.train_options()?)?
         .in_order(options.in_order.unwrap_or(false))
         .device(setup.device)
-        .log_every(log_every)
-        .restart_schedule(options.restart_schedule.unwrap_or(false))
         .on_nonfinite(options.on_nonfinite.map(Into::into).unwrap_or_default());
-    if let Some(depth) = options.pipeline_depth {
-        builder = builder.pipeline_depth(depth);
-    }
-    if let Some(out) = &options.out {
-        builder = builder.out(out);
-    }
     if let Some(validation) = validation {
         let data = required(&setup.data.validation, "--eval-data")?.clone();
         let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
@@ -153,12 +141,9 @@ fn train_on(
     trained.map(|()| steps)
 }
 
-fn batch_size(options: &Options) -> usize {
-    options.batch_size.unwrap_or(1024)
-}
-
 fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Result<()> {
     let l2 = options.l2.unwrap_or(0.0);
+    let batch_size = options.train_options()?.batch_size;
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
             let data = required(&setup.data.validation, "--eval-data")?;
@@ -166,7 +151,7 @@ fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Res
             continue;
         };
         let loss = loss(setup, steps, &step, l2)?;
-        let batch_share = step.len() as f64 / batch_size(options) as f64;
+        let batch_share = step.len() as f64 / batch_size as f64;
         let mut grads = step.backward(&loss)?;
         // The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
         if batch_share < 1.0 {

@@ -4,7 +4,8 @@ use std::io::Write as _;
 use std::num::NonZeroU32;
 
 use anyhow::{Context as _, ensure};
-use downpour::{BestScore, Plateau, Validation, ValidationSummary};
+use downpour::engine::options::ValidationOptions;
+use downpour::{BestScore, Validation, ValidationSummary};
 
 use crate::options::{Options, Usage, required};
 
@@ -25,32 +26,25 @@ impl Options {
             }
         }
         ensure!(
-            reduces || self.plateau_floor.is_none(),
-            Usage("--plateau-floor requires --plateau-patience or --plateau-factor".into())
-        );
-        ensure!(
             self.patience.is_none() || self.keep_best != Some(false),
             Usage("--patience always keeps the best model; remove --keep-best false".into())
         );
-        let Some(every) = &self.eval_every else { return Ok(None) };
-        required(&self.eval_data, "--eval-data (for --eval-every)")?;
-        let monitor = self.monitor.as_deref().map(str::parse).transpose();
-        let default = Plateau::default();
-        let validation = Validation {
-            every: every.parse().map_err(|error| Usage(format!("--eval-every: {error}")))?,
-            monitor: monitor.map_err(|error| Usage(format!("--monitor: {error}")))?,
-            min_delta: self.min_delta.unwrap_or(0.0),
+        let default = ValidationOptions::default();
+        let options = ValidationOptions {
+            every: self.eval_every.clone().unwrap_or(default.every),
+            monitor: self.monitor.clone(),
+            min_delta: self.min_delta.unwrap_or(default.min_delta),
             patience: self.patience.map(NonZeroU32::get),
-            plateau: reduces.then(|| Plateau {
-                factor: self.plateau_factor.unwrap_or(default.factor),
-                patience: self.plateau_patience.unwrap_or(default.patience),
-                floor: self.plateau_floor.unwrap_or(default.floor),
-            }),
-            keep_best: self.keeps_best(),
-            data: String::new(),
-            paths: None,
+            keep_best: self.keep_best.unwrap_or(default.keep_best),
+            plateau_factor: self.plateau_factor,
+            plateau_patience: self.plateau_patience,
+            plateau_floor: self.plateau_floor,
         };
-        validation.check().map_err(|error| Usage(error.to_string()))?;
+        let validation = options.validation().map_err(Usage::from)?;
+        if self.eval_every.is_none() {
+            return Ok(None);
+        }
+        required(&self.eval_data, "--eval-data (for --eval-every)")?;
         Ok(Some(validation))
     }
 

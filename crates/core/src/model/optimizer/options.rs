@@ -1,9 +1,10 @@
-//! Optimizer settings as users give them, shared by the worker and `psctl job set`.
+//! Optimizer settings as users give them, shared by both SDKs and `psctl job set`.
 
 use super::{
     Adagrad, Adam, AdamW, Ftrl, Length, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad,
     Rule, Sgd,
 };
+use crate::setting::Setting;
 
 /// The name of an optimizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +36,7 @@ pub enum ScheduleKind {
 
 /// Changes to an optimizer. Settings that are `None` keep their values.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[cfg_attr(feature = "cli", derive(serde::Deserialize), serde(deny_unknown_fields))]
 pub struct OptimizerOptions {
     /// The optimizer. Another one starts from its default parameters, and keeps the learning rate
     /// and the weight decay.
@@ -124,7 +126,7 @@ impl OptimizerOptions {
     ///
     /// # Errors
     /// Fails if an option of the schedule is missing or does not apply to it. The message names the
-    /// flag.
+    /// option.
     pub fn apply(&self, mut spec: OptimizerSpec) -> Result<OptimizerSpec, String> {
         set(&mut spec.frozen, self.frozen);
         let Some(kind) = OptimizerKind::of(&spec.rule) else { return Ok(spec) };
@@ -167,19 +169,22 @@ impl OptimizerOptions {
         let kind = self.lr_schedule.unwrap_or(was);
         let step = kind == ScheduleKind::Step;
         let cosine = kind == ScheduleKind::Cosine;
-        for (flag, is_set, is_used, by) in [
-            ("--lr-steps", self.lr_steps.is_some(), step || cosine, "step or cosine"),
-            ("--lr-factor", self.lr_factor.is_some(), step, "step"),
-            ("--lr-floor", self.lr_floor.is_some(), cosine, "cosine"),
+        for (name, is_set, is_used, by) in [
+            ("lr_steps", self.lr_steps.is_some(), step || cosine, "step or cosine"),
+            ("lr_factor", self.lr_factor.is_some(), step, "step"),
+            ("lr_floor", self.lr_floor.is_some(), cosine, "cosine"),
         ] {
             if is_set && !is_used {
-                return Err(format!("{flag} requires --lr-schedule {by}"));
+                let schedule = Setting::Named("lr_schedule");
+                return Err(format!("{} requires {schedule} {by}", Setting::Named(name)));
             }
         }
         set(&mut factor, self.lr_factor);
         set(&mut floor, self.lr_floor.map(|fraction| (f64::from(rate) * fraction) as f32));
         let length = self.lr_steps.or_else(|| current.length().filter(|_| kind == was));
-        let length = length.ok_or("--lr-steps is required for a step or cosine schedule");
+        let length = length.ok_or_else(|| {
+            format!("{} is required for a step or cosine schedule", Setting::Named("lr_steps"))
+        });
         Ok(match kind {
             ScheduleKind::Constant => LrDecay::Constant,
             ScheduleKind::Step => LrDecay::Step { every: length?, factor },

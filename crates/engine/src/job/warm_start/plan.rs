@@ -126,8 +126,7 @@ fn mapping(
     name: &str,
     shape: &VariableShape,
 ) -> std::result::Result<Mapping, String> {
-    let hint = Setting::WarmStartOverlap
-        .if_offered(|overlap| format!(" ({overlap} copies the common part)"));
+    let hint = format!(" ({} copies the common part)", Setting::WarmStartOverlap);
     let saved = old.variables.get(name).ok_or("the source does not have it")?;
     let sizes = format!("it has {shape}, and {saved} in the source");
     match (saved, shape) {
