@@ -191,7 +191,7 @@ fn counted_bytes() -> u64 {
 ///
 /// # Errors
 /// Fails if `/proc/self/statm` cannot be read.
-pub fn resident_bytes() -> anyhow::Result<u64> {
+pub(crate) fn resident_bytes() -> anyhow::Result<u64> {
     let statm = fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
     let pages = statm.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
     let pages = pages.context("cannot find the resident page count in /proc/self/statm")?;

@@ -33,7 +33,7 @@ use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 use eviction::Lifecycle;
 pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
-pub use row_hints::RowHints;
+pub(crate) use row_hints::RowHints;
 pub(crate) use stale::StaleRows;
 
 use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
@@ -44,7 +44,7 @@ use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, Snapshot
 
 /// The rows of one table on one shard.
 #[derive(Debug)]
-pub struct Table {
+pub(crate) struct Table {
     dim: usize,
     initializer: Initializer,
     optimizer: OptimizerSpec,
@@ -68,7 +68,7 @@ pub struct Table {
 }
 
 /// The dimension, initializer and optimizer of a table.
-pub struct TableConfig {
+pub(crate) struct TableConfig {
     /// Number of weights per row.
     pub dim: usize,
     /// Initializer of new rows.
@@ -83,7 +83,7 @@ pub struct TableConfig {
 
 impl Table {
     /// Creates an empty table with the default storage.
-    pub fn new(config: TableConfig) -> Self {
+    pub(crate) fn new(config: TableConfig) -> Self {
         let TableConfig { dim, init, optimizer, seed, salt } = config;
         let layout = Storage::default().layout(dim, &optimizer);
         Table {
@@ -174,7 +174,7 @@ impl Table {
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
     /// values without creating a row. Returns true if every key has a row.
-    pub fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
+    pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
         if let Some((rows, samples)) = hints.take(keys) {
             return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
@@ -274,7 +274,7 @@ impl Table {
 
     /// Applies one gradient to each of `keys`, which must be ascending. `gradients` holds `dim`
     /// floats per key. Returns the number of elements skipped because they would not be finite.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         keys: Keys<'_>,
         hints: &mut RowHints,

@@ -20,7 +20,7 @@ const PREFETCH_BYTES_MAX: usize = 256 << 10;
 
 /// Row hints for the tables of one request part. The default value has no hints.
 #[derive(Debug, Default)]
-pub struct RowHints {
+pub(crate) struct RowHints {
     /// The hints for all key lists of at most [`HINTED_KEYS_MAX`] keys, concatenated.
     rows: Vec<u32>,
     taken: usize,

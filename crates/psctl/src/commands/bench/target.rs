@@ -1,6 +1,6 @@
 //! Selects the cluster to benchmark, and starts one if needed.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use downpour_bench::System;
