@@ -15,4 +15,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run

@@ -28,7 +28,7 @@ def embedding(value: float = 0.0, dim: int = 1) -> downpour.nn.Embedding:
     return downpour.nn.Embedding("item", dim, init=downpour.init.Constant(value))
 
 
-def descend(job: downpour.Job, rule: SGD, loader: downpour.data.Loader) -> float:
+def descend(job: downpour.Job, rule: SGD, loader: downpour.Loader) -> float:
     """Trains one row with a gradient of 1, and returns the sum of all rates so far."""
     model = embedding()
     optimizer = job.optimizer(model, sparse=rule)

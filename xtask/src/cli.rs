@@ -42,7 +42,7 @@ pub(crate) enum Command {
     /// Build and run a benchmark; without a name, list them
     #[command(after_help = crate::bench::list(), arg_required_else_help = true)]
     Bench {
-        /// The build to measure: `demo` is that of `pip install .`, and `release` that of the images
+        /// The build to measure: `demo` is that of `pip install .`, and `release` the fastest
         #[arg(long, default_value = "demo", value_parser = ["demo", "release"])]
         profile: String,
         /// The benchmark, followed by its own options, such as `-o json` or `--help`

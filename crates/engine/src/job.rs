@@ -1,4 +1,5 @@
 //! A job and this process's session in it: variables, task leases, checkpoints and resume.
+// tidy: long because it also holds the builder.
 
 mod admin;
 mod asynchrony;
