@@ -38,6 +38,9 @@ const PIP_SETTINGS: [(&str, &str); 7] = [
 /// The variables that replace uv's default index.
 const INDEX_VARIABLES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
 
+/// The Python of the environment `oldest`. uv downloads it unless it is on `PATH`.
+const OLDEST_PYTHON: &str = "3.10";
+
 const MATURIN: &str = "maturin==1.17.0";
 const DEMO_PACKAGES: &str = "numpy pyarrow tqdm";
 /// The demo prefers the PyTorch of the tests, so that it is downloaded only once.
@@ -93,7 +96,8 @@ impl<'a> Environment<'a> {
 
         let environment = Self { root, directory, variables };
         let mut venv = environment.command("uv");
-        venv.args(["venv", "--quiet", "--allow-existing", "--python", &python]);
+        let interpreter = if name == "oldest" { OLDEST_PYTHON } else { &python };
+        venv.args(["venv", "--quiet", "--allow-existing", "--python", interpreter]);
         process::run_to_stderr(venv.arg(&environment.directory))?;
         Ok(environment)
     }
@@ -327,6 +331,7 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         return Ok(());
     }
     Environment::for_tests(root, "trainers")?.run("pytest", &["-m", "trainers"])?;
+    Environment::for_tests(root, "oldest")?.run("pytest", &[quick, IN_PARALLEL].concat())?;
     Environment::for_tests(root, "newest")?.run("pytest", &quick)
 }
 

@@ -71,7 +71,7 @@ pub(crate) static STEPS: [Step; 12] = [
     Step {
         name: "python",
         tier: Tier::Default,
-        description: "ruff, mypy and pytest (--full adds the slow tests and the newest PyTorch)",
+        description: "ruff, mypy and pytest (--full adds the slow tests and other PyTorch versions)",
         run: sdk::check,
     },
     Step {
