@@ -1,9 +1,9 @@
 //! A job and this process's session in it: variables, task leases, checkpoints and resume.
-// tidy: long because it also holds the builder.
 
 mod admin;
 mod asynchrony;
 mod best;
+mod builder;
 mod claims;
 mod cluster;
 mod every;
@@ -30,17 +30,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use downpour_client::{
-    Error as ClientError, Job as ClientJob, JobState, RolledBack, Session, SessionKind,
-    SessionOptions, Transport,
-};
+use downpour_client::{Error as ClientError, JobState, RolledBack, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::row_format::RowFormat;
-use downpour_core::model::spec::{
-    BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
-};
-use downpour_core::protocol::consistency::Consistency;
+use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, DenseSpec, Shape, Variable, VariableSpec};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -49,6 +43,7 @@ use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
 pub(crate) use asynchrony::Asynchrony;
 pub(crate) use best::BestModel;
+pub use builder::JobBuilder;
 pub use cluster::Cluster;
 pub use downpour_model::ModelSpec;
 pub use every::Every;
@@ -70,26 +65,6 @@ pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
 pub(crate) use warnings::Warnings;
 
-/// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
-#[must_use = "call `open`"]
-pub struct JobBuilder {
-    cluster: Cluster,
-    name: String,
-    shards: Option<u32>,
-    replicas: Option<u32>,
-    min_in_sync: Option<u32>,
-    seed: Option<u64>,
-    seed_if_new: u64,
-    consistency: Option<Consistency>,
-    row_format: Option<RowFormat>,
-    must_exist: bool,
-    checkpoints: Option<Checkpoints>,
-    start_over: bool,
-    warm_start: Option<WarmStart>,
-    worker: usize,
-    session: SessionOptions,
-}
-
 /// Time allowed for the last pushes after a stop signal. Keeps the whole shutdown within the
 /// Kubernetes grace period.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,251 +82,6 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One in this many scheduled checkpoints is full. The others are incremental.
 const FULL_EVERY: u32 = 10;
-
-/// Default number of shards.
-const SHARDS_DEFAULT: u32 = 64;
-
-impl JobBuilder {
-    pub(crate) const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
-
-    pub(crate) fn new(cluster: Cluster, name: &str) -> Self {
-        let worker = SessionOptions::worker(format!("{}:{}", host_name(), std::process::id()));
-        let session =
-            SessionOptions { defer_optimizers: true, deadline: Self::DEADLINE_DEFAULT, ..worker };
-        Self {
-            cluster,
-            name: name.into(),
-            shards: None,
-            replicas: None,
-            min_in_sync: None,
-            seed: None,
-            seed_if_new: 0,
-            consistency: None,
-            row_format: None,
-            must_exist: false,
-            checkpoints: None,
-            start_over: false,
-            warm_start: None,
-            worker: 0,
-            session,
-        }
-    }
-
-    /// Sets the number of shards that every variable is split into. It cannot be changed later.
-    /// Default: 64.
-    pub fn shards(mut self, shards: u32) -> Self {
-        self.shards = Some(shards);
-        self
-    }
-
-    /// Sets the number of replicas per shard, including the primary. Default: 1.
-    pub fn replicas(mut self, replicas: u32) -> Self {
-        self.replicas = Some(replicas);
-        self
-    }
-
-    /// Sets the minimum number of in-sync replicas required to accept a push. Default: 1.
-    pub fn min_in_sync(mut self, min_in_sync: u32) -> Self {
-        self.min_in_sync = Some(min_in_sync);
-        self
-    }
-
-    /// Sets the seed for initializing embedding rows. Default: 0.
-    pub fn seed(mut self, seed: u64) -> Self {
-        self.seed = Some(seed);
-        self
-    }
-
-    /// Like [`JobBuilder::seed`], but only if the job is created. An existing job keeps its seed.
-    pub fn seed_if_new(mut self, seed: u64) -> Self {
-        self.seed_if_new = seed;
-        self
-    }
-
-    /// Sets the consistency mode, as [`Job::set_consistency`] does. Default: unchanged.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
-        self
-    }
-
-    /// Sets the [wire format](Table::row_format) of the tables that name none. Default: that of the
-    /// existing table, or [`RowFormat::F32`].
-    pub fn row_format(mut self, row_format: RowFormat) -> Self {
-        self.row_format = Some(row_format);
-        self
-    }
-
-    /// Makes [`JobBuilder::open`] fail if the job does not exist, instead of creating it.
-    pub fn existing(mut self) -> Self {
-        self.must_exist = true;
-        self
-    }
-
-    /// Sets the name of this worker in listings. Default: `host:pid`.
-    pub fn worker_name(mut self, name: impl Into<String>) -> Self {
-        self.session.name = name.into();
-        self
-    }
-
-    /// Sets the timeout for a pull or for the acknowledgment of a push. Default: 60 seconds.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.session.deadline = deadline;
-        self
-    }
-
-    /// Sets the transport for pulls and pushes. Default: frames over plain TCP.
-    pub fn transport(mut self, transport: Transport) -> Self {
-        self.session.transport = transport;
-        self
-    }
-
-    /// Joins as an evaluator, which does not train.
-    pub fn evaluator(mut self) -> Self {
-        self.session.kind = SessionKind::Evaluator;
-        self
-    }
-
-    /// Enables checkpoints. Default: none.
-    ///
-    /// They are taken periodically while a loop with
-    /// [dynamic sharding](crate::TrainBuilder::dynamic_sharding) runs. If the cluster does not have
-    /// the job or has lost all its shards, [`JobBuilder::open`] restores it from the latest
-    /// complete checkpoint.
-    pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
-        self.checkpoints = Some(checkpoints);
-        self
-    }
-
-    /// Deletes any existing job of this name and starts from scratch. Checkpoints are kept but not
-    /// loaded.
-    ///
-    /// With several workers, the chief (worker 0) resets the job once the previous workers have
-    /// exited, and the others then join it.
-    pub fn start_over(mut self) -> Self {
-        self.start_over = true;
-        self
-    }
-
-    /// Sets the index of this worker and names it `worker-<index>`. Worker 0 is the chief.
-    /// Default: 0.
-    pub fn worker(mut self, index: usize) -> Self {
-        self.worker = index;
-        self.worker_name(resume::session_name(index))
-    }
-
-    /// Creates or joins the job.
-    ///
-    /// # Errors
-    /// Fails if an option that was set conflicts with the existing job, if the cluster cannot write
-    /// to the checkpoint location, if a restore fails, or if the cluster is unreachable.
-    pub fn open(mut self) -> Result<Job> {
-        if let Some(Checkpoints { to, .. }) = &mut self.checkpoints {
-            *to = temporary::parse_location(to)?.uri().into();
-        }
-        if self.session.kind == SessionKind::Worker {
-            downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
-        }
-        self.check_warm_start()?;
-        let coordinators = self.cluster.coordinators();
-        let options = self.session.clone();
-        let opening = async {
-            if let (Some(checkpoints), SessionKind::Worker) = (&self.checkpoints, options.kind) {
-                let to = &checkpoints.to;
-                resume::check_location(coordinators, &self.name, to, self.start_over).await?;
-            }
-            match (self.start_over, &self.checkpoints) {
-                (true, _) => self.start_fresh().await?,
-                (false, Some(checkpoints)) => {
-                    let to = &checkpoints.to;
-                    // A worker whose options are refused must leave the location to its writer.
-                    let will_train = |spec: JobSpec| {
-                        options.kind == SessionKind::Worker && self.spec(Some(spec.clone())) == spec
-                    };
-                    self.resume(to, will_train).await?;
-                }
-                (false, None) => {}
-            }
-            let mut status = resume::status(coordinators, &self.name).await?;
-            // The previous run may have been interrupted before it restored its best model.
-            if options.kind == SessionKind::Worker && status.as_ref().is_some_and(best::is_due) {
-                replacement::restore_best(coordinators, &self.name).await?;
-                status = resume::status(coordinators, &self.name).await?;
-            }
-            let known = match status.as_ref().and_then(resume::spec) {
-                // This call reports why the job cannot be opened.
-                None if self.must_exist => Some(coordinators.job(&self.name).await?.spec),
-                known => known,
-            };
-            let is_new = known.is_none();
-            let spec = self.spec(known.clone());
-            if is_new {
-                self.cluster.wait_for_servers(spec.replicas).await?;
-            }
-            // A reader may not ask to create a job, even one that exists.
-            let target = match self.must_exist && known.as_ref() == Some(&spec) {
-                true => ClientJob::Existing(spec.name),
-                false => ClientJob::Create(spec),
-            };
-            let session = match Session::open(coordinators, &target, options.clone()).await {
-                // Another process replaced the job in the meantime. Retry once.
-                Err(ClientError::NotFound { .. }) => {
-                    Session::open(coordinators, &target, options).await?
-                }
-                opened => opened?,
-            };
-            Ok::<_, ClientError>(session)
-        };
-        // This can take minutes if shards are loaded from a checkpoint.
-        let session = self.cluster.block_on_interruptible(opening)?;
-        let inner = Inner {
-            cluster: self.cluster.clone(),
-            tracker: Tracker::new(&self.cluster, &session, &self.session.name, self.session.kind),
-            sessions: Sessions::new(session, self.session),
-            checkpoints: self.checkpoints,
-            warm_start: self.warm_start,
-            row_format: self.row_format,
-            model: Mutex::default(),
-            temporary: OnceLock::new(),
-            bindings: Mutex::default(),
-            optimizers: Optimizers::default(),
-            open_steps: Arc::default(),
-            in_flight: InFlight::default(),
-            tasks: Mutex::default(),
-            active_loops: InFlight::default(),
-            progress: Mutex::default(),
-            request_seq: Arc::default(),
-            warnings: Warnings::default(),
-            asynchrony: Arc::default(),
-        };
-        let job = Job { inner: Arc::new(inner) };
-        if let Some(warm_start) = &job.inner.warm_start {
-            warm_start.announce(&job)?;
-        }
-        if let Some(consistency) = &self.consistency {
-            job.set_consistency(consistency)?;
-        }
-        Ok(job)
-    }
-
-    /// Builds the job spec. Options that were not set come from the existing job, or else from the
-    /// defaults.
-    fn spec(&self, known: Option<JobSpec>) -> JobSpec {
-        let known = known.unwrap_or_else(|| JobSpec {
-            name: self.name.clone(),
-            shards: SHARDS_DEFAULT,
-            replicas: 1,
-            min_in_sync: 1,
-            seed: self.seed_if_new,
-        });
-        JobSpec {
-            shards: self.shards.unwrap_or(known.shards),
-            replicas: self.replicas.unwrap_or(known.replicas),
-            min_in_sync: self.min_in_sync.unwrap_or(known.min_in_sync),
-            seed: self.seed.unwrap_or(known.seed),
-            name: known.name,
-        }
-    }
-}
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
 /// session.
