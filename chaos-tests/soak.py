@@ -10,7 +10,8 @@ briefly, and then the first one leads again.
 
 Exits with 1 if a record was lost or trained twice, a request failed, a process exited by itself, or
 a process used over 10% more anonymous memory, threads, open files or disk in the last quarter than
-in the second, on average. Short runs can fail that check, because the table is still filling.
+in the second, by the mean for threads and the median for the others. Short runs can fail that
+check, because the table is still filling.
 """
 
 import argparse

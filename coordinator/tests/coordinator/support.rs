@@ -132,8 +132,7 @@ impl Group {
     fn run(&mut self, id: u64, listener: TcpListener) {
         let member = self.members.get_mut(&id).unwrap();
         let node = Node::default();
-        // A node without checks is ready. The member replaces this check once its log is open.
-        node.readiness.check("raft", || Err("starting".into()));
+        node.readiness.starting();
         let config = member.config.clone();
         let running = node.clone();
         let task = tokio::spawn(async move {

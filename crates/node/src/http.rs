@@ -66,7 +66,8 @@ impl Readiness {
         self.check(STARTED, || Ok(()));
     }
 
-    pub(crate) fn starting(&self) {
+    /// Makes the process unready until [`Readiness::started`] is called.
+    pub fn starting(&self) {
         self.check(STARTED, || Err("starting".into()));
     }
 
