@@ -242,3 +242,24 @@ def test_sasrec_learns_the_order_inside_of_histories(job, tmp_path):
 def test_an_unfit_schema_is_refused(build, message):
     with pytest.raises(ValueError, match=message):
         build()
+
+
+@pytest.mark.parametrize("has_batch_norm", [False, True])
+def test_din_trains_on_a_quiet_stream(job, data, tmp_path, caplog, has_batch_norm):
+    pq.write_table(pq.read_table(data).slice(0, 1), tmp_path / "0.parquet")
+    model = MODELS["DIN"]()
+    if has_batch_norm:
+        model.top.append(torch.nn.BatchNorm1d(1))
+    history = job.fit(model, downpour.Stream(tmp_path, follow=False))
+    assert [entry["samples"] for entry in history["train"]] == ([] if has_batch_norm else [1])
+    assert ("batches of one sample are skipped" in caplog.text) == has_batch_norm
+    assert "network" not in caplog.text
+
+
+def test_dice_normalizes_like_batch_norm():
+    norm = MODELS["DIN"]().top[1].norm
+    reference = torch.nn.BatchNorm1d(8, eps=1e-8, affine=False)
+    inputs = torch.randn(5, 8)
+    torch.testing.assert_close(norm(inputs), reference(inputs))
+    torch.testing.assert_close(norm(inputs[:1]), reference.eval()(inputs[:1]))
+    torch.testing.assert_close(norm.state_dict(), reference.state_dict())

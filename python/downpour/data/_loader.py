@@ -298,6 +298,8 @@ class Loader:
         )
         has_bar = not bar.disable
         longest = 0
+        # A quiet stream may have no larger batches, so that nothing would be trained.
+        warns_of_skip = isinstance(self.source, Stream) and not self.options.drop_last
         if isinstance(self.source, Stream):
             self._progressive = ProgressiveValidation(model, self.schema, loop)
         try:
@@ -317,6 +319,12 @@ class Loader:
                     _advance(bar, arrays, step.last_loss if trains else None)
                 if arrays["size"] < smallest:
                     _log.info("skipped a batch of %d samples", arrays["size"])
+                    if warns_of_skip:
+                        warns_of_skip = False
+                        _log.warning(
+                            "the stream's batches of one sample are skipped, because BatchNorm "
+                            "cannot train on them; if events often arrive alone, use LayerNorm"
+                        )
                     loop.native.withhold_batch()
                     continue
                 starts_over = False

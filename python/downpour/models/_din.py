@@ -1,6 +1,7 @@
 from collections.abc import Mapping, Sequence
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
@@ -15,16 +16,46 @@ from downpour.models._layers import (
 from downpour.nn import Embedding
 
 
+class _Standardize(nn.Module):
+    """A batch norm over the last dimension, which uses its running statistics for a single sample.
+
+    A quiet stream consists of such batches, and a loader skips them if a model has `BatchNorm1d`.
+    The buffers are those of that class, so its checkpoints load.
+    """
+
+    momentum = 0.1
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.running_mean = nn.Buffer(torch.zeros(width))
+        self.running_var = nn.Buffer(torch.ones(width))
+        self.num_batches_tracked = nn.Buffer(torch.tensor(0))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        uses_batch = False
+        if self.training and inputs.shape[0] > 1:
+            uses_batch = True
+            self.num_batches_tracked.add_(1)
+        return F.batch_norm(
+            inputs.flatten(0, -2),
+            self.running_mean,
+            self.running_var,
+            training=uses_batch,
+            momentum=self.momentum,
+            eps=1e-8,
+        ).view_as(inputs)
+
+
 class Dice(nn.Module):
     """The paper's activation: a smooth PReLU that bends at the mean of each unit's input."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.norm = nn.BatchNorm1d(width, eps=1e-8, affine=False)
+        self.norm = _Standardize(width)
         self.slope = nn.Parameter(torch.zeros(width))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        gate: Tensor = self.norm(inputs.flatten(0, -2)).sigmoid().view_as(inputs)
+        gate: Tensor = self.norm(inputs).sigmoid()
         return inputs * (gate + (1 - gate) * self.slope)
 
 
