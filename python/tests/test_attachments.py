@@ -131,3 +131,22 @@ def test_fit_on_a_stream_stores_the_network_for_a_follower(tmp_path):
         restarted = Ranker(2.0)
         release(restarted)
         assert_served(restarted(batch) / 2)
+
+
+class Unconvertible(Ranker):
+    def forward(self, batch):
+        return super().forward(batch) * batch.sparse.values().numpy().max()
+
+
+def test_a_failed_conversion_removes_the_earlier_network(job, tmp_path, caplog):
+    events = tmp_path / "events"
+    events.mkdir()
+    frame = pd.DataFrame({"key": KEYS, "click": 1})
+    for number, model in enumerate([Ranker(1.0), Unconvertible(1.0)]):
+        frame.to_parquet(events / f"{number}.parquet")
+        job.fit(model, downpour.Stream(events, follow=False), SCHEMA)
+        assert caplog.text.count("the job has no network") == number
+    job.save(saved := tmp_path / "saved")
+    result = run_psctl("export", job.name, "--from", saved, "--to", tmp_path / "model", check=False)
+    assert result.returncode != 0
+    assert "network" in result.stderr

@@ -17,7 +17,7 @@ from downpour import _check, _native, _signature
 from downpour._export import _graph
 from downpour._worker import Worker
 from downpour.data._batch import Batch
-from downpour.errors import CheckpointError, DownpourError, UsageError
+from downpour.errors import CheckpointError, ClusterError, DownpourError, UsageError
 
 if TYPE_CHECKING:
     from downpour._job import Job
@@ -106,13 +106,24 @@ def storing_network(worker: Worker, batches: Iterable[Batch]) -> Iterator[Batch]
 
 def _store_for_followers(worker: Worker) -> None:
     if worker.require_model().exported is None and worker.session.native.has_custom_graph():
-        _log.info("the job keeps the network of an earlier job.export; export again if it changes")
+        _log.warning(
+            "the job keeps the network of an earlier job.export, which had arguments; if the model "
+            "has changed since, export it again"
+        )
         return
     try:
         graph, _ = _convert(worker, (None, None, None))
+    except ClusterError:
+        # This says nothing about the model, so the stored network stays.
+        raise
     except Exception as error:
-        # Training does not need the network.
-        _log.warning("`downpour-serve --follow` and `psctl export` lack this network: %s", error)
+        # Training does not need the network, but an earlier one may not fit the new weights.
+        worker.session.native.store_graph(None)
+        _log.warning(
+            "the job has no network for `downpour-serve --follow` and `psctl export`, and a server "
+            "that has an earlier one must be pinned if the model has changed: %s",
+            error,
+        )
     else:
         _store(worker, graph)
 
