@@ -26,6 +26,9 @@ _log = logging.getLogger("downpour")
 #: A model that has trained for fewer steps may fit its labels better in the wrong reading.
 YOUNG_STEPS = 100
 
+#: A model that fits binary labels without a sigmoid overshoots 0 and 1 by less than this.
+_OVERSHOOT = 0.5
+
 _FIX = "pass outputs='logits' or outputs='probabilities', or give the model a `signature`"
 
 
@@ -129,17 +132,46 @@ class Reading:
         """Returns a message if the labels of `batch` contradict a kind that was inferred."""
         for result in results:
             output = self._outputs[result.name]
-            labels = self._labels(result.label, batch)
-            if batch is None or labels is None or not output.inferred or output.kind == "values":
+            if not output.inferred or output.kind == "values":
                 continue
-            weights = torch.ones(len(labels)) if batch.weights is None else batch.weights.cpu()
-            if means := _misfit(output.kind, result.values(), labels, weights):
+            if means := self._misfit(output.kind, result, batch):
                 return (
                     f"the model's results for {result.name!r} look like {output.kind}, but as such "
                     f"they predict {means[0]:.3g} on average, and the labels' mean is "
                     f"{means[1]:.3g}; {_FIX}. Pass outputs='values' if they are neither"
                 )
         return None
+
+    def doubt(self, results: Sequence[Result], batch: Batch | None) -> str | None:
+        """Returns a message if a result that is taken as a logit may be a probability.
+
+        An inferred logit needs values or labels that rule that out. One from a signature only must
+        not contradict the labels, as that of a ready model does after training on a squared error.
+        """
+        for result in results:
+            output = self._outputs[result.name]
+            if output.kind != "logits" or declared(self._given, result.name):
+                continue
+            if output.inferred:
+                values = result.values()
+                is_beyond = ((values < -_OVERSHOOT) | (values > 1 + _OVERSHOOT)).any()
+                is_doubtful = not is_beyond and not self._misfit("probabilities", result, batch)
+            else:
+                is_doubtful = self._misfit("logits", result, batch) is not None
+            if is_doubtful:
+                return (
+                    f"the model's results for {result.name!r} are taken as logits and get a "
+                    f"sigmoid, but no labels confirm that; {_FIX}. Pass outputs='values' if they "
+                    "are neither"
+                )
+        return None
+
+    def _misfit(self, kind: str, result: Result, batch: Batch | None) -> tuple[float, float] | None:
+        labels = self._labels(result.label, batch)
+        if batch is None or labels is None:
+            return None
+        weights = torch.ones(len(labels)) if batch.weights is None else batch.weights.cpu()
+        return _misfit(kind, result.values(), labels, weights)
 
     def store(self) -> None:
         """Adds what `decide` has found to the job's signature."""

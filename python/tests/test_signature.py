@@ -3,6 +3,7 @@
 import copy
 import json
 import subprocess
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -117,6 +118,34 @@ def test_labels_refute_a_wrong_inference(cluster, job, tmp_path, finish, kind):
                 call()
         assert not reopened.signature.outputs
         assert reopened.evaluate(CLICKS, outputs=kind)["rmse"] < 0.25
+
+
+@pytest.mark.parametrize("finish", [free_blend, first])
+def test_an_example_without_labels_hides_no_wrong_inference(cluster, job, tmp_path, caplog, finish):
+    model = Heads(finish)
+    train(job, model, F.mse_loss)
+    example = next(iter(downpour.Dataset(CLICKS[:4], SCHEMA))).sparse
+
+    def predict(sparse):
+        return model(SimpleNamespace(sparse=sparse))
+
+    with pytest.raises(UsageError, match="labels' mean"):
+        job.export(tmp_path, example, predict=predict)
+    with cluster.open(job.name) as reopened:
+        model = Heads(finish)
+        reopened.attach(model)
+        reopened.export(tmp_path, example, predict=predict)
+    assert "no labels confirm" in caplog.text
+
+
+@pytest.mark.parametrize("is_ready_model", [False, True])
+def test_an_export_warns_only_of_a_doubtful_logit(job, tmp_path, caplog, is_ready_model):
+    if is_ready_model:
+        train(job, downpour.models.DeepFM(SCHEMA, hidden=[4]), F.mse_loss)
+    else:
+        train(job, Heads(), F.binary_cross_entropy_with_logits)
+    job.export(tmp_path)
+    assert ("no labels confirm" in caplog.text) == is_ready_model
 
 
 def test_a_declaration_stays_with_the_job(cluster, job, tmp_path):

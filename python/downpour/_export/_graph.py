@@ -68,9 +68,7 @@ def build(
                 dense.diagnosis.calls("topk"),
             )
         session.warn_of_nested_tensors()
-        predictions, notes = _predictions.describe(
-            reading, dense.schema, dense.batch, results, outputs, _predictions.is_untrained(model)
-        )
+        predictions, notes = _predictions.describe(reading, model, dense, results, outputs)
         check = session.check()
     inputs = {name: source for name, source in dense.inputs.items() if name in session.used}
     weights = [name for name in session.used if name not in inputs]

@@ -295,6 +295,22 @@ class Dense(torch.nn.Module):
         self._choose_inputs(lookups, lines, ragged)
         return {name: output.detach() for name, output in outputs.items()}
 
+    def run_on_features(self, features: SparseFeatures) -> dict[str, Tensor] | None:
+        """Runs the real model on other features. Returns `None` if the example has more inputs."""
+        for leaf in pytree.tree_leaves(self._arguments, is_leaf=_is_ids):
+            is_replaceable = isinstance(leaf, SparseFeatures) and leaf.keys() == features.keys()
+            if not is_replaceable and not isinstance(leaf, _SETTING):
+                return None
+
+        def take(name: str, value: Any) -> Any:
+            return features if isinstance(value, SparseFeatures) else value
+
+        def look_up(name: str, forward: Callable[..., Any], *args: Any) -> Any:
+            rows = forward(*args)
+            return rows.values() if isinstance(rows, nn.KeyedTensor) else rows
+
+        return self._run(take, look_up)
+
     def _choose_inputs(
         self, lookups: dict[str, Lookup], lines: dict[str, str], ragged: set[str | None]
     ) -> None:

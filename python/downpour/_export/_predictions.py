@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from downpour import _outputs
+from downpour._export._onnx import Dense
 from downpour._export._sampling import rate_to_correct
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs, Reading, Result
-from downpour.data._batch import Batch
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 
@@ -23,7 +23,7 @@ _FIRST_STEPS = 5
 _RETRIEVAL = {"score": "values", "user": "vectors", "item": "vectors"}
 
 
-def is_untrained(model: AttachedModel) -> bool:
+def _is_untrained(model: AttachedModel) -> bool:
     """Returns whether the logits may still be near 0, where they pass for small probabilities."""
     pushes = model.step.pushes
     is_resumed = pushes == 0 and model.native.schema() is not None
@@ -32,13 +32,14 @@ def is_untrained(model: AttachedModel) -> bool:
 
 def describe(
     reading: Reading,
-    schema: Schema | None,
-    batch: Batch | None,
+    model: AttachedModel,
+    dense: Dense,
     tensors: Mapping[str, Tensor],
     outputs: Outputs,
-    is_untrained: bool,
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Returns the `predictions` for the graph's output `tensors`, and a sentence on each."""
+    schema = dense.schema
+    batch = dense.batch
     named = {output.removeprefix("output."): tensor for output, tensor in tensors.items()}
     fixed = _RETRIEVAL if _outputs.is_retrieval(named) else {}
     if fixed:
@@ -47,10 +48,7 @@ def describe(
     results = [result for _, result in spans if result.name not in fixed]
     names = [result.name for result in results]
     kinds = fixed | dict(zip(names, reading.decide(results, batch), strict=True))
-    if message := reading.contradiction(results, batch):
-        if not is_untrained:
-            raise UsageError(message)
-        _log.warning("%s. Ignore this if the model has hardly trained", message)
+    _check_kinds(reading, model, dense, results)
     of_labels = {result.name: kinds[result.name] if result.label else None for result in results}
     rate = None if fixed else rate_to_correct(schema, batch, of_labels, outputs)
     reading.store()
@@ -70,6 +68,27 @@ def describe(
         predictions.append(prediction)
         notes[name] = note
     return predictions, notes
+
+
+def _check_kinds(
+    reading: Reading, model: AttachedModel, dense: Dense, results: list[Result]
+) -> None:
+    """Compares the results with the example's labels, or else with those of a training batch."""
+    batch = dense.batch
+    if batch is None and model.batch is not None:
+        trained = model.as_input(model.batch)
+        if tensors := dense.run_on_features(trained.sparse):
+            batch = trained
+            names = {result.name for result in results}
+            spans = _spans(dense.schema, tensors)
+            results = [result for _, result in spans if result.name in names]
+    is_untrained = _is_untrained(model)
+    if message := reading.contradiction(results, batch):
+        if not is_untrained:
+            raise UsageError(message)
+        _log.warning("%s. Ignore this if the model has hardly trained", message)
+    elif message := reading.doubt(results, None if is_untrained else batch):
+        _log.warning("%s", message)
 
 
 def _spans(schema: Schema | None, tensors: Mapping[str, Tensor]) -> list[tuple[str, Result]]:
