@@ -214,13 +214,13 @@ class SchemaLoss:
 
     def _run_first(self, batch: Batch) -> Tensor:
         model = self._model
-        # A stream reads the signature during the forward pass.
         given = {}
         for name in self._schema.labels:
             kind = _outputs.declared(self._outputs, name)
             if kind and self._schema.objectives.get(name) != "regression":
                 given[name] = Output(kind, name)
-        if given:
+        # A stream reads the signature during the forward pass. Otherwise, `decide` checks it first.
+        if given and isinstance(model.worker.training_source, Stream):
             _signature.store(model.native, Signature(given))
         reading = _outputs.Reading(model.native, model.module, self._schema, self._outputs)
         with reading.recording():

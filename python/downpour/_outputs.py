@@ -121,6 +121,8 @@ class Reading:
                 _log.warning(
                     "`outputs` says that %r is a logit, but it is a probability", result.name
                 )
+            if objective == "regression" and given in ("logits", "probabilities"):
+                self._warn_unless_soft(result.label, batch)
             if output.kind == "probabilities":
                 require_probabilities(result.name, result.values())
             self._outputs[result.name] = Output(output.kind, output.label) if for_loss else output
@@ -188,6 +190,15 @@ class Reading:
                 new[name] = output
         if new:
             self._stored = _signature.store(self._job, Signature(new))
+
+    def _warn_unless_soft(self, label: str | None, batch: Batch | None) -> None:
+        labels = self._labels(label, batch)
+        if self._is_own and labels is not None and not _probe.are_probabilities(labels):
+            _log.warning(
+                "label %r has values outside of 0 to 1, but `outputs` declares it as binary, also "
+                "for later calls; if it is a regression, pass outputs='values' to job.export",
+                label,
+            )
 
     def _in_schema(self) -> Mapping[str, str]:
         return self._schema.objectives if self._schema else {}

@@ -148,6 +148,34 @@ def test_an_export_warns_only_of_a_doubtful_logit(job, tmp_path, caplog, is_read
     assert ("no labels confirm" in caplog.text) == is_ready_model
 
 
+def test_a_stream_removes_a_network_that_its_labels_refute(cluster, job, tmp_path):
+    (events := tmp_path / "events").mkdir()
+    CLICKS.to_parquet(events / "0.parquet")
+    model = Heads()
+    job.optimizer(model, dense=downpour.optim.SGD(0.1))
+
+    def loss(batch):
+        return F.mse_loss(model(batch), batch.labels)
+
+    job.fit(model, downpour.Stream(events, follow=False), SCHEMA, loss=loss, batch_size=38)
+    with cluster.open(job.name) as reopened, pytest.raises(downpour.DownpourError, match="network"):
+        reopened.export(tmp_path / "model")
+
+
+def test_a_refused_declaration_is_not_stored(job):
+    model = Heads()
+    nn.init.constant_(model.heads[2].bias, -3)
+    with pytest.raises(UsageError, match="not between 0 and 1"):
+        job.fit(model, CLICKS, SCHEMA, outputs="probabilities")
+    assert not job.signature.outputs
+
+
+def test_declaring_a_regression_as_binary_warns(job, caplog):
+    job.optimizer(Heads())
+    job.evaluate(CLICKS.assign(click=CLICKS.item), SCHEMA, outputs="logits")
+    assert "declares it as binary" in caplog.text
+
+
 def test_a_declaration_stays_with_the_job(cluster, job, tmp_path):
     model = Heads(free_blend)
     train(job, model, F.mse_loss)

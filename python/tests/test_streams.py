@@ -598,7 +598,7 @@ def test_guide_changes_the_recommendation(tmp_path, broker, monkeypatch):
     broker.create_topic("clicks")
     monkeypatch.setenv("BROKER", broker.address)
     assert pages.run(pages.blocks("guides/online-learning.md"), tmp_path)["before"] == "tea"
-    # The restarted worker gets past the history and the export, and goes on with the topic.
+    # The restarted worker gets past the history, and goes on with the topic.
     location = tmp_path / "project/checkpoints"
     before = current(location)
     producer = broker.producer()

@@ -101,6 +101,10 @@ class ProgressiveValidation:
         self._passes += 1
         is_due = self._passes == _outputs.YOUNG_STEPS
         if is_due and (message := self._reading.contradiction([result], batch)):
+            if not self._model.native.has_custom_graph():
+                # A network that was converted without arguments has the same wrong kind.
+                self._model.native.store_graph(None)
+                _log.warning("the job stores no network until job.export gets `outputs`")
             raise UsageError(message)
         if self._kind == "values":
             return None
