@@ -281,3 +281,23 @@ def test_sides_and_ids_need_no_special_names(job, tmp_path, is_declared):
     subprocess.run([*command, "--to=top.csv"], cwd=tmp_path, check=True)
     top = pd.read_csv(tmp_path / "top.csv")
     assert (list(top.columns[:2]), len(top)) == (["who", "sku"], 30)
+
+
+def test_a_return_to_the_best_model_keeps_a_later_declaration(job, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    model = Heads()
+    errors = iter(range(10))
+    validation = downpour.Validation(
+        lambda: {"error": next(errors)}, monitor="error:min", keep_best=True
+    )
+    optimizer = job.optimizer(model, dense=downpour.optim.SGD(0.1))
+    declared = {"click": Output("logits", "click")}
+    loader = job.loader(CLICKS, SCHEMA, len(CLICKS), epochs=2, validation=validation)
+    for epoch, batch in enumerate(loader):
+        optimizer.zero_grad()
+        F.binary_cross_entropy_with_logits(model(batch), batch.labels).backward()
+        optimizer.step()
+        if epoch == 1:
+            job.evaluate(CLICKS, outputs="logits")
+            assert job.signature.outputs == declared
+    assert job.signature.outputs == declared

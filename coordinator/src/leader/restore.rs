@@ -2,7 +2,7 @@
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::manifest::{DESCRIPTION_LABEL, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::model::spec::JobSpec;
@@ -108,12 +108,14 @@ pub async fn command(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
+    let mut labels = catalog.restorable_labels(manifest).await?;
     let mut variables = manifest.variables.clone();
     let mut consistency = manifest.consistency.clone();
     let task_queue = if keep_task_queue {
         let cluster = handle.read().await?;
         let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
-        if let Some(view) = replaced.map(|job| &job.view) {
+        if let Some(replaced) = replaced {
+            let view = &replaced.view;
             // Returning to the best weights must not undo later changes of the settings.
             for (saved, now) in variables.iter_mut().zip(&view.variables) {
                 if saved.is_same_variable(now) && saved.history.revision < now.history.revision {
@@ -122,6 +124,9 @@ pub async fn command(
             }
             if view.variables.len() == variables.len() {
                 consistency = view.consistency.clone();
+                if let Some(description) = replaced.labels.get(DESCRIPTION_LABEL) {
+                    labels.insert(DESCRIPTION_LABEL.into(), description.clone());
+                }
             }
         }
         let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
@@ -139,7 +144,7 @@ pub async fn command(
         spec: Some((&spec).into()),
         variables: variables.iter().map(Into::into).collect(),
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
-        labels: catalog.restorable_labels(manifest).await?,
+        labels,
         high_water: manifest.sessions.high_water,
         request: Some(checkpoint_spec),
         replace,

@@ -33,6 +33,9 @@ pub const CHAIN_MAX: usize = 256;
 /// needs it. `downpour_model::labels` declares all labels.
 pub const BEST_LABEL: &str = "best-validation";
 
+/// The key of the job label that says what the weights mean. A return to the best model keeps it.
+pub const DESCRIPTION_LABEL: &str = "features/0";
+
 /// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
 #[must_use]
 pub fn validation_id(data: &str, phase: u64) -> String {

@@ -11,7 +11,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::manifest::{BEST_LABEL, Manifest};
+use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,7 @@ use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
 /// models only one can start.
-pub static DESCRIPTION: Label<ModelSpec> = Label::json("features/0");
+pub static DESCRIPTION: Label<ModelSpec> = Label::json(DESCRIPTION_LABEL);
 /// The dense network of a Python model.
 pub static GRAPH: Attached<Graph> = Attached(Label::json("graph"));
 /// The paths of the latest training data, which exports profile.
