@@ -86,6 +86,19 @@ def test_large_network_outlives_servers_and_is_saved_once(tmp_path):
         assert saved_scores(location) == [2] * len(KEYS)
 
 
+def test_restore_keeps_the_weights_if_the_network_is_damaged(job, tmp_path):
+    location = tmp_path / "checkpoints"
+    counter = Counter(job)
+    counter.push()
+    export(job, tmp_path / "model")
+    saved = job.save(location)
+    counter.push()
+    [file] = location.glob("*/downpour-attachment-*")
+    file.write_bytes(bytes(file.stat().st_size))
+    job.restore(saved, location)
+    assert counts(job) == [1] * len(KEYS)
+
+
 class Ranker(torch.nn.Module):
     def __init__(self, factor):
         super().__init__()

@@ -136,8 +136,10 @@ async fn verify(checkpoint: &CheckpointId) -> Result<()> {
     // The cluster may have access that this process lacks. If not, it reports the cause.
     let Ok(store) = Store::connect(&checkpoint.uri, Access::Read).await else { return Ok(()) };
     let catalog = Catalog::new(store);
-    let Ok(manifest) = catalog.manifest(&checkpoint.job, &name).await else { return Ok(()) };
+    let Ok(mut manifest) = catalog.manifest(&checkpoint.job, &name).await else { return Ok(()) };
     require_finished(&format!("checkpoint {name}"), &manifest.claims)?;
+    // A damaged attachment costs only its label, as in any other restore.
+    manifest.labels = catalog.restorable_labels(&manifest).await?;
     Ok(catalog.verify(manifest, |_, _| ()).await?)
 }
 
