@@ -223,13 +223,15 @@ class Cluster:
         source = None if warm_start is None else _check.source("warm_start", warm_start)
         if consistency is not None:
             _native.check_consistency(_check.instance("consistency", consistency, str))
+        if row_format is not None:
+            _check.instance("row_format", row_format, str)
         options = {
             "worker": _check.integer("worker", worker),
             "shards": _check.optional_integer("shards", shards, 1),
             "replicas": _check.optional_integer("replicas", replicas, 1),
             "min_in_sync": _check.optional_integer("min_in_sync", min_in_sync, 1),
             "seed": _check.optional_integer("seed", seed, 0, 2**64 - 1),
-            "row_format": row_format and _check.instance("row_format", row_format, str),
+            "row_format": row_format,
             "timeout": _check.number("timeout", timeout, 0.001, 1e9),
             "fresh": bool(fresh),
             "checkpoints": location,

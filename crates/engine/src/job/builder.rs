@@ -103,8 +103,8 @@ impl JobBuilder {
         self
     }
 
-    /// Sets the [wire format](crate::Table::row_format) of the tables that name none. Default: that of the
-    /// existing table, or [`RowFormat::F32`].
+    /// Sets the [wire format](crate::Table::row_format) of the tables that name none. Default:
+    /// that of the existing table, or [`RowFormat::F32`].
     pub fn row_format(mut self, row_format: RowFormat) -> Self {
         self.row_format = Some(row_format);
         self

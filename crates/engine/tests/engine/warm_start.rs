@@ -112,8 +112,8 @@ fn export_job(job: &Job) -> downpour_predict::Result<()> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
         let manifest = catalog.latest(&job.job_name()).await?.manifest;
-        downpour_predict::export::write(&catalog, manifest, export.path(), Options::default())
-            .await?;
+        let options = Options { weights_only: true, ..Options::default() };
+        downpour_predict::export::write(&catalog, manifest, export.path(), options).await?;
         Ok(())
     })
 }
