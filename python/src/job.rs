@@ -412,6 +412,10 @@ impl Job {
         self.with_job(py, move |job| job.store_graph(graph.as_ref()))
     }
 
+    fn withdraw_graph(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_job(py, downpour_engine::Job::withdraw_graph)
+    }
+
     /// Returns true if the job stores a network for which the user gave arguments.
     fn has_custom_graph(&self, py: Python<'_>) -> PyResult<bool> {
         self.with_job(py, |job| Ok(job.graph()?.is_some_and(|graph| !graph.automatic)))

@@ -140,6 +140,16 @@ def test_fit_on_a_stream_stores_the_network_for_a_follower(tmp_path):
             job = release(model, batch_size)
             assert_served(model(batch))
 
+        # The old network must not get the weights of a release whose own cannot be stored.
+        served = follower.counts()
+        refusals = follower.count("stored no network")
+        release(Unconvertible(3.0))
+        wait_until(lambda: follower.count("stored no network") > refusals)
+        assert follower.counts() == served
+        model = Ranker(2.0)
+        job = release(model)
+        assert_served(model(batch))
+
         job.export(tmp_path / "model", predict=lambda batch: model(batch) / 2, outputs="logits")
         restarted = Ranker(2.0)
         release(restarted)

@@ -24,6 +24,9 @@ use crate::{Error, ModelSpec, Result};
 pub static DESCRIPTION: Label<ModelSpec> = Label::json(DESCRIPTION_LABEL);
 /// The dense network of a Python model.
 pub static GRAPH: Attached<Graph> = Attached(Label::json("graph"));
+/// Set while the job has no network because its earlier one no longer fits the weights. A job that
+/// has merely never stored one lets a model server keep the network of its export.
+pub static GRAPH_WITHDRAWN: Label<bool> = Label::plain("graph-withdrawn");
 /// The paths of the latest training data, which exports profile.
 pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 /// For each feature, whether any training data had lists for it.

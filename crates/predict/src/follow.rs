@@ -16,7 +16,7 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
-use downpour_model::labels::GRAPH;
+use downpour_model::labels::{GRAPH, GRAPH_WITHDRAWN};
 
 use crate::export::{self, Options};
 use crate::ids::IdNetwork;
@@ -260,7 +260,9 @@ impl Follower {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
             // A Python model's network may be in the export only. Another life may have a different
             // network with the same shapes.
-            let own = || (shared.features.life == target.life).then(|| shared.graph.clone());
+            let fits = shared.features.life == target.life
+                && GRAPH_WITHDRAWN.get(&target.labels)?.is_none();
+            let own = || fits.then(|| shared.graph.clone());
             options.graph = options.graph.or_else(own);
         }
         let object = format!("checkpoint {}", target.checkpoint);

@@ -118,10 +118,10 @@ def _store_for_followers(worker: Worker) -> None:
         raise
     except Exception as error:
         # Training does not need the network, but an earlier one may not fit the new weights.
-        worker.session.native.store_graph(None)
+        worker.session.native.withdraw_graph()
         _log.warning(
             "the job has no network for `downpour-serve --follow` and `psctl export`, and a server "
-            "that has an earlier one must be pinned if the model has changed: %s",
+            "that has an earlier one stays at its version: %s",
             error,
         )
     else:
@@ -213,7 +213,7 @@ def _store(worker: Worker, network: str) -> None:
         worker.session.native.store_graph(None if cause else network)
     except DownpourError as error:
         cause = str(error)
-        worker.session.native.store_graph(None)
+        worker.session.native.withdraw_graph()
     if cause:
         _log.warning(
             "the network is not stored with the job, because %s; only job.export can export the "

@@ -103,7 +103,7 @@ class ProgressiveValidation:
         if is_due and (message := self._reading.contradiction([result], batch)):
             if not self._model.native.has_custom_graph():
                 # A network that was converted without arguments has the same wrong kind.
-                self._model.native.store_graph(None)
+                self._model.native.withdraw_graph()
                 _log.warning("the job stores no network until job.export gets `outputs`")
             raise UsageError(message)
         if self._kind == "values":

@@ -5,7 +5,7 @@ use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
-use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES};
+use downpour_model::labels::{DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, LIST_FEATURES};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 
@@ -110,10 +110,25 @@ impl Job {
         // A check depends on its example. Storing only another check would make every following
         // server load the whole model again.
         let unchecked = |graph: Graph| Graph { check: None, ..graph };
-        if self.graph()?.map(unchecked) == graph.cloned().map(unchecked) {
+        let labels = self.labels().despite_stop();
+        if self.graph()?.map(unchecked) != graph.cloned().map(unchecked) {
+            labels.set_attached(&GRAPH, graph)?;
+        }
+        labels.set(GRAPH_WITHDRAWN, None)
+    }
+
+    /// Removes a stored network that may not fit the weights. Model servers that have it take no
+    /// further checkpoint until [`Job::store_graph`] is called.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn withdraw_graph(&self) -> Result<()> {
+        if self.graph()?.is_none() {
             return Ok(());
         }
-        self.labels().despite_stop().set_attached(&GRAPH, graph)
+        let labels = self.labels().despite_stop();
+        labels.set(GRAPH_WITHDRAWN, Some(&true))?;
+        labels.set_attached(&GRAPH, None)
     }
 
     /// Returns the network that [`Job::store_graph`] has stored.
