@@ -82,7 +82,11 @@ def work(address, directory, topic, index):
         model = Model()
         optimizer = job.optimizer(model, sparse=downpour.optim.SGD(lr=1.0))
         if job.is_chief:
-            job.export(directory / "model", example=(torch.arange(4), torch.arange(4)))
+            rows = {"key": [0, 1, 2, 3], "id": [0, 1, 2, 3]}
+            [example] = downpour.Dataset(rows, SCHEMA, shard=False)
+            job.export(
+                directory / "model", example, predict=lambda batch: model(batch["key"], batch["id"])
+            )
         for batch in job.loader(topic, SCHEMA, 256, progress=False):
             optimizer.zero_grad()
             rows = model.counts(batch["key"]).sum() + model.recent(batch["id"]).sum()
