@@ -362,7 +362,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
         "This demo builds the Python package without optimization. The first run takes:\n\
          \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
          \x20 disk      up to 9 GB in .cache/ and target/\n\
-         \x20 time      on 2 cores, 4 to 10 min to compile; 1 min to download at 50 MB/s"
+         \x20 time      on 2 cores, about 10 min to compile; 1 min to download at 50 MB/s"
     );
     let environment = Environment::create(root, "demo")?;
     environment.install(DEMO_PACKAGES)?;
