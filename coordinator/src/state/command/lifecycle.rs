@@ -50,7 +50,7 @@ pub struct ReplaceJob {
     /// The successor, if it is empty.
     #[prost(message, optional, tag = "5")]
     pub spec: Option<v1::JobSpec>,
-    /// Who has asked for `spec`.
+    /// The fresh start that creates the job of `spec`.
     #[prost(message, optional, tag = "6")]
     pub fresh_start: Option<v1::FreshStart>,
 }
