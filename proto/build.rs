@@ -66,13 +66,14 @@ const IN_CHECKPOINTS: [&str; 61] = [
 ];
 
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
-const OMITTED_IF_UNSET: [&str; 14] = [
+const OMITTED_IF_UNSET: [&str; 15] = [
     "SnapshotMetadata.marks",
     "TaskQueueRecord.stream",
     "TaskQueueRecord.earlier_cursors",
     "TaskQueueRecord.validation",
     "TaskQueueRecord.runs",
     "ClaimRecord.claimants",
+    "ClaimRecord.completions",
     "Variable.history",
     "Optimizer.frozen",
     "Schedule.warm_up_epochs",

@@ -241,6 +241,15 @@ class Lifecycle(RuleBasedStateMachine):
         self.job.table("t").write(keys, [[float(value)] * 2] * len(keys))
         self.change(dict.fromkeys(keys, value))
 
+    @rule(keys=some_keys, value=st.integers(0, 50))
+    def import_rows(self, keys, value):
+        path = self.root / f"vectors-{next(self.numbers)}.parquet"
+        pd.DataFrame({"id": keys, "vector": [[float(value)] * 2] * len(keys)}).to_parquet(path)
+        self.cluster.psctl("table", "import", JOB, "t", "--from", path, "--keys")
+        self.change(dict.fromkeys(keys, value))
+        self.record("own", current(self.own))
+        self.record("own", self.job.save())
+
     @rule(column=st.sampled_from(["key", "sku"]))
     def declare_a_signature(self, column):
         _signature.store(self.job._native, downpour.Signature(ids={"item": column}))

@@ -203,6 +203,12 @@ async fn roll_back(
     }
     let intact = Vec::from_iter(job.checkpoints.unchanged_shards(name.as_str()));
     if recoveries.iter().any(|recovery| intact.binary_search(&recovery.shard.0).is_err()) {
+        if let Some(work) = job.claims.finished_since(&manifest.claims) {
+            return Err(Failure::Invalid(format!(
+                "checkpoint {name} lacks the rows of {work}; restore the entire job, and write \
+                 them again"
+            )));
+        }
         if matches!(shards, Shards::Lost(_))
             && can_replay(&cluster, job, &manifest)
             && is_writer(&cluster, job).await?

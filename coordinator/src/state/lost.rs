@@ -173,7 +173,7 @@ impl State {
     /// Each shard gets a new primary as its only in-sync replica, in a primary epoch above all
     /// those of the shard and the checkpoint. Shards whose state has changed since the proposal are
     /// skipped. The command is ignored if the checkpoint is no longer the newest (it may be
-    /// deleted), or if a dense variable was initialized after it.
+    /// deleted), or if a dense variable was initialized or a claim was finished after it.
     ///
     /// Unfinished initializations are revoked, because some of their values may be lost. An open
     /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
@@ -240,7 +240,11 @@ impl State {
         let name = job.view.spec.name.clone();
         let checkpoint = &from.checkpoint;
         let intact = BTreeSet::from_iter(job.checkpoints.unchanged_shards(checkpoint).map(ShardId));
-        let text = if routes.keys().all(|shard| intact.contains(shard)) {
+        let is_lossless = routes.keys().all(|shard| intact.contains(shard));
+        if !is_lossless && job.claims.finished_since(&claims).is_some() {
+            return Ok(Reply::Done);
+        }
+        let text = if is_lossless {
             format!("reloading {count} stopped shard(s) of job {name} from checkpoint {checkpoint}")
         } else {
             format!("rolled back {count} lost shard(s) of job {name} to checkpoint {checkpoint}")
@@ -260,8 +264,8 @@ impl State {
         if all {
             job.roll_back_plain_labels(labels);
         }
-        if routes.keys().any(|shard| !intact.contains(shard)) {
-            Arc::make_mut(&mut job.claims).roll_back(all.then_some(&claims));
+        if !is_lossless {
+            Arc::make_mut(&mut job.claims).roll_back();
         }
         for (shard, route) in routes {
             job.view_mut().shards[shard.0 as usize] = route;

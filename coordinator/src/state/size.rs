@@ -59,7 +59,7 @@ pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
 }
 
 /// Bytes of a claim, excluding its texts, parts and claimants.
-const CLAIM_BYTES: usize = 20;
+const CLAIM_BYTES: usize = 31;
 const PART_BYTES: usize = 2;
 pub(super) const CLAIMANT_BYTES: usize = 48;
 

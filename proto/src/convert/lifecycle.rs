@@ -18,6 +18,7 @@ pub fn claim_records(claims: &Claims) -> Vec<v1::ClaimRecord> {
         work: work.to_string(),
         definition: claim.definition.clone(),
         parts: claim.parts,
+        completions: claim.completions,
         done: claim.done.iter().copied().collect(),
         claimants: claim.claimants.iter().map(claimant_record).collect(),
     };
@@ -38,6 +39,7 @@ pub fn claims(records: &[v1::ClaimRecord]) -> Result<Claims, Invalid> {
         let claim = Claim {
             definition: record.definition.clone(),
             parts: record.parts,
+            completions: record.completions,
             done: record.done.iter().copied().collect(),
             claimants: record.claimants.iter().map(claimant).collect(),
         };

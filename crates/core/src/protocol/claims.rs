@@ -145,6 +145,8 @@ pub struct Claim {
     pub parts: u32,
     /// The finished parts.
     pub done: BTreeSet<u32>,
+    /// How often the work has been finished. Only an import is finished more than once.
+    pub completions: u64,
     /// The sessions that take part.
     pub claimants: BTreeMap<SessionId, Claimant>,
 }
@@ -153,7 +155,13 @@ impl Claim {
     /// Creates a claim of which no part is done.
     #[must_use]
     pub fn new(parts: u32, definition: String) -> Self {
-        Claim { definition, parts, done: BTreeSet::new(), claimants: BTreeMap::new() }
+        Claim {
+            definition,
+            parts,
+            done: BTreeSet::new(),
+            completions: 0,
+            claimants: BTreeMap::new(),
+        }
     }
 
     /// Returns true if all parts are done.
@@ -179,7 +187,9 @@ impl Claim {
             (Action::Release, _) => Role::Idle,
             (Action::Finish, Role::Holding(part)) => {
                 self.done.insert(part);
-                if self.done.len() == self.parts as usize { Role::Finished } else { Role::Queued }
+                let is_last = self.done.len() == self.parts as usize;
+                self.completions = self.completions.saturating_add(is_last.into());
+                if is_last { Role::Finished } else { Role::Queued }
             }
             (Action::Finish, Role::Spoiled(_)) => Role::Queued,
             (Action::Declare { .. } | Action::Finish, role)
@@ -203,15 +213,11 @@ impl Claim {
     }
 
     fn restart(&mut self) {
-        let was_finished = self.is_finished();
         self.done.clear();
         for claimant in self.claimants.values_mut() {
-            claimant.role = match claimant.role {
-                Role::Holding(part) => Role::Spoiled(part),
-                // These sessions have gone on, and would never notice that they hold a part.
-                _ if was_finished => Role::Idle,
-                role => role,
-            };
+            if let Role::Holding(part) = claimant.role {
+                claimant.role = Role::Spoiled(part);
+            }
         }
     }
 }
@@ -299,18 +305,19 @@ impl Claims {
         }
     }
 
-    /// Starts unfinished work again, because a shard has lost writes. If all shards have returned
-    /// to a checkpoint, `saved` has its claims, and the work that it lacks is due again too.
-    pub fn roll_back(&mut self, saved: Option<&Claims>) {
-        for (work, claim) in &mut self.0 {
-            let is_undone = saved.is_some_and(|saved| match saved.get(work) {
-                Some(saved) => !saved.is_finished(),
-                None => !work.is_import(),
-            });
-            if is_undone || !claim.is_finished() {
-                claim.restart();
-                claim.grant(work);
-            }
+    /// Returns work that was finished after a checkpoint with the claims `saved` began. No shard
+    /// may return to that checkpoint, because the workers have gone on and would not repeat it.
+    #[must_use]
+    pub fn finished_since(&self, saved: &Claims) -> Option<&Work> {
+        let before = |work| saved.get(work).map_or(0, |claim| claim.completions);
+        self.iter().find(|&(work, claim)| claim.completions > before(work)).map(|(work, _)| work)
+    }
+
+    /// Starts unfinished work again, because a shard has lost writes.
+    pub fn roll_back(&mut self) {
+        for (work, claim) in self.0.iter_mut().filter(|(_, claim)| !claim.is_finished()) {
+            claim.restart();
+            claim.grant(work);
         }
     }
 
@@ -319,6 +326,7 @@ impl Claims {
     pub fn without_claimants(&self) -> Claims {
         let saved = |claim: &Claim| Claim {
             done: claim.done.clone(),
+            completions: claim.completions,
             ..Claim::new(claim.parts, claim.definition.clone())
         };
         self.iter().map(|(work, claim)| (work.clone(), saved(claim))).collect()

@@ -210,7 +210,7 @@ impl Request<'_> {
                 Some(_) => Step::Wait(Obstacle::Workers),
                 None => Step::Replace,
             },
-            (Goal::Best | Goal::Loaded, Some(job)) => job.complete(),
+            (Goal::Best | Goal::Loaded, Some(job)) => self.complete(job),
         }
     }
 
@@ -235,6 +235,14 @@ impl Request<'_> {
 
     fn wait_or_refuse(&self, obstacle: Obstacle) -> Step {
         if self.is_late() { Step::Refuse(obstacle) } else { Step::Wait(obstacle) }
+    }
+
+    fn complete(&self, job: &Job<'_>) -> Step {
+        let has_lost_shards = !matches!(job.shards, Shards::Served | Shards::Unreachable);
+        match job.complete() {
+            Step::Wait(_) if has_lost_shards => self.wait_or_refuse(Obstacle::Shards),
+            step => step,
+        }
     }
 
     fn resume(&self, job: &Job<'_>, trains: bool) -> Step {
@@ -273,7 +281,7 @@ impl Request<'_> {
     fn restore(&self, job: &Job<'_>, is_starting: bool) -> Step {
         if self.replaces != Some(job.id) {
             let refusal = Step::Refuse(Obstacle::Superseded);
-            return if job.is_from_checkpoint { job.complete() } else { refusal };
+            return if job.is_from_checkpoint { self.complete(job) } else { refusal };
         }
         let will_stay = self.is_late() || self.others(job).any(|other| other.is_training);
         if self.others(job).next().is_none() || planted(Bug::ReplaceUnderWorker) {

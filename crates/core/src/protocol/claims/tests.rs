@@ -83,13 +83,25 @@ fn only_a_holder_that_others_wait_for_can_stall() {
 #[test]
 fn rollback_repeats_the_parts_that_may_have_lost_writes() {
     let mut job = Job::warm_start(2);
-    let saved = job.claims.without_claimants();
     job.send(1, TAKE);
     job.send(1, Finish);
-    job.claims.roll_back(None);
+    job.claims.roll_back();
     assert_eq!([(); 3].map(|()| job.send(1, Finish)), [Held(0), Held(1), Done]);
-    job.claims.roll_back(None);
+    job.claims.roll_back();
     assert_eq!(job.send(2, TAKE), Done, "the other shards may have been trained since");
-    job.claims.roll_back(Some(&saved));
-    assert_eq!([1, 2].map(|session| job.standing(session)), [Unclaimed; 2]);
+}
+
+#[test]
+fn checkpoint_lacks_the_work_that_was_finished_after_it() {
+    let mut job = Job::import();
+    for _ in 0..2 {
+        let before = job.claims.without_claimants();
+        job.send(1, TAKE);
+        let during = job.claims.without_claimants();
+        assert_eq!(job.claims.finished_since(&before), None);
+        job.send(1, Finish);
+        assert_eq!(job.claims.finished_since(&before), Some(&job.work));
+        assert_eq!(job.claims.finished_since(&during), Some(&job.work));
+        assert_eq!(job.claims.finished_since(&job.claims.without_claimants()), None);
+    }
 }

@@ -100,3 +100,13 @@ fn resume_replaces_only_a_job_without_a_model() {
     assert_eq!(steps(RESUME, &loaded)[0], TakeLocation);
     assert_eq!(steps(Goal::Resume { trains: false }, &loaded)[0], Done);
 }
+
+#[test]
+fn successor_without_servers_is_not_awaited_for_long() {
+    let wait = Wait(Obstacle::Shards);
+    let lost =
+        Job { shards: Shards::Lost, load: Load::Running, is_from_checkpoint: true, ..job(2) };
+    for goal in [RESTORE, Goal::Best] {
+        assert_eq!(steps(goal, &lost), [wait, wait, Refuse(Obstacle::Shards)]);
+    }
+}
