@@ -173,3 +173,18 @@ def test_a_failed_conversion_removes_the_earlier_network(job, tmp_path, caplog):
     result = run_psctl("export", job.name, "--from", saved, "--to", tmp_path / "model", check=False)
     assert result.returncode != 0
     assert "network" in result.stderr
+
+
+def test_return_to_the_best_model_keeps_a_later_network(cluster, tmp_path):
+    location = tmp_path / "checkpoints"
+    schema = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+    falling = iter([0.9, 0.8])
+    validation = downpour.Validation(lambda: {"auc": next(falling)}, keep_best=True)
+    with cluster.job("best-network", checkpoints=location, shards=2) as job:
+        counter = Counter(job)
+        for batch in job.loader({"key": list(KEYS)}, schema, epochs=2, validation=validation):
+            counter.push(batch["key"])
+            if batch.epoch == 1:
+                export(job, tmp_path / "during")
+        run_psctl("export", job.name, "--from", location, "--to", tmp_path / "best")
+    assert scores(tmp_path / "best") == [1] * len(KEYS)

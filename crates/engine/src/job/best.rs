@@ -106,7 +106,14 @@ impl BestModel {
     /// Leaves the job, waits until it holds the best model again, and joins it.
     pub(crate) fn restore(&self) -> Result<()> {
         let coordinators = self.job.cluster().coordinators();
-        self.job.rejoin_after(replacement::restore_best(coordinators, &self.job.job_name()))
+        // A late worker cannot read the network any more, but the first one could.
+        let graph = self.job.graph().ok().flatten();
+        self.job.rejoin_after(replacement::restore_best(coordinators, &self.job.job_name()))?;
+        if graph.is_some() && graph != self.job.graph()? {
+            self.job.store_graph(graph.as_ref())?;
+            self.save()?;
+        }
+        Ok(())
     }
 }
 

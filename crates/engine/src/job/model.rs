@@ -114,7 +114,10 @@ impl Job {
         if self.graph()?.map(unchecked) != graph.cloned().map(unchecked) {
             labels.set_attached(&GRAPH, graph)?;
         }
-        labels.set(GRAPH_WITHDRAWN, None)
+        if labels.get(GRAPH_WITHDRAWN)?.is_some() {
+            labels.set(GRAPH_WITHDRAWN, None)?;
+        }
+        Ok(())
     }
 
     /// Removes a stored network that may not fit the weights. Model servers that have it take no
@@ -123,10 +126,10 @@ impl Job {
     /// # Errors
     /// Fails if the cluster is unreachable.
     pub fn withdraw_graph(&self) -> Result<()> {
-        if self.graph()?.is_none() {
+        let labels = self.labels().despite_stop();
+        if labels.get(GRAPH.label())?.is_none() {
             return Ok(());
         }
-        let labels = self.labels().despite_stop();
         labels.set(GRAPH_WITHDRAWN, Some(&true))?;
         labels.set_attached(&GRAPH, None)
     }
