@@ -73,7 +73,6 @@ fn train(
             Usage(format!("--clip-norm is {norm}, but must be positive"))
         );
     }
-    options.train_options()?;
     let validation = options.validation()?;
     let setup = Setup::new(options, Purpose::Train, data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
@@ -105,11 +104,12 @@ fn train_on(
     validation: Option<Validation>,
     local: Option<&Local>,
 ) -> anyhow::Result<Steps> {
+    let train_options = options.train_options()?;
     let mut builder = setup
         .job
         .train(train.clone(), setup.features())
         .checks(training_checks(setup.kind, options))
-        .options(&options.train_options()?)?
+        .options(&train_options)?
         .in_order(options.in_order.unwrap_or(false))
         .device(setup.device)
         .on_nonfinite(options.on_nonfinite.map(Into::into).unwrap_or_default());
@@ -133,7 +133,7 @@ fn train_on(
         // Reseed so that a resumed run does not repeat earlier dropout masks.
         tch::manual_seed(options.seed().wrapping_add(clock) as i64);
     }
-    let trained = run_steps(setup, options, &mut steps);
+    let trained = run_steps(setup, options, train_options.batch_size, &mut steps);
     if let Some(local) = local {
         // The samples of a worker that is evicted count too.
         local.add_loop(&steps);
@@ -141,9 +141,13 @@ fn train_on(
     trained.map(|()| steps)
 }
 
-fn run_steps(setup: &Setup, options: &Options, steps: &mut Steps) -> anyhow::Result<()> {
+fn run_steps(
+    setup: &Setup,
+    options: &Options,
+    batch_size: usize,
+    steps: &mut Steps,
+) -> anyhow::Result<()> {
     let l2 = options.l2.unwrap_or(0.0);
-    let batch_size = options.train_options()?.batch_size;
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
             let data = required(&setup.data.validation, "--eval-data")?;
