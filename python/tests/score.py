@@ -315,7 +315,12 @@ def pairs(v, weights, separator):
         return [(to_bytes(key), x) for key, x in zip(v.keys, map(to_float, v.weights)) if x == x]
     if v is None or (separator and isinstance(v, bytes) and (v in MISSING or attempt(canonical, v) in MISSING)):
         return []
-    as_list = lambda v: v.split(separator.encode()) if separator and isinstance(v, bytes) else v if isinstance(v, list) else [v]
+
+    def as_list(value):
+        if separator and isinstance(value, bytes):
+            return value.split(separator.encode())
+        return value if isinstance(value, list) else [value]
+
     keys = list(map(to_bytes, as_list(v)))
     weights = [1.0] * len(keys) if weights is None else as_list(weights)
     if len(keys) != len(weights):

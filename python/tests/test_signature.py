@@ -162,6 +162,29 @@ def test_a_stream_removes_a_network_that_its_labels_refute(cluster, job, tmp_pat
         reopened.export(tmp_path / "model")
 
 
+def test_a_later_export_repeats_the_doubt(cluster, job, tmp_path):
+    train(job, downpour.models.DeepFM(SCHEMA, hidden=[4]), F.mse_loss)
+    job.export(tmp_path / "first")
+    with cluster.open(job.name) as reopened:
+        assert "no labels confirm" in str(reopened.export(tmp_path / "later")["warnings"])
+
+
+def test_a_stream_notices_a_count_that_began_with_zeros_and_ones(job, tmp_path):
+    CLICKS.to_parquet(tmp_path / "0.parquet")
+    model = Heads()
+    optimizer = job.optimizer(model)
+    for step, batch in enumerate(job.loader(downpour.Stream(tmp_path), SCHEMA, 1000)):
+        optimizer.zero_grad()
+        F.mse_loss(model(batch), batch.labels).backward()
+        optimizer.step()
+        if step == 0:
+            assert job.signature.outputs["click"].kind == "logits"
+            CLICKS.assign(click=CLICKS.click * 3).to_parquet(tmp_path / "1.parquet")
+        if batch.labels.max() > 1:
+            break
+    assert job.signature.outputs["click"].kind == "values"
+
+
 def test_a_refused_declaration_is_not_stored(job):
     model = Heads()
     nn.init.constant_(model.heads[2].bias, -3)

@@ -35,6 +35,9 @@ pub struct Graph {
     /// the user. Training on a stream replaces only such a graph.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
+    /// Why a prediction may be of the wrong kind. Every export of the graph repeats this warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<String>,
 }
 
 impl Graph {

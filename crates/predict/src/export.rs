@@ -139,12 +139,16 @@ pub async fn write(
     let trained_on = TRAINING_DATA.get(&manifest.labels)?;
     let mut single_valued = LIST_FEATURES.get(&manifest.labels)?.unwrap_or_default();
     single_valued.retain(|_, is_list| !*is_list);
+    let mut warnings = Vec::new();
     if options.weights_only {
         options.graph = None;
     } else if options.graph.is_none() {
         let problem = format!("{NO_NETWORK}. To export without it, pass {}", Setting::WeightsOnly);
         let absent = || Error::model(format!("checkpoint {}", manifest.checkpoint), problem);
-        options.graph = Some(stored_graph(catalog, &manifest).await?.ok_or_else(absent)?);
+        let graph = stored_graph(catalog, &manifest).await?.ok_or_else(absent)?;
+        let repeat = |doubt| format!("when Python stored the network, it warned that {doubt}");
+        warnings.extend(graph.doubt.as_deref().map(repeat));
+        options.graph = Some(graph);
     }
     let chain = catalog.chain(manifest.clone()).await?;
     let report = options.progress.clone();
@@ -188,7 +192,7 @@ pub async fn write(
         files: BTreeMap::new(),
         model,
     };
-    let summary = Summary { tables: written, ..Summary::default() };
+    let summary = Summary { tables: written, warnings, ..Summary::default() };
     let staged = Staged { directory: directory.into(), features, options, summary };
     blocking(move || staged.finish(trained_on)).await
 }

@@ -269,6 +269,9 @@ impl Follower {
         if options.graph.is_none() {
             return Err(Error::model(object, export::NO_NETWORK));
         }
+        if let Some(doubt) = options.graph.as_ref().and_then(|graph| graph.doubt.as_ref()) {
+            tracing::warn!("when Python stored the network of {object}, it warned that {doubt}");
+        }
         // The mapped tables outlive their directory.
         let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
         export::write(catalog, target.clone(), directory.path(), options).await?;

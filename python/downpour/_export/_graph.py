@@ -73,7 +73,7 @@ def build(
     inputs = {name: source for name, source in dense.inputs.items() if name in session.used}
     weights = [name for name in session.used if name not in inputs]
     del proto.graph.input[len(inputs.keys() & session.names) :]
-    graph = {"weights": weights, "outputs": list(results), "predictions": predictions}
+    graph = {"weights": weights, "outputs": list(results), **predictions}
     network: Json = {"template": base64.b64encode(proto.SerializeToString()).decode(), **graph}
     complete: dict[str, int] = {}
     if dense.derives_schema:

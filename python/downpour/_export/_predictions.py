@@ -36,8 +36,8 @@ def describe(
     dense: Dense,
     tensors: Mapping[str, Tensor],
     outputs: Outputs,
-) -> tuple[list[dict[str, Any]], dict[str, str]]:
-    """Returns the `predictions` for the graph's output `tensors`, and a sentence on each."""
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Returns the graph's `predictions` and `doubt` for its `tensors`, and a sentence on each."""
     schema = dense.schema
     batch = dense.batch
     named = {output.removeprefix("output."): tensor for output, tensor in tensors.items()}
@@ -48,7 +48,8 @@ def describe(
     results = [result for _, result in spans if result.name not in fixed]
     names = [result.name for result in results]
     kinds = fixed | dict(zip(names, reading.decide(results, batch), strict=True))
-    _check_kinds(reading, model, dense, results)
+    if doubt := _check_kinds(reading, model, dense, results):
+        _log.warning("%s", doubt)
     of_labels = {result.name: kinds[result.name] if result.label else None for result in results}
     rate = None if fixed else rate_to_correct(schema, batch, of_labels, outputs)
     reading.store()
@@ -67,13 +68,13 @@ def describe(
         _log.info("%r is %s", name, note)
         predictions.append(prediction)
         notes[name] = note
-    return predictions, notes
+    return {"predictions": predictions, "doubt": doubt}, notes
 
 
 def _check_kinds(
     reading: Reading, model: AttachedModel, dense: Dense, results: list[Result]
-) -> None:
-    """Compares the results with the example's labels, or else with those of a training batch."""
+) -> str | None:
+    """Returns a warning unless the labels of the example, or of a training batch, fit the kinds."""
     batch = dense.batch
     if batch is None and model.batch is not None:
         trained = model.as_input(model.batch)
@@ -86,9 +87,8 @@ def _check_kinds(
     if message := reading.contradiction(results, batch):
         if not is_untrained:
             raise UsageError(message)
-        _log.warning("%s. Ignore this if the model has hardly trained", message)
-    elif message := reading.doubt(results, None if is_untrained else batch):
-        _log.warning("%s", message)
+        return f"{message}. Ignore this if the model has hardly trained"
+    return reading.doubt(results, None if is_untrained else batch)
 
 
 def _spans(schema: Schema | None, tensors: Mapping[str, Tensor]) -> list[tuple[str, Result]]:

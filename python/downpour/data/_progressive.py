@@ -5,10 +5,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from downpour import _outputs, _probe
+from downpour import _outputs, _probe, _signature
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour.data._batch import Batch
@@ -37,6 +38,9 @@ class ProgressiveValidation:
         self._reading: _outputs.Reading | None = None
         self._kind = "values"
         self._passes = 0
+        self._next_check = _outputs.YOUNG_STEPS
+        #: The labels without an objective that have had only zeros and ones so far.
+        self._seem_binary = set(schema.labels) - schema.objectives.keys()
 
         # A plain function, so that a copy of the model does not copy this object.
         @torch.compiler.disable
@@ -53,11 +57,36 @@ class ProgressiveValidation:
     def expect(self, batch: Batch, arrays: dict[str, Any]) -> None:
         self._latest = batch
         self._fetched += 1
+        for label in sorted(self._seem_binary):
+            values = batch.host_labels[label]
+            if ((values != 0) & (values != 1) & ~np.isnan(values)).any():
+                self._note_regression(label)
         if arrays["wants_scores"]:
             labels = arrays["labels"][:: len(self._schema.labels)]
             self._waiting[batch.number] = (labels.copy(), arrays["weights"].copy())
         if len(self._waiting) > _WAITING_MAX:
             del self._waiting[next(iter(self._waiting))]
+
+    def _note_regression(self, label: str) -> None:
+        """Corrects the signature, because the start of a stream may hide a rare count."""
+        self._seem_binary.remove(label)
+        job = self._model.native
+        before = _signature.read(job)
+        after = _signature.store(job, _signature.Signature(objectives={label: "regression"}))
+        self._reading = None
+        if after.outputs != before.outputs:
+            _log.warning(
+                "label %r has values other than 0 and 1, so the model's results for it are no "
+                "longer taken as binary; set its `objective` in the schema",
+                label,
+            )
+            self._withdraw_network()
+
+    def _withdraw_network(self) -> None:
+        # A network that was converted without arguments has the same wrong kind.
+        if not self._model.native.has_custom_graph():
+            self._model.native.withdraw_graph()
+            _log.warning("the job stores no network until job.export gets `outputs`")
 
     def score(self, batch: Batch, logits: Tensor) -> None:
         if (targets := self._waiting.pop(batch.number, None)) is not None:
@@ -99,13 +128,11 @@ class ProgressiveValidation:
             [self._kind] = self._reading.decide([result], batch)
             self._reading.store()
         self._passes += 1
-        is_due = self._passes == _outputs.YOUNG_STEPS
-        if is_due and (message := self._reading.contradiction([result], batch)):
-            if not self._model.native.has_custom_graph():
-                # A network that was converted without arguments has the same wrong kind.
-                self._model.native.withdraw_graph()
-                _log.warning("the job stores no network until job.export gets `outputs`")
-            raise UsageError(message)
+        if self._passes == self._next_check:
+            self._next_check *= 2
+            if message := self._reading.contradiction([result], batch):
+                self._withdraw_network()
+                raise UsageError(message)
         if self._kind == "values":
             return None
         values = result.values()
