@@ -87,6 +87,7 @@ nav:
       - Tracing: guides/tracing.md
       - Big models: guides/big-models.md
       - Tuning: guides/tuning.md
+      - Train over a network: guides/network.md
   - Operations:
       - Run a cluster: operations/cluster.md
       - Kubernetes: operations/kubernetes.md

@@ -66,7 +66,9 @@ const IN_CHECKPOINTS: [&str; 61] = [
 ];
 
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
-const OMITTED_IF_UNSET: [&str; 15] = [
+const OMITTED_IF_UNSET: [&str; 17] = [
+    "DenseSpec.striped",
+    "TableSpec.row_format",
     "SnapshotMetadata.marks",
     "TaskQueueRecord.stream",
     "TaskQueueRecord.earlier_cursors",

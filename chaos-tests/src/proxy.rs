@@ -192,7 +192,7 @@ impl Shared {
             Kind::Pull | Kind::Push => _ = stats.in_flight.insert(request),
             Kind::Pulled | Kind::Pushed | Kind::Failed => _ = stats.in_flight.remove(&request),
             // Replication traffic between servers is not counted.
-            Kind::Replicate | Kind::Replicated => {}
+            Kind::Replicate | Kind::Replicated | Kind::Progress => {}
         }
         stats.peak = stats.peak.max(stats.in_flight.len());
         if stats.peak >= stats.release_at {

@@ -74,12 +74,17 @@ pub(crate) fn run(options: &Options) -> Result<Report> {
 fn grow_and_shrink(cluster: &mut TestCluster, options: &Options) -> Result<Report> {
     let main = job(JOB, SHARDS, REPLICAS);
     eprintln!("filling {} MiB", options.bytes >> 20);
-    let bulk = Arc::new(cluster.runtime.block_on(fill(cluster, &main, options))?);
+    let bulk = Arc::new(cluster.runtime.block_on(fill(
+        cluster,
+        &main,
+        options.bytes / bulk::ROW_BYTES,
+        options.push_rows,
+    ))?);
     let acks = Arc::new(Acks::recording());
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
     for index in 0..options.clients {
-        clients.push(start_client(cluster, &main, index, Some(&bulk), &acks, &stop)?);
+        clients.push(start_client(cluster, &main, index, &bulk, &acks, &stop)?);
     }
     let monitor = {
         let _on = cluster.runtime.enter();
@@ -218,11 +223,16 @@ fn remove_servers(
 }
 
 /// Creates the rows that will have to move.
-async fn fill(cluster: &TestCluster, job: &JobSpec, options: &Options) -> Result<Bulk> {
+pub(crate) async fn fill(
+    cluster: &TestCluster,
+    job: &JobSpec,
+    rows: u64,
+    push_rows: u64,
+) -> Result<Bulk> {
     let job = Job::Create(job.clone());
     let session = Session::open(&cluster.coordinators, &job, SessionOptions::worker("fill"));
     let session = session.await.context("open a session")?;
-    let bulk = Bulk::fill(&session, options.bytes / bulk::ROW_BYTES, options.push_rows).await?;
+    let bulk = Bulk::fill(&session, rows, push_rows).await?;
     session.close().await?;
     Ok(bulk)
 }

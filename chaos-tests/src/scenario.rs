@@ -131,9 +131,11 @@ fn run_with_faults(
     let main = job("probe", SHARDS, REPLICAS);
     let acks = Arc::new(Acks::default());
     let stop = Arc::new(AtomicBool::new(false));
+    // The counters are too narrow to be compressed.
+    let bulk = Arc::new(cluster.runtime.block_on(crate::scale::fill(cluster, &main, 256, 4))?);
     let mut clients = Vec::new();
     for index in 0..options.clients {
-        clients.push(start_client(cluster, &main, index, None, &acks, &stop)?);
+        clients.push(start_client(cluster, &main, index, &bulk, &acks, &stop)?);
     }
     let saved = (scenario == Scenario::Mixed)
         .then(|| ScheduledCheckpoints::schedule(cluster, &main.name))
@@ -183,15 +185,13 @@ pub(crate) fn start_client(
     cluster: &TestCluster,
     job: &JobSpec,
     index: u64,
-    bulk: Option<&Arc<Bulk>>,
+    bulk: &Arc<Bulk>,
     acks: &Arc<Acks>,
     stop: &Arc<AtomicBool>,
 ) -> Result<JoinHandle<Result<Probe>>> {
     let join = Probe::join_timed(&cluster.coordinators, job, index, acks.clone());
     let mut probe = cluster.runtime.block_on(join)?;
-    if let Some(bulk) = bulk {
-        probe.set_bulk(Arc::clone(bulk));
-    }
+    probe.set_bulk(Arc::clone(bulk));
     let stop = Arc::clone(stop);
     Ok(cluster.runtime.spawn(async move {
         probe.push_until_set(&stop).await?;

@@ -14,6 +14,7 @@ pub mod reconciler;
 pub mod recovery;
 pub mod restore;
 pub mod retention;
+pub mod slow_servers;
 pub mod store_checks;
 pub mod traces;
 

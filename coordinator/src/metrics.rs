@@ -101,6 +101,7 @@ const STREAM_GAUGES: [StreamGauge; 7] = [
 pub struct ClusterMetrics {
     servers: IntGauge,
     servers_dead: IntGauge,
+    server_slow: IntGaugeVec,
     jobs: IntGauge,
     sessions: IntGauge,
     shards: IntGauge,
@@ -129,6 +130,11 @@ impl ClusterMetrics {
         ClusterMetrics {
             servers: gauge("servers", "Registered servers"),
             servers_dead: gauge("servers_dead", "Servers whose latest incarnation is marked dead"),
+            server_slow: metrics.gauge_by(
+                "downpour_coordinator_server_slow",
+                "1 for each live server that is marked slow",
+                &["server"],
+            ),
             jobs: gauge("jobs", "Jobs in the cluster"),
             sessions: gauge("sessions", "Open sessions of all jobs"),
             shards: gauge("shards", "Shards of all jobs"),
@@ -176,6 +182,13 @@ impl ClusterMetrics {
         self.servers.set(count(cluster.nodes.len()));
         self.servers_dead
             .set(count(cluster.nodes.values().filter(|node| !node.view.alive).count()));
+        for view in cluster.nodes.values().map(|node| &node.view) {
+            if view.alive && view.slow {
+                self.server_slow.with_label_values(&[&view.name]).set(1);
+            } else {
+                _ = self.server_slow.remove_label_values(&[&view.name]);
+            }
+        }
         // Reset only when the number of jobs changes: a series that is missing during a scrape goes
         // stale.
         if self.jobs.get() != count(cluster.jobs.len()) {

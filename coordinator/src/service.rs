@@ -498,7 +498,13 @@ impl Coordinator for Service {
         let few = check_range("progress.rolled_back", lost as u64, 0, ROLLED_BACK_MAX);
         few.map_err(Invalid::from)?;
         let cluster = self.read().await?;
-        let open = cluster.job(job).is_some_and(|job| job.sessions.contains_key(&session));
+        let kind = cluster.job(job).and_then(|job| Some(job.sessions.get(&session)?.kind));
+        let waits = request.progress.as_mut().map(|progress| std::mem::take(&mut progress.waits));
+        // A caller that may only read must not be able to move shards.
+        if let (Some(waits), Some(v1::SessionKind::Worker)) = (waits, kind) {
+            self.liveness.lock().waits.record(session, &waits, arrived);
+        }
+        let open = kind.is_some();
         if open {
             self.liveness.lock().renew(job, session, request.progress.take(), arrived);
         }

@@ -282,6 +282,7 @@ impl State {
     fn dispatch(&mut self, command: Command) -> Outcome {
         match command {
             Command::RegisterServer(registration) => self.register_server(registration),
+            Command::MarkSlow(servers) => self.mark_slow(&servers),
             Command::MarkDead(servers) => self.mark_dead(&servers),
             Command::Revive(server) => self.revive(server),
             Command::ReplacePrimary(change) => self.replace_primary(&change),
@@ -397,7 +398,13 @@ impl Cluster {
         let open = nodes.filter(|view| self.accepts_replicas(view.server));
         let candidate = |view: &NodeView| {
             let (replicas, primaries) = counts.get(&view.server).copied().unwrap_or_default();
-            Candidate { server: view.server, zone: view.zone.clone(), replicas, primaries }
+            Candidate {
+                server: view.server,
+                zone: view.zone.clone(),
+                slow: view.slow,
+                replicas,
+                primaries,
+            }
         };
         open.map(candidate).collect()
     }

@@ -18,7 +18,14 @@ tests:
       - {series: 'downpour_coordinator_shards_under_replicated{namespace="a", instance="1"}', values: 2x20}
       - {series: 'downpour_coordinator_shards_under_replicated{namespace="b", instance="1"}', values: 0x20}
       - {series: 'downpour_coordinator_shards_under_replicated{namespace="b", instance="2"}', values: 2x20}
+      - {series: 'downpour_coordinator_server_slow{namespace="a", instance="1", server="ps-1"}', values: 1x20}
+      - {series: 'downpour_coordinator_server_slow{namespace="b", instance="2", server="ps-1"}', values: 1x20}
     alert_rule_test:
+      - eval_time: 2m
+        alertname: DownpourServerSlow
+        exp_alerts:
+          - exp_labels: {namespace: a, server: ps-1, severity: warning}
+            exp_annotations: {summary: Parameter server ps-1 is much slower than its peers.}
       - eval_time: 2m
         alertname: DownpourShardsLost
         exp_alerts:

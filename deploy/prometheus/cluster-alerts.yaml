@@ -63,6 +63,15 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} parameter servers are dead.'
+      - alert: DownpourServerSlow
+        expr: >
+          max by (namespace, server) (
+            downpour_coordinator_server_slow and ignoring (server) downpour_coordinator_raft_is_leader == 1) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Parameter server {{ $labels.server }} is much slower than its peers.
       - alert: DownpourUnderReplicated
         expr: >
           max by (namespace) (

@@ -241,12 +241,13 @@ impl From<&VariableSpec> for v1::VariableSpec {
                 dim: table.dim,
                 init: Some((&table.init).into()),
                 group: table.group.clone(),
-                row_format: v1::RowFormat::from(table.row_format).into(),
+                row_format: 0,
                 storage: (!is_default(&table.storage)).then(|| table.storage.into()),
             }),
             Shape::Dense(dense) => Wire::Dense(v1::DenseSpec {
                 shape: dense.shape.clone(),
                 block_floats: dense.block_floats,
+                striped: dense.striped,
             }),
         };
         v1::VariableSpec {
@@ -266,13 +267,14 @@ impl TryFrom<v1::VariableSpec> for VariableSpec {
             Wire::Table(table) => Shape::Table(TableSpec {
                 dim: table.dim,
                 init: required("table.init", table.init)?.try_into()?,
-                row_format: storage::row_format("table.row_format", table.row_format)?,
                 storage: table.storage.unwrap_or_default().try_into()?,
                 group: if table.group.is_empty() { spec.name.clone() } else { table.group },
             }),
-            Wire::Dense(dense) => {
-                Shape::Dense(DenseSpec { shape: dense.shape, block_floats: dense.block_floats })
-            }
+            Wire::Dense(dense) => Shape::Dense(DenseSpec {
+                shape: dense.shape,
+                block_floats: dense.block_floats,
+                striped: dense.striped,
+            }),
         };
         let optimizer = required("optimizer", spec.optimizer)?.try_into()?;
         let spec = VariableSpec { name: spec.name, optimizer, shape };
@@ -539,6 +541,7 @@ impl From<&NodeView> for v1::NodeView {
             alive: node.alive,
             admission: v1::Admission::from(node.admission).into(),
             drain_deadline_ms: node.drain_deadline_ms,
+            slow: node.slow,
         }
     }
 }
@@ -574,6 +577,7 @@ impl TryFrom<v1::NodeView> for NodeView {
         Ok(NodeView {
             admission,
             drain_deadline_ms: node.drain_deadline_ms,
+            slow: node.slow,
             name: node.name,
             server: server.try_into()?,
             address: node.address,
@@ -645,7 +649,6 @@ mod tests {
                 dim: 8,
                 init: Init::Normal { mean: 0.0, std: 0.01 },
                 group: "people".into(),
-                row_format: RowFormat::Bf16,
                 storage: downpour_core::model::storage::Storage {
                     admit_after: 2,
                     max_rows: Some(7),
@@ -656,7 +659,7 @@ mod tests {
         let dense = VariableSpec {
             name: "net/weight".into(),
             optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 0.5 }),
-            shape: Shape::Dense(DenseSpec { shape: vec![3, 4], block_floats: 5 }),
+            shape: Shape::Dense(DenseSpec { shape: vec![3, 4], block_floats: 5, striped: false }),
         };
         let route = ShardRoute {
             epoch: PrimaryEpoch(3),
@@ -788,7 +791,7 @@ mod tests {
         );
         assert_eq!(
             rejected(|spec| {
-                let dense = v1::DenseSpec { shape: vec![2], block_floats: 1 };
+                let dense = v1::DenseSpec { shape: vec![2], block_floats: 1, striped: false };
                 spec.shape = Some(v1::variable_spec::Shape::Dense(dense));
             }),
             "optimizer",
@@ -799,7 +802,8 @@ mod tests {
         assert_eq!(
             rejected(|spec| {
                 optimizer(spec).clip_row_norm = None;
-                let dense = v1::DenseSpec { shape: vec![u64::MAX, 2], block_floats: 1 };
+                let dense =
+                    v1::DenseSpec { shape: vec![u64::MAX, 2], block_floats: 1, striped: false };
                 spec.shape = Some(v1::variable_spec::Shape::Dense(dense));
             }),
             "dense.shape (product)"

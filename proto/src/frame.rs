@@ -101,10 +101,12 @@ pub enum Kind {
     Replicated,
     /// `Failure`, sent instead of a response.
     Failed,
+    /// No message, and no response: a request is still arriving, or waits for the backups.
+    Progress,
 }
 
 impl Kind {
-    const ALL: [Kind; 7] = [
+    const ALL: [Kind; 8] = [
         Kind::Pull,
         Kind::Push,
         Kind::Pulled,
@@ -112,6 +114,7 @@ impl Kind {
         Kind::Replicate,
         Kind::Replicated,
         Kind::Failed,
+        Kind::Progress,
     ];
 
     fn code(self) -> u8 {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-use downpour_core::model::row_format::{RowFormat, from_bf16, to_bf16};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES, floats, strictly_ascending};
 use downpour_core::simd::prefetch::Prefetcher;
 
@@ -166,51 +166,38 @@ pub fn get_floats(field: &'static str, bytes: &[u8], out: &mut [f32]) -> Result<
             format!("has {} bytes, expected {}", bytes.len(), out.len() * FLOAT_BYTES),
         ));
     }
-    if cfg!(target_endian = "little") {
-        bytemuck::cast_slice_mut(out).copy_from_slice(bytes);
-    } else {
-        out.iter_mut().zip(floats(bytes)).for_each(|(value, float)| *value = float);
-    }
+    get_values(bytes, Encoding::Exact, out.len(), out);
     Ok(())
 }
 
-/// Appends floats to an outgoing buffer in a table's row format.
-fn put_row_floats(out: &mut BytesMut, format: RowFormat, values: &[f32]) {
-    match format {
-        RowFormat::F32 => put_floats(out, values),
-        RowFormat::Bf16 => {
-            out.reserve(values.len() * format.float_bytes());
-            values.iter().for_each(|&value| out.put_u16_le(to_bf16(value)));
-        }
+/// Encodes rows or a block of `dim` little-endian f32 values into an outgoing buffer.
+pub fn put_encoded(out: &mut BytesMut, encoding: Encoding, floats: &[u8], dim: usize) {
+    let start = out.len();
+    out.resize(start + floats.len() / (dim * FLOAT_BYTES) * encoding.row_bytes(dim), 0);
+    encoding.encode(floats, dim, &mut out[start..]);
+}
+
+/// Appends rows or a block of `dim` floats to an outgoing buffer.
+pub fn put_values(out: &mut BytesMut, encoding: Encoding, values: &[f32], dim: usize) {
+    if encoding.is_compressed() {
+        put_encoded(out, encoding, bytemuck::cast_slice(values), dim);
+    } else {
+        put_floats(out, values);
     }
 }
 
-/// Decodes floats in a table's row format. `bytes` must contain `out.len()` values.
-fn get_row_floats(bytes: &[u8], format: RowFormat, out: &mut [f32]) {
-    match format {
-        RowFormat::F32 if cfg!(target_endian = "little") => {
-            bytemuck::cast_slice_mut(out).copy_from_slice(bytes);
-        }
-        RowFormat::F32 => out.iter_mut().zip(floats(bytes)).for_each(|(out, float)| *out = float),
-        RowFormat::Bf16 => {
-            let (words, _) = bytes.as_chunks();
-            let float = |word: &[u8; 2]| from_bf16(u16::from_le_bytes(*word));
-            out.iter_mut().zip(words).for_each(|(out, word)| *out = float(word));
-        }
+/// Decodes rows or a block of `dim` floats.
+///
+/// # Panics
+/// May panic unless `bytes` contains `out.len()` values.
+pub fn get_values(bytes: &[u8], encoding: Encoding, dim: usize, out: &mut [f32]) {
+    if encoding.is_compressed() {
+        encoding.decode(bytes, dim, bytemuck::cast_slice_mut(out));
+    } else if cfg!(target_endian = "little") {
+        bytemuck::cast_slice_mut(out).copy_from_slice(bytes);
+    } else {
+        out.iter_mut().zip(floats(bytes)).for_each(|(out, float)| *out = float);
     }
-}
-
-/// Converts raw f32 values to [`RowFormat::Bf16`] and appends them.
-pub fn put_narrowed(out: &mut BytesMut, bytes: &[u8]) {
-    out.reserve(bytes.len() / 2);
-    floats(bytes).for_each(|value| out.put_u16_le(to_bf16(value)));
-}
-
-/// Converts [`RowFormat::Bf16`] values to raw f32 bytes.
-#[must_use]
-pub fn widened(bytes: &[u8]) -> Vec<u8> {
-    let (words, _) = bytes.as_chunks();
-    words.iter().flat_map(|&word| from_bf16(u16::from_le_bytes(word)).to_le_bytes()).collect()
 }
 
 /// Appends the selected rows of a matrix with `dim` columns to an outgoing buffer.
@@ -219,21 +206,21 @@ pub fn widened(bytes: &[u8]) -> Vec<u8> {
 /// Panics if a position is out of bounds.
 pub fn put_rows(
     out: &mut BytesMut,
-    format: RowFormat,
+    encoding: Encoding,
     matrix: &[f32],
     dim: usize,
     selection: &RowSelection<'_>,
 ) {
     let positions = match selection {
         RowSelection::Range(range) => {
-            return put_row_floats(out, format, &matrix[range.start * dim..range.end * dim]);
+            return put_values(out, encoding, &matrix[range.start * dim..range.end * dim], dim);
         }
         RowSelection::At(positions) => *positions,
     };
-    out.reserve(positions.len() * format.row_bytes(dim));
+    out.reserve(positions.len() * encoding.row_bytes(dim));
     // A copy of constant length is inlined. For a short row, a call would cost more than the copy.
-    match (matrix.as_chunks::<16>(), dim, format) {
-        ((rows, []), 16, RowFormat::F32) if cfg!(target_endian = "little") => {
+    match (matrix.as_chunks::<16>(), dim, encoding) {
+        ((rows, []), 16, Encoding::Exact) if cfg!(target_endian = "little") => {
             for (at, &position) in positions.iter().enumerate() {
                 prefetch_row(matrix, dim, positions, at);
                 out.put_slice(bytemuck::bytes_of(&rows[position as usize]));
@@ -242,7 +229,7 @@ pub fn put_rows(
         _ => {
             for (at, &position) in positions.iter().enumerate() {
                 prefetch_row(matrix, dim, positions, at);
-                put_row_floats(out, format, &matrix[position as usize * dim..][..dim]);
+                put_values(out, encoding, &matrix[position as usize * dim..][..dim], dim);
             }
         }
     }
@@ -258,12 +245,12 @@ pub fn put_rows(
 pub fn get_rows(
     field: &'static str,
     bytes: &[u8],
-    format: RowFormat,
+    encoding: Encoding,
     dim: usize,
     selection: &RowSelection<'_>,
     matrix: &mut [f32],
 ) -> Result<(), Invalid> {
-    let row_bytes = format.row_bytes(dim);
+    let row_bytes = encoding.row_bytes(dim);
     if bytes.len() != selection.len() * row_bytes {
         let problem = format!(
             "has {} bytes, which is the wrong length for {} rows",
@@ -274,13 +261,13 @@ pub fn get_rows(
     }
     let positions = match selection {
         RowSelection::Range(range) => {
-            get_row_floats(bytes, format, &mut matrix[range.start * dim..range.end * dim]);
+            get_values(bytes, encoding, dim, &mut matrix[range.start * dim..range.end * dim]);
             return Ok(());
         }
         RowSelection::At(positions) => *positions,
     };
-    match (bytes.as_chunks::<64>(), dim, format) {
-        ((from, []), 16, RowFormat::F32) if cfg!(target_endian = "little") => {
+    match (bytes.as_chunks::<64>(), dim, encoding) {
+        ((from, []), 16, Encoding::Exact) if cfg!(target_endian = "little") => {
             for (at, (row, &position)) in from.iter().zip(positions).enumerate() {
                 prefetch_row(matrix, dim, positions, at);
                 let (rows, _) = matrix.as_chunks_mut::<16>();
@@ -291,7 +278,7 @@ pub fn get_rows(
             let rows = bytes.chunks_exact(row_bytes).zip(positions);
             for (at, (row, &position)) in rows.enumerate() {
                 prefetch_row(matrix, dim, positions, at);
-                get_row_floats(row, format, &mut matrix[position as usize * dim..][..dim]);
+                get_values(row, encoding, dim, &mut matrix[position as usize * dim..][..dim]);
             }
         }
     }
@@ -350,28 +337,17 @@ mod tests {
         for dim in [1, 3, 16, 17, 32, 64] {
             let matrix: Vec<f32> = (0..5 * dim).map(|at| (at % 200) as f32).collect();
             let mut out = BytesMut::new();
-            put_rows(&mut out, RowFormat::F32, &matrix, dim, &at);
+            put_rows(&mut out, Encoding::Exact, &matrix, dim, &at);
             let rows = [4, 0, 2].into_iter().flat_map(|row| &matrix[row * dim..][..dim]);
             assert!(floats(&out).eq(rows.copied()), "{dim}");
             let mut back = vec![-1.0; 5 * dim];
-            get_rows("rows", &out, RowFormat::F32, dim, &at, &mut back).unwrap();
+            get_rows("rows", &out, Encoding::Exact, dim, &at, &mut back).unwrap();
             for row in 0..5 {
                 let wanted = if row % 2 == 0 { (row * dim % 200) as f32 } else { -1.0 };
                 assert_eq!(back[row * dim], wanted, "{dim}");
             }
-            let truncated = get_rows("rows", &out[1..], RowFormat::F32, dim, &at, &mut back);
+            let truncated = get_rows("rows", &out[1..], Encoding::Exact, dim, &at, &mut back);
             assert_eq!(truncated.unwrap_err().field, "rows");
-            // Small integers are exact in bfloat16.
-            let mut half = BytesMut::new();
-            let mut same = vec![-1.0; 5 * dim];
-            put_rows(&mut half, RowFormat::Bf16, &matrix, dim, &at);
-            assert_eq!(half.len() * 2, out.len());
-            assert!(floats(&widened(&half)).eq(floats(&out)));
-            let mut narrowed = BytesMut::new();
-            put_narrowed(&mut narrowed, &out);
-            assert_eq!(narrowed, half);
-            get_rows("rows", &half, RowFormat::Bf16, dim, &at, &mut same).unwrap();
-            assert_eq!(same, back);
         }
     }
 
@@ -384,15 +360,15 @@ mod tests {
             (range.clone(), RowSelection::At(&[0, 1, 2, 3]).part(1..3)),
             (RowSelection::Range(1..3), RowSelection::At(&[1, 2]))
         );
-        for format in [RowFormat::F32, RowFormat::Bf16] {
+        for encoding in [Encoding::Exact, Encoding::Weights, Encoding::RowGradients] {
             let sent = |selection: &RowSelection<'_>| {
                 let mut names = BytesMut::new();
                 let mut rows = BytesMut::new();
                 put_keys_at(&mut names, &keys, selection);
-                put_rows(&mut rows, format, &matrix, 3, selection);
+                put_rows(&mut rows, encoding, &matrix, 3, selection);
                 let mut back = vec![-1.0; 12];
-                get_rows("rows", &rows, format, 3, selection, &mut back).unwrap();
-                assert!(get_rows("rows", &rows[1..], format, 3, selection, &mut back).is_err());
+                get_rows("rows", &rows, encoding, 3, selection, &mut back).unwrap();
+                assert!(get_rows("rows", &rows[1..], encoding, 3, selection, &mut back).is_err());
                 (names, rows, back)
             };
             assert_eq!(sent(&range), sent(&RowSelection::At(&[1, 2])));

@@ -164,7 +164,7 @@ class Cluster:
         warm_start_variables: Sequence[str] = (),
         warm_start_overlap: bool = False,
         consistency: str | None = None,
-        row_format: Literal["f32", "bf16"] | None = None,
+        compression: Literal["auto", "on", "off"] = "auto",
         replicas: int | None = None,
         min_in_sync: int | None = None,
         shards: int | None = None,
@@ -192,8 +192,9 @@ class Cluster:
             warm_start_overlap: Whether to also take tables and layers of another size, by copying
                 the part that both have.
             consistency: See `Job.consistency`. Default: unchanged.
-            row_format: The type of rows and their gradients on the network. "bf16" halves their
-                size. A table keeps the format that it was created with. Default: "f32".
+            compression: Whether this worker's training steps pull and push with 8 and 4 bits per
+                value (docs/guides/network.md). "auto" compresses unless the cluster is on this
+                machine. The stored model, evaluation and synchronous training stay exact.
             replicas: The copies of each shard. A job survives the loss of one server with 2.
                 Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
             min_in_sync: The up-to-date copies that a shard needs to accept a push. With 2, training
@@ -223,15 +224,13 @@ class Cluster:
         source = None if warm_start is None else _check.source("warm_start", warm_start)
         if consistency is not None:
             _native.check_consistency(_check.instance("consistency", consistency, str))
-        if row_format is not None:
-            _check.instance("row_format", row_format, str)
         options = {
             "worker": _check.integer("worker", worker),
             "shards": _check.optional_integer("shards", shards, 1),
             "replicas": _check.optional_integer("replicas", replicas, 1),
             "min_in_sync": _check.optional_integer("min_in_sync", min_in_sync, 1),
             "seed": _check.optional_integer("seed", seed, 0, 2**64 - 1),
-            "row_format": row_format,
+            "compression": _check.instance("compression", compression, str),
             "timeout": _check.number("timeout", timeout, 0.001, 1e9),
             "fresh": bool(fresh),
             "checkpoints": location,

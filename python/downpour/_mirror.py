@@ -285,6 +285,14 @@ class Mirror:
         for buffer, array in zip(self.exact_buffers, values, strict=True):
             buffer.load(torch.from_numpy(array))
 
+    def reload_parameters(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
+        """Loads the job's parameters through `data`, so that a pending backward pass still runs."""
+        self.check_unchanged({variable: floats(variable.tensor) for variable in self.parameters})
+        values = read([variable.name for variable in self.parameters])
+        for variable, array in zip(self.parameters, values, strict=True):
+            variable.tensor.data.copy_(torch.from_numpy(array).view(variable.tensor.shape))
+            variable.written = array
+
     def check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
         """Fails if a parameter was changed locally, because the next load would undo that.
 

@@ -160,6 +160,9 @@ class AttachedModel:
             remove_copied_hooks(owner)
             if self.trains and buffers:
                 hooks.enter_context(owner.register_forward_pre_hook(_before_forward, prepend=True))
+        if self.trains and self.step.compresses:
+            hooks.enter_context(root.register_forward_pre_hook(_before_evaluation, prepend=True))
+            hooks.enter_context(root.register_state_dict_pre_hook(_make_exact))
         hooks.enter_context(root.register_load_state_dict_pre_hook(_before_load))
         hooks.enter_context(root.register_load_state_dict_post_hook(_after_load))
 
@@ -329,9 +332,21 @@ def _begin_forward(module: nn.Module) -> None:
         model.step.begin_forward(is_root=module is model.root)
 
 
+def _before_evaluation(module: nn.Module, _: object) -> None:
+    if not module.training:
+        _make_exact(module)
+
+
+@torch.compiler.disable
+def _make_exact(module: nn.Module, *_: object) -> None:
+    if (model := _models.get(id(module))) is not None:
+        model.step.make_exact()
+
+
 def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
-    _torch_private.remove_hooks(module, (_before_load, _after_load, _before_forward))
+    hooks = (_before_load, _after_load, _before_forward, _before_evaluation, _make_exact)
+    _torch_private.remove_hooks(module, hooks)
 
 
 def _was_initialized(parameter: Tensor) -> bool:

@@ -125,6 +125,10 @@ class Step:
         self._is_first_of_loop = False
         #: The variables that a step has reported as frozen since the last loop started.
         self._reported_frozen: set[str] = set()
+        self.compresses = session.native.compresses()
+        #: Whether the parameters come from a compressed pull.
+        self._is_rounded = False
+        self._is_batch_rounded = False
 
     @property
     def is_attached(self) -> bool:
@@ -182,6 +186,7 @@ class Step:
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""
         self._mirror.overwrite(values)
+        self._is_rounded = False
         self._mirror.load_exact_buffers(self.require_job().read_dense)
         for rows in self._tables.values():
             rows.mark_as_unchanged()
@@ -235,9 +240,10 @@ class Step:
                 move(upload)
             # Gradients that accumulate over several batches refer to the same dense weights.
             if not trains or self._state is not State.OPEN:
-                self._load(arrays["dense"], upload)
+                self._load(arrays["dense"], upload, is_of_step=trains)
             upload.send()
             self._batch_rows = rows
+            self._is_batch_rounded = trains and self.compresses
         if trains:
             self._backlog.add()
 
@@ -276,17 +282,23 @@ class Step:
             self._has_forward_begun = torch.is_grad_enabled()
 
     def lookup(
-        self, groups: Sequence[Sequence[Request]], trains: bool, module: EmbeddingModule
+        self,
+        groups: Sequence[Sequence[Request]],
+        trains: bool,
+        evaluates: bool,
+        module: EmbeddingModule,
     ) -> list[Selection]:
         """Takes the rows from those of the batch, or else from the engine in one round trip."""
         native = self.require_job()
         if trains:
             self.begin_forward(is_root=False)
         with record_function("downpour::lookup"):
-            rows = self._batch_rows
+            is_rounded = self.compresses if self._batch_rows is None else self._is_batch_rounded
+            exact = evaluates and is_rounded
+            rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
-                selections = _pull(native, groups, trains, module.rows_device)
+                selections = _pull(native, groups, trains, exact, module.rows_device)
             elif trains and self._is_first_of_loop:
                 native.train_latest_batch()
         if trains:
@@ -357,7 +369,7 @@ class Step:
         self._state = State.PUSHED
         self.pushes += 1
         self._is_first_of_loop = False
-        self._load(weights, Upload())
+        self._load(weights, Upload(), is_of_step=True)
 
     def abandon(self) -> None:
         """Ends the step without a push."""
@@ -421,6 +433,13 @@ class Step:
         """Brings the dense weights up to date, unless a step depends on them."""
         if self.is_live and self._state is not State.OPEN:
             self.refresh()
+        self.make_exact()
+
+    def make_exact(self) -> None:
+        """Replaces the parameters that compression has rounded, even in the middle of a step."""
+        if self.is_live and self._is_rounded:
+            self._mirror.reload_parameters(self.require_job().read_dense)
+            self._is_rounded = False
 
     def refresh(self, keep_buffers: bool = False) -> None:
         """Waits for this worker's pushes, and loads the job's dense values."""
@@ -435,6 +454,7 @@ class Step:
         mirror.store_exact_buffers()
         if values is not None:
             mirror.load_exact_buffers(native.read_dense)
+        self.make_exact()
 
     def _check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
         self._mirror.check_unchanged(values)
@@ -442,7 +462,11 @@ class Step:
             rows.warn_if_changed()
 
     def _load(
-        self, values: Sequence[Floats] | None, upload: Upload, keep_buffers: bool = False
+        self,
+        values: Sequence[Floats] | None,
+        upload: Upload,
+        keep_buffers: bool = False,
+        is_of_step: bool = False,
     ) -> None:
         if values is None:
             return
@@ -454,15 +478,20 @@ class Step:
         if assigned:
             values = list(map(assigned.get, self._mirror.variables, values))
         self._mirror.write(values, upload, keep_buffers)
+        self._is_rounded = is_of_step and self.compresses
         if self._is_behind:
             self._state = State.OPEN if has_gradients else State.READY
             self._has_forward_begun = has_gradients
 
 
 def _pull(
-    native: _native.Job, groups: Sequence[Sequence[Request]], trains: bool, device: torch.device
+    native: _native.Job,
+    groups: Sequence[Sequence[Request]],
+    trains: bool,
+    exact: bool,
+    device: torch.device,
 ) -> list[Selection]:
-    results = native.lookup(groups, trains)
+    results = native.lookup(groups, trains, exact)
     values: list[Tensor] = []
     positions: list[Tensor] = []
     upload = Upload()

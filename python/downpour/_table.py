@@ -50,7 +50,8 @@ class Table:
         """
         keys = self._keys(ids)
         request = [(self.name, keys.ravel(), None)]
-        [(_, _, rows, positions)] = self._session.native.lookup([request], False)
+        native = self._session.native
+        [(_, _, rows, positions)] = native.lookup([request], False, native.compresses())
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 
     def write(self, ids: Ids, rows: Any) -> None:

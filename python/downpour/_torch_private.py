@@ -90,10 +90,11 @@ def has_hooks(module: nn.Module) -> bool:
 
 
 def remove_hooks(module: nn.Module, functions: Collection[Callable[..., Any]]) -> None:
-    """Removes forward pre-hooks and load hooks. A copy of a module has no handles for them."""
+    """Removes forward pre-hooks and state hooks. A copy of a module has no handles for them."""
     for hooks in (
         module._load_state_dict_pre_hooks,
         module._load_state_dict_post_hooks,
+        module._state_dict_pre_hooks,
         module._forward_pre_hooks,
     ):
         for key, hook in list(hooks.items()):

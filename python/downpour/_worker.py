@@ -71,6 +71,8 @@ class Worker:
             return
         try:
             self.end_training()
+            if self.model is not None:
+                self.model.step.make_exact()
             self.session.finish(self.state_dicts.take_final(self.model))
         except BaseException as error:
             self.abort(error)

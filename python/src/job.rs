@@ -156,6 +156,7 @@ impl Job {
         py: Python<'py>,
         groups: Vec<Vec<(String, KeysIn<'py>, Option<i64>)>>,
         trains: bool,
+        exact: bool,
     ) -> PyResult<Vec<LookupResult<'py>>> {
         let request = |(table, keys, padding): (String, KeysIn, Option<i64>)| Lookup {
             table,
@@ -164,7 +165,9 @@ impl Job {
         };
         let groups: Vec<Vec<Lookup>> =
             groups.into_iter().map(|group| group.into_iter().map(request).collect()).collect();
-        let found = self.with_state(py, move |_, state| state.lookup(&groups, trains))?;
+        let found = self.with_state(py, move |_, state| {
+            if exact { state.lookup_exact(&groups) } else { state.lookup(&groups, trains) }
+        })?;
         let arrays = |Found { selection: Selection { keys, values }, counts, positions }| {
             (key_array(py, keys), counts, array(py, values), array(py, positions))
         };
@@ -258,6 +261,10 @@ impl Job {
     /// Returns the job's name on the cluster, which is generated for a job from a checkpoint.
     fn name(&self, py: Python<'_>) -> PyResult<String> {
         Ok(self.0.get(py)?.job.job_name())
+    }
+
+    fn compresses(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with_job(py, |job| Ok(job.compresses()))
     }
 
     fn variables(&self, py: Python<'_>) -> PyResult<Vec<String>> {

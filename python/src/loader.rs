@@ -388,9 +388,10 @@ impl Loop {
                 Running::Training(steps) => {
                     let start = steps.start_position();
                     let summary = steps.validation_summary();
-                    let timing = steps.timing();
-                    let [reading, waiting, computing] = timing.shares();
-                    let (bottleneck, remedy) = timing.bottleneck();
+                    let report = steps.report();
+                    let [received, sent] = report.traffic.bytes_per_step();
+                    let [reading, waiting, computing] = report.timing.shares();
+                    let (bottleneck, remedy) = report.bottleneck();
                     json!({
                         "timing": {
                             "reading": reading,
@@ -398,9 +399,11 @@ impl Loop {
                             "computing": computing,
                             "bottleneck": bottleneck,
                             "remedy": remedy,
+                            "received_bytes_per_step": received,
+                            "sent_bytes_per_step": sent,
                             "pipeline_depth": steps.staleness().depth,
                         },
-                        "timing_text": timing.to_string(),
+                        "timing_text": report.to_string(),
                         "already_done": start.done, "epochs": start.epochs,
                         "finished_the_job": steps.finished_the_job(),
                         "best": summary.best, "stopped_early": summary.stopped_early,

@@ -185,6 +185,6 @@ def test_return_to_the_best_model_keeps_a_later_network(cluster, tmp_path):
         for batch in job.loader({"key": list(KEYS)}, schema, epochs=2, validation=validation):
             counter.push(batch["key"])
             if batch.epoch == 1:
-                export(job, tmp_path / "during")
+                job.export(tmp_path / "during", predict=lambda batch: counter(batch["key"]))
         run_psctl("export", job.name, "--from", location, "--to", tmp_path / "best")
     assert scores(tmp_path / "best") == [1] * len(KEYS)

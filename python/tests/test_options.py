@@ -83,18 +83,6 @@ def test_plateau_stops_at_its_floor(job: downpour.Job) -> None:
     assert descend(job, SGD(lr=1.0), loader) == 2.5
 
 
-def test_table_keeps_its_row_format(cluster: downpour.Cluster, tmp_path: Path) -> None:
-    for options in ({"row_format": "bf16"}, {}):
-        with cluster.job("halved", shards=2, **options) as job:
-            model = embedding(1.001)
-            job.optimizer(model)
-            assert model.eval()(torch.tensor([7])).item() == 1.0
-    with cluster.job("halved-export", shards=2, row_format="bf16") as job:
-        job.fit(downpour.models.DeepFM(SCHEMA, hidden=[4]), ROWS, progress=False)
-        job.export(tmp_path / "model")
-    assert len(downpour.load(tmp_path / "model").predict(ROWS)["click"]) == 8
-
-
 def test_warm_start_takes_the_overlap(cluster: downpour.Cluster, tmp_path: Path) -> None:
     with cluster.job("narrow", shards=2, checkpoints=tmp_path) as job:
         descend(job, SGD(lr=1.0), job.loader(ROWS, SCHEMA, 8))
@@ -112,7 +100,7 @@ def test_job_stores_min_in_sync() -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{"checkpoint_every": "often"}, {"warm_start_overlap": True}, {"row_format": "f16"}]
+    "options", [{"checkpoint_every": "often"}, {"warm_start_overlap": True}, {"compression": "8"}]
 )
 def test_unusable_option_is_refused(cluster: downpour.Cluster, options: dict[str, object]) -> None:
     with pytest.raises(downpour.UsageError, match=next(iter(options))):

@@ -45,7 +45,9 @@ from downpour._export import _graph
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
 
-SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+#: The rows are wide enough to be compressed, which leaves small counts as they are.
+DIM = 8
+SCHEMA = {"dim": DIM, "key": [{"column": "key", "table": "t", "raw": True}]}
 
 some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
@@ -91,12 +93,13 @@ class Lifecycle(RuleBasedStateMachine):
     def teardown(self):
         self.stack.close()
 
-    @initialize(replicas=st.integers(1, 2))
-    def start(self, replicas):
+    @initialize(replicas=st.integers(1, 2), compression=st.sampled_from(["on", "off"]))
+    def start(self, replicas, compression):
         for path in self.foreign_files():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text("mine")
         self.replicas = replicas
+        self.compression = compression
         self.cluster = self.stack.enter_context(Cluster(self.root, servers=2))
         self.follower = Follower(self.root, self.own)
         self.stack.callback(self.follower.kill)
@@ -107,8 +110,9 @@ class Lifecycle(RuleBasedStateMachine):
 
     def join(self, **options):
         self.cluster.leave()
+        options["compression"] = self.compression
         self.job = self.cluster.job(self.own, replicas=self.replicas, keep_checkpoints=2, **options)
-        self.counter = Counter(self.job)
+        self.counter = Counter(self.job, DIM)
         self.is_frozen = False
 
     def model_in(self, location):
@@ -144,7 +148,7 @@ class Lifecycle(RuleBasedStateMachine):
                     counter.push(batch["key"])
 
         with self.cluster.connection.job(JOB, worker=1) as other:
-            counter = Counter(other)
+            counter = Counter(other, DIM)
             counter.table.requires_grad_(not self.is_frozen)
             work(other, counter, first_steps)
         work(self.job, self.counter, None)
@@ -238,13 +242,13 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(keys=some_keys, value=st.integers(0, 50))
     def write_rows(self, keys, value):
-        self.job.table("t").write(keys, [[float(value)] * 2] * len(keys))
+        self.job.table("t").write(keys, [[float(value)] * DIM] * len(keys))
         self.change(dict.fromkeys(keys, value))
 
     @rule(keys=some_keys, value=st.integers(0, 50))
     def import_rows(self, keys, value):
         path = self.root / f"vectors-{next(self.numbers)}.parquet"
-        pd.DataFrame({"id": keys, "vector": [[float(value)] * 2] * len(keys)}).to_parquet(path)
+        pd.DataFrame({"id": keys, "vector": [[float(value)] * DIM] * len(keys)}).to_parquet(path)
         self.cluster.psctl("table", "import", JOB, "t", "--from", path, "--keys")
         self.change(dict.fromkeys(keys, value))
         self.record("own", current(self.own))

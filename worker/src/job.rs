@@ -92,7 +92,7 @@ forward!(JobBuilder {
         fn min_in_sync(min_in_sync: u32);
         fn seed(seed: u64);
         fn seed_if_new(seed: u64);
-        fn row_format(row_format: crate::RowFormat);
+        fn compression(compresses: bool);
         fn existing();
         fn worker_name(name: impl Into<String>);
         fn deadline(deadline: Duration);

@@ -73,11 +73,11 @@ pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
     self as engine, Adagrad, Adam, AdamW, Age, BestScore, CheckOptions, Checkpoints, DataCheck,
     Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
-    LabelUse, Length, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec,
-    OutputKind, Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack, RowFormat,
-    RowwiseAdagrad, Schedule, Schema, Sgd, Signature, Source, Staleness, Start, StartPosition,
-    Storage, StreamOptions, Streaming, Table, TableHandle, Targets, Timing, Transport, Validation,
-    ValidationSummary, WarmStart, signature,
+    LabelUse, Length, LoopReport, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite,
+    OptimizerSpec, OutputKind, Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack,
+    RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Signature, Source, Staleness, Start,
+    StartPosition, Storage, StreamOptions, Streaming, Table, TableHandle, Targets, Timing,
+    Transport, Validation, ValidationSummary, WarmStart, signature,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};

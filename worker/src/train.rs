@@ -94,7 +94,12 @@ impl TrainBuilder {
         self.job.set_last_training(self.features, self.device);
         let inner = self.inner.start()?;
         handle_signals()?;
-        Ok(Steps { inner, context: Context::new(&self.job, self.device, true) })
+        Ok(Steps {
+            inner,
+            context: Context::new(&self.job, self.device, true),
+            job: self.job,
+            is_rounded: false,
+        })
     }
 }
 
@@ -102,6 +107,9 @@ impl TrainBuilder {
 pub struct Steps {
     inner: engine::Steps,
     context: Context,
+    job: Job,
+    /// Whether the `VarStore` has the weights of a compressed pull.
+    is_rounded: bool,
 }
 
 forward!(Steps {
@@ -112,7 +120,7 @@ forward!(Steps {
         fn waited() -> Duration;
         fn validation_summary() -> ValidationSummary;
         fn staleness() -> Staleness;
-        fn timing() -> crate::Timing;
+        fn report() -> crate::LoopReport;
     }
 });
 
@@ -120,8 +128,8 @@ impl Steps {
     /// Blocks until the next step's embeddings have arrived and returns the step.
     ///
     /// Returns `None` at the end of the data, or after SIGTERM or Ctrl-C (see
-    /// [`Cluster::stopping`](crate::Cluster::stopping)). This is the only call of a loop that
-    /// writes the pulled dense weights into the `VarStore`.
+    /// [`Cluster::stopping`](crate::Cluster::stopping)). It writes the pulled dense weights into
+    /// the `VarStore`. With compression, those are rounded, except at a validation and at the end.
     ///
     /// # Errors
     /// Fails if reading or pulling fails, if an earlier push failed, or if too many steps are still
@@ -131,7 +139,28 @@ impl Steps {
         reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
     )]
     pub fn next(&mut self) -> Result<Option<Step>> {
-        self.inner.next()?.map(|step| Step::new(step, &self.context)).transpose()
+        match self.inner.next()? {
+            Some(step) => self.begin(step).map(Some),
+            None => self.make_exact().map(|()| None),
+        }
+    }
+
+    fn begin(&mut self, step: engine::Step) -> Result<Step> {
+        self.is_rounded = self.job.inner.compresses();
+        Step::new(step, &self.context)
+    }
+
+    fn make_exact(&mut self) -> Result<()> {
+        // After a stop signal, the worker must not wait for the servers.
+        if std::mem::take(&mut self.is_rounded) && !self.job.inner.stopping() {
+            let variables = self.job.dense_variables();
+            let ids = Vec::from_iter(variables.iter().map(|variable| variable.id));
+            for (variable, (_, values)) in variables.iter().zip(self.job.inner.dense_values(&ids)?)
+            {
+                variable.write(&values)?;
+            }
+        }
+        Ok(())
     }
 
     /// Passes the model's logits for `step` to the progressive validation of a [stream]. They have
@@ -156,11 +185,11 @@ impl Steps {
     /// # Errors
     /// Fails as [`Steps::next`] does, or if the best checkpoint cannot be restored.
     pub fn next_event(&mut self) -> Result<Option<Event<Step>>> {
-        Ok(match self.inner.next_event()? {
-            Some(Event::Step(step)) => Some(Event::Step(Step::new(step, &self.context)?)),
-            Some(Event::Validate) => Some(Event::Validate),
-            None => None,
-        })
+        match self.inner.next_event()? {
+            Some(Event::Step(step)) => Ok(Some(Event::Step(self.begin(step)?))),
+            Some(Event::Validate) => self.make_exact().map(|()| Some(Event::Validate)),
+            None => self.make_exact().map(|()| None),
+        }
     }
 
     /// Answers [`Event::Validate`] with a [`Report`](crate::Report) or another map from names to
@@ -179,6 +208,8 @@ impl Steps {
     /// # Errors
     /// Fails if a step is still open or a push failed.
     pub fn finish(&mut self) -> Result<Position> {
-        Ok(self.inner.finish()?)
+        let position = self.inner.finish()?;
+        self.make_exact()?;
+        Ok(position)
     }
 }

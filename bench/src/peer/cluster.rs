@@ -47,8 +47,11 @@ impl Cluster {
 
     /// Joins the job, defines the tensor of the dense workload and initializes it to zero.
     pub(crate) fn tensor(peer: &Peer, workload: &Dense) -> anyhow::Result<Self> {
-        let dense =
-            DenseSpec { shape: vec![workload.floats as u64], block_floats: workload.block_floats };
+        let dense = DenseSpec {
+            shape: vec![workload.floats as u64],
+            block_floats: workload.block_floats,
+            striped: true,
+        };
         let variable = VariableSpec {
             name: "tensor".into(),
             optimizer: Optimizer::Sgd.spec(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Incarnation, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{LrDecay, OptimizerKind, OptimizerSpec, Schedule};
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_proto::convert::validate;
 use downpour_proto::v1;
@@ -48,8 +48,8 @@ pub fn variables(model: usize) -> Vec<v1::Variable> {
     let uniform = TableSpec::new(2, Init::Uniform { low: -1.0, high: 1.0 }, "b");
     let shapes = [
         Shape::Table(normal),
-        Shape::Table(TableSpec { row_format: RowFormat::Bf16, ..uniform }),
-        Shape::Dense(DenseSpec { shape: vec![2, 3], block_floats: 4 }),
+        Shape::Table(uniform),
+        Shape::Dense(DenseSpec { shape: vec![2, 3], block_floats: 4, striped: false }),
     ];
     let variable = |(id, (optimizer, shape))| {
         let spec = Some((&VariableSpec { name: format!("v{id}"), optimizer, shape }).into());
@@ -91,24 +91,37 @@ pub fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Bytes {
     keys.into_iter().flat_map(u64::to_le_bytes).collect()
 }
 
-/// Returns `bytes` bytes that are finite values in every row format.
+/// Returns `bytes` bytes that are finite values in every encoding.
 pub fn raw_values(bytes: usize) -> Bytes {
     vec![0x3e; bytes].into()
 }
 
 /// Returns a gradient for the keys of a table, or for the first block of a dense variable.
 pub fn gradient(variable: &Variable, keys: &Bytes) -> v1::Update {
+    // The first table stays exact, and the other variables are compressed for an even key count.
+    let rows = keys.len() / 8;
+    let compressed = variable.id.0 > 1 && rows.is_multiple_of(2);
+    let mut projections = Bytes::new();
     let body = match &variable.spec.shape {
         Shape::Table(table) => {
-            let gradients = raw_values(keys.len() / 8 * table.row_bytes());
+            projections = raw_values(if compressed { 4 * rows } else { 0 });
+            let encoding = Encoding::RowGradients.when(compressed);
+            let gradients = raw_values(rows * encoding.row_bytes(table.dim as usize));
             Body::Rows(v1::RowGradients { keys: keys.clone(), gradients })
         }
         Shape::Dense(dense) => {
-            let values = raw_values(4 * dense.block_len(0)).into();
+            let encoding = Encoding::DenseGradients.when(compressed);
+            let values = raw_values(encoding.row_bytes(dense.block_len(0))).into();
             Body::Gradients(v1::DenseBlocks { blocks: vec![0], values })
         }
     };
-    v1::Update { variable: variable.id.0, body: Some(body), ..Default::default() }
+    v1::Update {
+        variable: variable.id.0,
+        body: Some(body),
+        compressed,
+        projections,
+        ..Default::default()
+    }
 }
 
 /// Returns a push to job 1 on server 1, in epoch 1.

@@ -113,7 +113,7 @@ fn evicted_table(seed: u64) -> VariableSpec {
 /// Returns the spec of the dense counter tensor. Its blocks span several shards, and the last block
 /// is smaller than the others.
 fn counted_tensor() -> VariableSpec {
-    let dense = DenseSpec { shape: vec![7], block_floats: 2 };
+    let dense = DenseSpec { shape: vec![7], block_floats: 2, striped: false };
     VariableSpec {
         name: COUNTED.into(),
         optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 }),
@@ -204,8 +204,11 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
         }
         let dense = vec![DenseTensor { variable: tensor, floats: (&[-1.0; 7]).into() }];
         // Every other push claims that its rows were pulled long ago, which shortens their steps.
-        let pulled = BTreeMap::from_iter((clock % 2 == 0).then_some((evicted, &noise[..])));
-        let batch = PushBatch { clock, rows, dense, pulled, ..PushBatch::default() };
+        let stale = (clock % 2 == 0).then_some((evicted, &noise[..moving.len()]));
+        let projections = BTreeMap::from_iter(stale);
+        let compresses = clock % 3 > 0;
+        let batch =
+            PushBatch { clock, rows, dense, compresses, projections, ..PushBatch::default() };
         // A push that is rejected immediately was never sent, so it is not counted.
         if let Ok(ticket) = session.push(&batch).await {
             if ticket.await.is_ok() {

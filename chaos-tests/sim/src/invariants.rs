@@ -14,4 +14,5 @@ pub(crate) mod ramp;
 pub(crate) mod reads;
 pub(crate) mod records;
 pub(crate) mod replicas;
+pub(crate) mod slow;
 pub(crate) mod tasks;

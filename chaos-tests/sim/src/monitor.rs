@@ -27,6 +27,8 @@ pub(crate) struct Observations {
     pub(crate) job: Option<JobView>,
     /// The incarnation and liveness of each server, by name.
     pub(crate) servers: BTreeMap<String, (ServerRef, bool)>,
+    /// When each incarnation was first seen to be marked slow.
+    pub(crate) slow: BTreeMap<ServerRef, Duration>,
     pub(crate) leader: Option<u64>,
     pub(crate) terms: BTreeSet<u64>,
     pub(crate) promotions: u64,
@@ -100,8 +102,11 @@ impl Observations {
             self.terms.insert(leader.term);
         }
         for node in cluster.nodes {
-            if let Ok(NodeView { name, server, alive, .. }) = NodeView::try_from(node) {
+            if let Ok(NodeView { name, server, alive, slow, .. }) = NodeView::try_from(node) {
                 self.servers.insert(name, (server, alive));
+                if slow {
+                    self.slow.entry(server).or_insert(requested_at);
+                }
             }
         }
         for status in cluster.jobs {

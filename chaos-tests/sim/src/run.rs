@@ -17,7 +17,7 @@ use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
     acknowledged, coordinators, epochs, handover, isolated, lifecycle, min_in_sync, moves, ramp,
-    records, replicas, tasks,
+    records, replicas, slow, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -102,6 +102,7 @@ fn simulate(run: Run) -> Outcome {
     sim.client("reader", tasks::run(Rc::clone(&shared)));
     sim.client("records", records::run(Rc::clone(&shared)));
     sim.client("lifecycle", lifecycle::run(Rc::clone(&shared)));
+    sim.client("waiter", slow::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     for index in 0..ramp::WORKERS {
         sim.client(format!("ramp-{index}"), ramp::worker(Rc::clone(&shared), index));
@@ -204,6 +205,7 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
             tracing::info!(?next, ?now, "phase");
             if next == Phase::Verification {
                 replicas::check(shared);
+                slow::check(shared);
                 SERVERS.iter().for_each(|name| replicas::check_no_divergence(shared, name));
             }
             shared.phase.set(next);

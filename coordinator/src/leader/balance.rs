@@ -84,7 +84,7 @@ pub fn plan(
     })
 }
 
-/// Plans moves off draining servers, as far as other servers can accept the replicas. See
+/// Plans moves off draining and slow servers, as far as others can accept the replicas. See
 /// [`rebalance::evacuate`].
 #[must_use]
 pub fn evacuations(
@@ -93,7 +93,7 @@ pub fn evacuations(
     tried: &BTreeMap<(JobId, ShardId), ServerRef>,
 ) -> RebalancePlan {
     let mut nodes = cluster.nodes.values().map(|node| &node.view);
-    if !nodes.any(|view| view.alive && view.admission == Admission::Draining) {
+    if !nodes.any(|view| view.alive && view.is_evacuated()) {
         return RebalancePlan::default();
     }
     let (servers, shards) = planner_input(cluster, &liveness.lock(), None, 0);
@@ -164,7 +164,8 @@ fn planner_input(
                 server: view.server,
                 zone: view.zone.clone(),
                 open: cluster.accepts_replicas(view.server),
-                draining: view.admission == Admission::Draining,
+                slow: view.slow && view.admission != Admission::Draining,
+                draining: view.is_evacuated(),
                 cores: load.cores,
                 capacity: capacity(&load),
                 headroom: headroom.of(view.server),
@@ -207,7 +208,14 @@ fn hypothetical_servers(cluster: &Cluster, servers: &[Server], more: u32) -> Vec
         let server = ServerRef { node: NodeId(number), incarnation: Incarnation(0) };
         let template = newest.clone()?;
         let free = rebalance::Headroom((template.capacity > 0).then_some(template.capacity));
-        Some(Server { server, open: true, draining: false, headroom: free, ..template })
+        Some(Server {
+            server,
+            open: true,
+            draining: false,
+            slow: false,
+            headroom: free,
+            ..template
+        })
     };
     (1..=more).filter_map(|one| server(last.saturating_add(one))).collect()
 }

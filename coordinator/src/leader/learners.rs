@@ -73,11 +73,14 @@ pub fn plan(
             } else if queued.is_some() {
                 queued
             } else {
-                let free = candidates.iter().filter(|one| {
-                    busy.can_receive(one.server) && headroom.fits(one.server, id, shard).is_ok()
+                let mut usable = candidates.clone();
+                usable.retain(|one| {
+                    route.in_sync.contains(&one.server)
+                        || headroom.fits(one.server, id, shard).is_ok()
                 });
+                let free = usable.iter().filter(|one| busy.can_receive(one.server));
                 let free: Vec<_> = free.cloned().collect();
-                replacement(&free, &candidates, &route.in_sync, tried.get(&(id, shard)).copied())
+                replacement(&free, &usable, &route.in_sync, tried.get(&(id, shard)).copied())
             };
             let Some(server) = server else { continue };
             if queued == Some(server) {

@@ -14,6 +14,7 @@ use downpour_core::id::{JobId, ServerRef, SessionId, ShardId};
 use downpour_proto::v1;
 
 use crate::leader::nonfinite::NonFiniteSteps;
+use crate::leader::slow_servers::ServerWaits;
 use crate::leader::store_checks::StoreChecks;
 use crate::state::Cluster;
 
@@ -56,6 +57,8 @@ pub struct Liveness {
     pub nonfinite: NonFiniteSteps,
     /// The checks of checkpoint locations that servers are asked to run.
     pub store_checks: StoreChecks,
+    /// The waits that workers have reported.
+    pub waits: ServerWaits,
 }
 
 #[derive(Debug)]
@@ -83,6 +86,7 @@ impl Liveness {
             file_failures: BTreeMap::new(),
             nonfinite: NonFiniteSteps::default(),
             store_checks: StoreChecks::default(),
+            waits: ServerWaits::default(),
         }
     }
 
@@ -373,6 +377,7 @@ mod tests {
             alive: true,
             admission: downpour_core::cluster::view::Admission::Open,
             drain_deadline_ms: None,
+            slow: false,
         };
         let nodes = [(
             NodeId(1),

@@ -14,7 +14,7 @@ use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::leader::capacity::ClusterHeadroom;
 use crate::leader::failure_detector::FailureDetector;
@@ -22,11 +22,11 @@ use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::{Liveness, Timeouts};
 use crate::leader::placer::Placer;
-use crate::leader::{balance, propose};
+use crate::leader::{balance, propose, slow_servers};
 use crate::metrics::ClusterMetrics;
 use crate::raft::Handle;
 use crate::state::Cluster;
-use crate::state::command::{Body, LearnerEntry, LearnerList};
+use crate::state::command::{Body, LearnerEntry, LearnerList, ServerList};
 use crate::state::moves::{self, Placement};
 
 /// Number of checks per failure timeout or session timeout, whichever is shorter.
@@ -137,6 +137,11 @@ pub async fn run(
         super::nonfinite::evict(&handle, &liveness, nonfinite_steps_max, &metrics).await;
         let leads = status.is_leader().then_some(status.term);
         transferring &= leads.is_some();
+        let slow = leads.and_then(|_| liveness.lock().waits.check(&cluster, now));
+        if let Some(server) = slow {
+            warn!(server = cluster.name(server), "a server is much slower than its peers");
+            propose(&handle, Body::MarkSlow(ServerList { servers: vec![server.into()] })).await;
+        }
         let busy = placing.is_busy(&());
         if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {
             let placements = load_checks.due((leads, now), &cluster, &liveness, options);
@@ -154,7 +159,12 @@ pub async fn run(
         transferring = cluster.routes().any(|(.., route)| route.learner.is_some());
         let mut placements = moves::promotions(&cluster);
         let evacuations = balance::evacuations(&cluster, &liveness, &tried);
-        placements.extend(evacuations.next_batch(&cluster));
+        let relief = slow_servers::promotions(&cluster);
+        placements.extend(if relief.is_empty() {
+            evacuations.next_batch(&cluster)
+        } else {
+            relief
+        });
         // Plan again at the next check if a move waits for capacity, because load reports change
         // without a commit.
         if !placements.is_empty() || evacuations.out_of_capacity {

@@ -110,6 +110,12 @@ impl Cluster {
         self.node(server).is_some_and(accepts)
     }
 
+    /// Returns true if `server` is marked slow.
+    #[must_use]
+    pub fn is_slow(&self, server: ServerRef) -> bool {
+        self.node(server).is_some_and(|node| node.view.slow)
+    }
+
     /// Picks the servers for each shard of a new job, primary first.
     pub(super) fn place_new_shards(
         &self,
@@ -192,12 +198,14 @@ impl State {
         let Some(entry) = self.cluster.nodes.get_mut(&node) else {
             return Err(Rejection::NotFound(format!("there is no node {node}")));
         };
-        if entry.view.admission == admission {
+        let stays_slow = entry.view.slow && admission != Admission::Open;
+        if entry.view.admission == admission && entry.view.slow == stays_slow {
             return Ok(Reply::Done);
         }
         let node = Arc::make_mut(entry);
         (node.view.admission, node.version) = (admission, version);
         node.view.drain_deadline_ms = None;
+        node.view.slow = stays_slow;
         let server = node.view.server;
         let name = node.view.name.clone();
         let now = match admission {
@@ -206,6 +214,12 @@ impl State {
             Admission::Draining => "draining: its replicas are moving to other servers",
         };
         self.record_event("node", format!("{name} {now}"));
+        self.cancel_moves(server, admission);
+        Ok(Reply::Done)
+    }
+
+    /// Cancels the unfinished moves that go against a server's new `admission`.
+    pub(super) fn cancel_moves(&mut self, server: ServerRef, admission: Admission) {
         let adjusted = |route: &ShardRoute| {
             let mut next = route.clone();
             let arrived = route.in_sync.contains(&server);
@@ -229,7 +243,6 @@ impl State {
         for (job, shard, route) in changed {
             self.set_route(job, shard, route);
         }
-        Ok(Reply::Done)
     }
 
     /// Drains a server, and sets or replaces the deadline of its drain.

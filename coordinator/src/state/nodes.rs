@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use downpour_core::cluster::view::NodeView;
+use downpour_core::cluster::view::{Admission, NodeView};
 use downpour_core::id::{Incarnation, NodeId, ServerRef};
 use downpour_core::sim_bugs::{Bug, planted};
 
@@ -104,6 +104,7 @@ impl State {
             alive: true,
             admission,
             drain_deadline_ms: None,
+            slow: false,
         };
         let version = self.cluster.version;
         let registered = Node { view, version, origin, isolation_ms, protocol_version };
@@ -149,6 +150,26 @@ impl State {
             self.set_alive(server, ServerStatus::Alive, false);
         }
         self.reconcile_routes();
+        Ok(Reply::Done)
+    }
+
+    /// Marks servers slow (protocol 3.6). At most a third of the live servers are, so that a wrong
+    /// measurement cannot empty the cluster.
+    pub(super) fn mark_slow(&mut self, servers: &[ServerRef]) -> Outcome {
+        for &server in servers {
+            let alive = self.cluster.nodes.values().filter(|node| node.view.alive);
+            let slow = alive.clone().filter(|node| node.view.slow).count();
+            if slow < alive.count() / 3
+                && self.cluster.server_status(server) == ServerStatus::Alive
+                && let Some(node) = self.cluster.nodes.get_mut(&server.node).map(Arc::make_mut)
+                && !std::mem::replace(&mut node.view.slow, true)
+            {
+                node.version = self.cluster.version;
+                let text = format!("{} marked slow: its replicas are moving away", node.view.name);
+                self.cancel_moves(server, Admission::Draining);
+                self.record_event("node", text);
+            }
+        }
         Ok(Reply::Done)
     }
 

@@ -17,7 +17,7 @@ const STATE_BYTES_MAX: usize = 48 << 20;
 
 // Upper bounds on the snapshot size of one item of each kind, in bytes. Name lengths are limited
 // when commands are validated.
-pub(super) const NODE_BYTES: usize = 1080;
+pub(super) const NODE_BYTES: usize = 1083;
 pub(super) const JOB_BYTES: usize = 2048;
 pub(super) const SHARD_BYTES: usize = 96;
 /// Extra bytes of a moving shard: the move and one more replica.

@@ -182,7 +182,7 @@ fn table(name: &str, dim: u32) -> VariableSpec {
 }
 
 fn dense(name: &str) -> VariableSpec {
-    let shape = Shape::Dense(DenseSpec { shape: vec![4, 4], block_floats: 8 });
+    let shape = Shape::Dense(DenseSpec { shape: vec![4, 4], block_floats: 8, striped: false });
     VariableSpec { name: name.into(), optimizer: optimizer(), shape }
 }
 
@@ -675,7 +675,8 @@ fn the_blocks_of_all_dense_variables_of_a_job_are_bounded() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let session = machine.open(JOB);
     let dense = |name: &str, floats| {
-        let shape = Shape::Dense(DenseSpec { shape: vec![floats], block_floats: 8 });
+        let shape =
+            Shape::Dense(DenseSpec { shape: vec![floats], block_floats: 8, striped: false });
         VariableSpec { name: name.into(), optimizer: optimizer(), shape }
     };
     let mut define = |specs| machine.apply(Command::DefineVariables(JOB, session, specs));

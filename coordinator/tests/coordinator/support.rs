@@ -307,6 +307,7 @@ impl Group {
 
     pub async fn register(&self, name: &str, zone: &str) -> v1::ServerRef {
         let request = v1::RegisterServerRequest {
+            protocol_version: downpour_proto::transport::group::PROTOCOL_VERSION,
             name: name.into(),
             address: self.servers.local_addr().unwrap().to_string(),
             zone: zone.into(),

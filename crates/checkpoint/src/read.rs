@@ -14,7 +14,6 @@ use bytes::Bytes;
 use downpour_core::id::{Lsn, RowStamp};
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES, all_finite};
-use downpour_core::routing::shard_of;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde_json::value::RawValue;
@@ -444,10 +443,9 @@ fn check_offsets(mut offsets: Vec<[u64; 2]>, bytes: u64) -> Result<(), Malformed
 
 /// Returns a test for the keys or block ids of `variable` that belong to another shard.
 fn is_foreign(head: &ShardHeader, variable: &Variable) -> impl Fn(u64) -> bool + use<> {
-    let salt = variable.spec.routing_salt();
-    let shards = head.owner.shards;
+    let router = variable.spec.router(head.owner.shards);
     let shard = head.owner.shard;
-    move |key| shard_of(key, salt, shards) != shard
+    move |key| router.shard_of(key) != shard
 }
 
 fn check_unique(name: &str, noun: &str, ids: &mut [u64]) -> Result<(), Malformed> {

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use prost::Message as _;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
 use crate::Error;
@@ -39,8 +41,18 @@ pub struct TableRows<'a> {
     pub values: &'a mut [f32],
 }
 
-/// The timeout of one attempt, for a server that hangs with its connection open.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How a pull differs from a plain, exact one.
+#[derive(Debug, Default)]
+pub struct PullOptions<'a> {
+    /// Whether large, trained variables are rounded to 8 bits. A dense variable that comes with its
+    /// optimizer slots is exact.
+    pub compresses: bool,
+    /// The optimizer state to read.
+    pub state: Option<&'a mut OptimizerState>,
+    /// The W3C `traceparent` under which the servers record their spans, unless it is empty.
+    pub traceparent: Bytes,
+}
+
 /// Maximum response bytes in flight: enough for 10 Gbit/s at a latency of 10 ms.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const BACKOFF: Backoff =
@@ -71,15 +83,23 @@ impl Puller {
         &self,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
-        mut optimizer_state: Option<&mut OptimizerState>,
-        traceparent: Bytes,
+        options: PullOptions<'_>,
     ) -> Result<PullPosition, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
+        let PullOptions { compresses, state: mut optimizer_state, traceparent } = options;
+        let job = self.watched.current();
+        for tensor in dense.iter_mut().flat_map(|cache| &mut cache.tensors) {
+            let id = tensor.layout.variable;
+            let has_slots = optimizer_state.as_ref().is_some_and(|state| state.wants_slots(id));
+            let is_compressed = compresses && !has_slots && job.view.is_compressible(id);
+            tensor.set_encoding(Encoding::Weights.when(is_compressed));
+        }
         let (plan, mut work) = Plan::new(
-            &self.watched.current().view,
+            &job.view,
             tables,
             dense.as_deref(),
+            compresses,
             self.servers.message_bytes(),
         )?;
         let deadline = sleep(self.deadline);
@@ -181,14 +201,14 @@ impl Puller {
                 std::future::pending::<()>().await;
             }
         };
+        let pulling = self.servers.meter.start_pull(message.server, request.encoded_len());
         let response = tokio::select! {
-            response = timeout(ATTEMPT_TIMEOUT, server.pull(message.lane, request)) => match response {
-                Ok(Ok(reply)) => Ok(reply),
-                Ok(Err(status)) => Err(AttemptError::Status(status)),
-                Err(_) => Err(AttemptError::Status(Status::deadline_exceeded("request timed out"))),
-            },
+            response = server.pull(message.lane, request) => response.map_err(AttemptError::Status),
             () = moved => Err(AttemptError::Moved),
         };
+        if let Ok(reply) = &response {
+            pulling.finish(reply.encoded_len());
+        }
         (message, response)
     }
 
@@ -321,7 +341,7 @@ mod tests {
         let mut tables = [TableRows { variable: TABLE, keys: &keys, values: &mut values }];
         let state = puller.watched.current();
         let (plan, mut work) =
-            Plan::new(&state.view, &tables, None, MESSAGE_BYTES).expect("a plan");
+            Plan::new(&state.view, &tables, None, false, MESSAGE_BYTES).expect("a plan");
         let messages = Plan::messages(&mut work, MESSAGE_BYTES, 1, |shard| state.route(shard));
         let mut left = 0;
         for message in messages {

@@ -84,9 +84,13 @@ pub struct PushBatch<'a> {
     pub step: Option<TaskStep>,
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,
-    /// For some tables, the weights that the gradients were computed from, in the same order. The
-    /// servers shorten the steps of rows that others have moved since. NaN stands for unknown.
-    pub pulled: BTreeMap<VariableId, &'a [f32]>,
+    /// Whether the gradients of large, trained variables are compressed. Those of a round never
+    /// are. Default: false.
+    pub compresses: bool,
+    /// For some tables, the [projection](downpour_core::model::optimizer::projection) of each row
+    /// that the gradients were computed from, or NaN. The servers shorten the steps of rows that
+    /// others have moved since. With `compresses`, the rows must come from a compressed pull.
+    pub projections: BTreeMap<VariableId, &'a [f32]>,
     /// The number of other workers' steps that the dense gradients are expected to miss, which
     /// lowers Adam's momentum. Default: 0.
     pub missed_steps: u32,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use bytes::Bytes;
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
@@ -22,16 +21,16 @@ use downpour_core::model::difference::Difference;
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
 use downpour_proto::v1::{self, SessionKind};
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::layout::dense::{DenseCache, Layouts};
 use crate::layout::partition::Arrangement;
-use crate::pull::state::OptimizerState;
-use crate::pull::{Puller, TableRows};
+use crate::pull::{PullOptions, Puller, TableRows};
 use crate::push::buffers::BufferPool;
 use crate::push::context::PullPosition;
 use crate::push::encode;
@@ -40,6 +39,7 @@ use crate::push::outbox::Outbox;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::session::barrier::{BarrierTask, WorkGuard, WorkTracker};
+use crate::transport::meter::{Meter, Traffic};
 use crate::transport::servers::{Servers, Transport};
 use crate::{Coordinators, Error, RejectionKind};
 
@@ -228,7 +228,12 @@ impl Session {
         tasks.spawn(watched.clone().follow(coordinators.clone()));
         tasks.spawn(end_with_job(watched.subscribe(), id, ended.clone()));
         let renewals = coordinators.clone().with_deadline(renewal);
-        let report = RenewalReport { progress: progress.clone(), rolled_back: rolled_back.clone() };
+        let pull_servers = Servers::new(id, options.transport, lanes);
+        let report = RenewalReport {
+            meter: pull_servers.meter.clone(),
+            progress: progress.clone(),
+            rolled_back: rolled_back.clone(),
+        };
         tasks.spawn(renew(renewals, job, id, renewal, report, ended.clone()));
         let servers = Servers::new(id, options.transport, lanes);
         let pusher = Pusher::start(
@@ -262,7 +267,7 @@ impl Session {
                 job,
                 session: id,
                 watched: watched.clone(),
-                servers: Servers::new(id, options.transport, lanes),
+                servers: pull_servers,
                 ended: ended.clone(),
                 deadline: options.deadline,
             },
@@ -503,6 +508,17 @@ impl Session {
         (report.step_median_us, report.step_p95_us) = (times.median_us, times.p95_us);
     }
 
+    /// Returns the traffic of this session so far.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        self.0.puller.servers.meter.traffic()
+    }
+
+    /// Sets whether the next renewal reports that the network limits this worker.
+    pub fn set_network_bound(&self, is_bound: bool) {
+        self.0.progress.lock().get_or_insert_default().network_bound = is_bound;
+    }
+
     /// Carries over the rolled-back pushes of an earlier session that this one continues. They are
     /// included in [`Session::rolled_back`] and reported to the coordinators.
     pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {
@@ -550,11 +566,10 @@ impl Session {
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
     ) -> Result<PullPosition, Error> {
-        self.pull_with(tables, dense, None, Bytes::new()).await
+        self.pull_with(tables, dense, PullOptions::default()).await
     }
 
-    /// Like [`Session::pull`], but also reads the optimizer `state` that is asked for. The servers
-    /// record their spans under the W3C `traceparent`, unless it is empty.
+    /// Like [`Session::pull`], with `options`.
     ///
     /// # Errors
     /// See [`Session::pull`].
@@ -562,10 +577,9 @@ impl Session {
         &self,
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
-        state: Option<&mut OptimizerState>,
-        traceparent: Bytes,
+        options: PullOptions<'_>,
     ) -> Result<PullPosition, Error> {
-        self.0.puller.pull(tables, dense, state, traceparent).await
+        self.0.puller.pull(tables, dense, options).await
     }
 
     /// Queues a batch of gradients and returns a ticket for the outcome. Waits while
@@ -590,6 +604,7 @@ impl Session {
         let encoder = Encoder::new(batch, &state.view, &inner.layouts)?;
         let mut left = encoder.shards();
         let mut outcomes = Vec::new();
+        let mut sent_bytes = 0;
         let lanes = inner.puller.servers.lanes();
         let group_bytes = inner.group_bytes * lanes as usize;
         // Each shard's part is entirely in one group, so the outbox can treat each group as a
@@ -599,6 +614,8 @@ impl Session {
             if let Some(round) = &batch.round {
                 parts.iter_mut().for_each(|part| round.mark(&mut part.updates));
             }
+            let updates = parts.iter().flat_map(|part| &part.updates);
+            sent_bytes += updates.map(v1::Update::encoded_len).sum::<usize>();
             let (outcome, pending) = oneshot::channel();
             let clock = batch.clock;
             let view_version = state.view.version;
@@ -625,6 +642,7 @@ impl Session {
             // unknown.
             outcomes.push(pending);
             if left.is_empty() || closed {
+                inner.puller.servers.meter.count_push(sent_bytes);
                 return Ok(PushTicket::new(
                     outcomes,
                     inner.options.deadline,
@@ -774,6 +792,7 @@ fn end(ended: &watch::Sender<Option<Error>>, error: Error) {
 
 /// The data that renewals report.
 struct RenewalReport {
+    meter: Meter,
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
 }
@@ -799,9 +818,25 @@ async fn renew(
     report: RenewalReport,
     ended: watch::Sender<Option<Error>>,
 ) {
+    let mut reported_at = Instant::now();
+    let mut reported = Traffic::default();
     loop {
         sleep(RENEWAL_INTERVAL_MAX.min(timeout / RENEWALS_PER_TIMEOUT)).await;
+        let traffic = report.meter.traffic();
+        if traffic.pushes > reported.pushes
+            && let Some(progress) = &mut *report.progress.lock()
+        {
+            let [received, sent] = traffic.since(reported).bytes_per_step();
+            progress.received_bytes_per_step = received;
+            progress.sent_bytes_per_step = sent;
+            reported = traffic;
+        }
         let mut progress = report.progress.lock().clone();
+        let waits = report.meter.take_waits(reported_at.elapsed());
+        reported_at = Instant::now();
+        if !waits.is_empty() {
+            progress.get_or_insert_default().waits = waits;
+        }
         let lost: Vec<_> =
             report.rolled_back.lock().iter().rev().take(REPORTED_ROLLBACKS_MAX).map(wire).collect();
         if !lost.is_empty() {

@@ -1,6 +1,7 @@
 //! Model definitions: variables, initial values, optimizers and storage.
 
 pub mod difference;
+pub mod encoding;
 pub mod history;
 pub mod init;
 pub mod optimizer;

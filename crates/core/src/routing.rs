@@ -15,6 +15,39 @@ pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {
     ShardId((scaled >> 64) as u32)
 }
 
+/// Maps the keys or blocks of one variable to shards.
+#[derive(Clone, Copy, Debug)]
+pub struct Router {
+    /// See [`shard_of`].
+    pub salt: u64,
+    /// The number of shards of the job.
+    pub shards: u32,
+    /// See [`DenseSpec::striped`](crate::model::spec::DenseSpec::striped).
+    pub striped: bool,
+}
+
+impl Router {
+    /// Returns the shard of a key or a block.
+    #[must_use]
+    pub fn shard_of(self, key: u64) -> ShardId {
+        if !self.striped {
+            return shard_of(key, self.salt, self.shards);
+        }
+        let shards = u64::from(self.shards);
+        let first = u64::from(shard_of(0, self.salt, self.shards).0);
+        ShardId(((first + key % shards) % shards) as u32)
+    }
+
+    /// Returns true if all keys or blocks in a raw tensor belong to `shard`.
+    #[must_use]
+    pub fn all_on(self, shard: ShardId, keys: &[u8]) -> bool {
+        if self.striped {
+            return tensor_bytes::keys(keys).all(|block| self.shard_of(block) == shard);
+        }
+        all_on(shard, keys, self.salt, self.shards)
+    }
+}
+
 /// Returns the [`shard_of`] each key, computed with SIMD.
 #[must_use]
 pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
@@ -178,5 +211,13 @@ mod tests {
             counts[shard_of(key, 7, 64).0 as usize] += 1;
         }
         assert!(counts.iter().all(|&count| (850..1150).contains(&count)), "{counts:?}");
+    }
+
+    #[test]
+    fn striped_blocks_load_the_servers_evenly() {
+        let router = Router { salt: 7, shards: 64, striped: true };
+        let mut counts = [0; 4];
+        (0..32).for_each(|block| counts[router.shard_of(block).0 as usize % 4] += 1);
+        assert_eq!(counts, [8; 4]);
     }
 }

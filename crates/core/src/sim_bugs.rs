@@ -49,7 +49,7 @@ pub enum Bug {
     KeepTaskOffset,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
-    /// A record lacks the pulled weights with which the primary has shortened its steps.
+    /// A record lacks the projections with which the primary has shortened its steps.
     DampOnlyOnPrimary,
     /// A new primary starts the ramp from the beginning.
     ForgetRamp,
@@ -77,11 +77,13 @@ pub enum Bug {
     WriteIntoCheckpoint,
     /// A job returns to a checkpoint before all of its workers have asked for that.
     ReplaceUnderWorker,
+    /// A slow server keeps the primaries whose replicas cannot move.
+    KeepSlowPrimary,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 35] = [
+    pub const ALL: [(&'static str, Bug); 36] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -117,6 +119,7 @@ impl Bug {
         ("keep-stalled-session", Bug::KeepStalledSession),
         ("write-into-checkpoint", Bug::WriteIntoCheckpoint),
         ("replace-under-worker", Bug::ReplaceUnderWorker),
+        ("keep-slow-primary", Bug::KeepSlowPrimary),
     ];
 }
 

@@ -15,6 +15,6 @@ pub use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 pub use gradient::TableGradient;
 pub use keys::{UniqueKeys, to_signed, to_unsigned, unique};
 pub use lookup::Rows;
-pub(crate) use lookup::{lookup, pull, pull_with_state};
+pub(crate) use lookup::{lookup, pull};
 pub(crate) use prepare::PreparedBatch;
 pub use select::{are_within, scatter_rows, select_rows};

@@ -12,6 +12,7 @@ mod in_flight;
 mod initial_rows;
 mod labels;
 mod model;
+mod network;
 mod optimizers;
 mod replacement;
 mod restore;
@@ -30,10 +31,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use downpour_client::{Error as ClientError, JobState, RolledBack, Session};
+use downpour_client::{Error as ClientError, JobState, PullOptions, RolledBack, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::OptimizerSpec;
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, DenseSpec, Shape, Variable, VariableSpec};
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -95,7 +95,7 @@ struct Inner {
     sessions: Sessions,
     checkpoints: Option<Checkpoints>,
     warm_start: Option<WarmStart>,
-    row_format: Option<RowFormat>,
+    network: network::Network,
     /// The stored model, as last seen.
     model: Mutex<Option<ModelSpec>>,
     /// Set if the job exists only to evaluate a checkpoint.
@@ -194,9 +194,7 @@ impl Job {
             return Ok(Vec::new());
         }
         let storage = Vec::from_iter(tables.iter().map(|(_, table)| table.storage));
-        let specs = Vec::from_iter(
-            tables.into_iter().map(|(name, table)| table.spec(name, self.row_format(name))),
-        );
+        let specs = Vec::from_iter(tables.into_iter().map(|(name, table)| table.spec(name)));
         let defined = self.cluster().block_on_interruptible(self.session().define(&specs))?;
         let handles = specs.iter().zip(defined).zip(storage).map(|((spec, defined), storage)| {
             let id = defined.variable.id;
@@ -205,15 +203,6 @@ impl Job {
             self.handle(spec, id)
         });
         handles.collect()
-    }
-
-    /// Returns the wire format of a table whose definition names none.
-    fn row_format(&self, table: &str) -> RowFormat {
-        let existing = || match &self.session().state().variable_named(table)?.spec.shape {
-            Shape::Table(spec) => Some(spec.row_format),
-            Shape::Dense(_) => None,
-        };
-        self.inner.row_format.or_else(existing).unwrap_or_default()
     }
 
     fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {
@@ -247,6 +236,7 @@ impl Job {
                 shape: Shape::Dense(DenseSpec {
                     shape: shape.clone(),
                     block_floats: BLOCK_FLOATS_DEFAULT,
+                    striped: true,
                 }),
             })
             .collect();
@@ -368,21 +358,18 @@ impl Job {
     /// # Errors
     /// Fails if the pull does not complete within [`JobBuilder::deadline`].
     pub fn pull(&self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
-        self.pull_traced(tables, &[])
+        self.pull_with(tables, PullOptions::default())
     }
 
-    /// Like [`Job::pull`], as part of the trace that `traceparent` names.
-    pub(crate) fn pull_traced(
+    /// Like [`Job::pull`], with `options`.
+    pub(crate) fn pull_with(
         &self,
         tables: &[(&TableHandle, &[u64])],
-        traceparent: &[u8],
+        options: PullOptions<'_>,
     ) -> Result<Vec<Vec<f32>>> {
         let pulled = async {
-            with_session_error(
-                self.session(),
-                pull(self.session(), tables, None, traceparent).await,
-            )
-            .await
+            with_session_error(self.session(), pull(self.session(), tables, None, options).await)
+                .await
         };
         Ok(self.cluster().block_on_interruptible(pulled)?.0)
     }

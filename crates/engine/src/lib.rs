@@ -88,8 +88,9 @@ pub use spec::{
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
-    Found, GradientStats, Lookup, ManualLoop, Monitor, OnNonFinite, Passes, Plateau, Position,
-    Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation, ValidationSummary,
+    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Passes, Plateau,
+    Position, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
+    ValidationSummary,
 };
 
 // Bindings move these types between threads. PyO3 classes must also be `Sync`.

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    Checkpoints, Cluster, Error, Every, JobBuilder, Plateau, Result, RowFormat, Start,
-    StreamOptions, Streaming, TrainBuilder, Validation, WarmStart,
+    Checkpoints, Cluster, Error, Every, JobBuilder, Plateau, Result, Start, StreamOptions,
+    Streaming, TrainBuilder, Validation, WarmStart,
 };
 
 /// How a worker joins a job. The methods of [`JobBuilder`] have the details.
@@ -34,8 +34,8 @@ pub struct JobOptions {
     pub seed: Option<u64>,
     /// The consistency mode. `None` leaves it unchanged.
     pub consistency: Option<String>,
-    /// The wire format of the tables, `f32` or `bf16`. `None` accepts that of an existing table.
-    pub row_format: Option<String>,
+    /// `on`, `off`, or `auto`, which compresses unless the cluster is on this machine.
+    pub compression: String,
     /// The seconds that a pull or a push may take.
     pub timeout: f64,
     /// Whether to discard an existing job.
@@ -63,7 +63,7 @@ impl Default for JobOptions {
             min_in_sync: None,
             seed: None,
             consistency: None,
-            row_format: None,
+            compression: "auto".into(),
             timeout: JobBuilder::DEADLINE_DEFAULT.as_secs_f64(),
             fresh: false,
             checkpoints: None,
@@ -121,12 +121,15 @@ impl JobBuilder {
         if let Some(mode) = &options.consistency {
             self = self.consistency(parse("consistency", mode)?);
         }
-        if let Some(name) = &options.row_format {
-            let mut formats = [RowFormat::F32, RowFormat::Bf16].into_iter();
-            let unknown = || invalid("row_format", format!("{name:?} is unknown; use f32 or bf16"));
-            self =
-                self.row_format(formats.find(|format| format.name() == name).ok_or_else(unknown)?);
-        }
+        self = match options.compression.as_str() {
+            "auto" => self,
+            "on" => self.compression(true),
+            "off" => self.compression(false),
+            other => {
+                let problem = format!("{other:?} is unknown; use auto, on or off");
+                return Err(invalid("compression", problem));
+            }
+        };
         Ok(if options.fresh { self.start_over() } else { self })
     }
 }

@@ -21,6 +21,7 @@ mod progress;
 mod progressive;
 mod pulled_rows;
 mod reader;
+mod report;
 mod step;
 mod step_state;
 mod traces;
@@ -60,6 +61,8 @@ use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
 use progress::Progress;
 use reader::{Assignment, ReaderEvent};
+pub use report::LoopReport;
+use report::Reporter;
 use step::Context;
 pub use step::{DenseWeights, Step};
 pub use step_state::{BatchRows, DenseValues, Found, Lookup, StepState};
@@ -413,7 +416,7 @@ pub struct Steps {
     depth: watch::Sender<usize>,
     /// The time at which the caller got its last step, and what it had waited for.
     last_step: Option<(Instant, Timing)>,
-    timing: Timing,
+    reporter: Reporter,
     clock: u64,
     out: Option<PathBuf>,
     waited: Duration,
@@ -482,6 +485,8 @@ impl Steps {
         let (position_tx, position_rx) = watch::channel(Position::default());
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
         let (depth, depth_rx) = watch::channel(open_max);
+        let reporter = Reporter::new(job.session().traffic(), job.is_remote(), context.compresses);
+        let predictor = context.predictor.as_ref();
         let pipeline = TrainPipeline {
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
@@ -489,6 +494,10 @@ impl Steps {
             takes_slots: context.trains && !job.asynchrony().lock().is_lockstep,
             depth: depth_rx,
             own_pushes: predicts.then(|| job.in_flight().clone()),
+            keys_in_flight: predictor.map(|predictor| predictor.lock().keys_in_flight()),
+            asynchrony: job.asynchrony().clone(),
+            is_duplex: overlap.is_some() && job.is_remote(),
+            compresses: context.compresses,
             in_order,
             prepared,
             ready: Some(ready_send),
@@ -526,7 +535,7 @@ impl Steps {
             open_max,
             overlap,
             depth,
-            timing: Timing::default(),
+            reporter,
             last_step: None,
             clock: start_position.clock,
             start_position,
@@ -602,7 +611,8 @@ impl Steps {
         self.context.metrics.lock().acknowledged(&loaded.finished);
         if let Some(overlap) = &mut self.overlap {
             for push in &loaded.finished {
-                overlap.observe_staleness(push.staleness - push.predicted.unwrap_or(0.0));
+                let own = push.predicted.unwrap_or(0.0) + push.unpredicted;
+                overlap.observe_staleness(push.staleness - own);
             }
         }
         self.context.metrics.lock().start_step(self.job.session(), loaded.prepared.epoch)?;
@@ -649,7 +659,8 @@ impl Steps {
         let tables = loaded.prepared.tables();
         (loaded.rows, _) = self.job.cluster().block_on_interruptible(async {
             self.job.in_flight().wait_idle().await;
-            let pulled = pull(session, &tables, loaded.dense.as_mut(), &loaded.traceparent).await;
+            let options = self.context.pull_options(loaded.traceparent.clone());
+            let pulled = pull(session, &tables, loaded.dense.as_mut(), options).await;
             with_session_error(session, pulled).await
         })?;
         Ok(())
@@ -657,7 +668,11 @@ impl Steps {
 
     /// Records the times of the step that the caller has finished, and revises the depth.
     fn observe_last_step(&mut self) {
-        let Some((since, mut step)) = self.last_step.take() else { return };
+        let traffic = self.job.session().traffic();
+        let Some((since, mut step)) = self.last_step.take() else {
+            // The caller may have validated.
+            return self.reporter.skip(traffic);
+        };
         let lookups = std::mem::take(&mut *self.context.lookup_time.lock());
         step.computing = since.elapsed();
         if let Some(overlap) = &mut self.overlap {
@@ -672,7 +687,10 @@ impl Steps {
         }
         step.computing = step.computing.saturating_sub(lookups);
         step.waiting += lookups;
-        self.timing = self.timing + step;
+        if let Some(recent) = self.reporter.add(step, traffic).filter(|_| self.context.trains) {
+            self.job.session().set_network_bound(recent.is_network_bound());
+            self.overlap.iter_mut().for_each(|overlap| overlap.observe_link(recent.is_link_full()));
+        }
     }
 
     /// Returns the current pipeline depth.
@@ -681,10 +699,10 @@ impl Steps {
         if self.is_in_rounds() { 1 } else { *self.depth.borrow() }
     }
 
-    /// Returns where the caller has spent its time so far, apart from validations.
+    /// Returns the time and the bytes of the steps so far.
     #[must_use]
-    pub fn timing(&self) -> Timing {
-        self.timing
+    pub fn report(&self) -> LoopReport {
+        self.reporter.total()
     }
 
     /// Returns the number of steps that are neither pushed nor dropped.

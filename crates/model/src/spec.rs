@@ -1,6 +1,5 @@
 //! The description of a model, and its form in JSON (docs/reference/export-format.md).
 
-use downpour_core::model::row_format::RowFormat;
 use downpour_data::schema::{ENCODING, check_encoding};
 use downpour_data::{Objective, Schema, Spec};
 use serde::{Deserialize, Serialize};
@@ -119,9 +118,6 @@ pub struct Options {
     pub objective: Option<Objective>,
     /// The standard deviation of the initial embedding rows.
     pub init_std: f64,
-    /// The float type of rows on the wire.
-    #[serde(with = "RowFormatName")]
-    pub row_format: RowFormat,
 }
 
 /// The normalization of hidden layers, which is applied before the activation.
@@ -135,13 +131,6 @@ pub enum Norm {
     Batch,
     /// Layer normalization (Ba et al., 2016), like `torch.nn.LayerNorm`.
     Layer,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "RowFormat", rename_all = "snake_case")]
-enum RowFormatName {
-    F32,
-    Bf16,
 }
 
 impl ModelSpec {

@@ -15,7 +15,6 @@ use downpour_checkpoint::export::Stage;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_model::Network;
@@ -168,7 +167,7 @@ pub async fn write(
             dim: table.dim as usize,
             salt: salt(&written.name),
             init: table.init.into(),
-            bf16: table.row_format == RowFormat::Bf16,
+            bf16: false,
         };
         Some((written.name.clone(), info))
     });

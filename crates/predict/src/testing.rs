@@ -142,7 +142,7 @@ impl TinyJob {
 
 fn variables() -> Vec<Variable> {
     let table = Shape::Table(TableSpec::new(2, Init::Zeros, "sparse"));
-    let dense = Shape::Dense(DenseSpec { shape: vec![5, 1], block_floats: 3 });
+    let dense = Shape::Dense(DenseSpec { shape: vec![5, 1], block_floats: 3, striped: false });
     let variable = |(id, (name, shape)): (u32, (&str, Shape))| {
         let optimizer = Sgd { learning_rate: 0.1 }.into();
         let spec = VariableSpec { name: name.into(), optimizer, shape };

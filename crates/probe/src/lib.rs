@@ -234,7 +234,10 @@ impl Probe {
         let bulk_keys = self.bulk.as_ref().map(|bulk| bulk.keys_of(serial)).unwrap_or_default();
         rows.extend(self.bulk.as_ref().map(|bulk| bulk.push(&bulk_keys)));
         let clock = serial - self.first_serial;
-        self.session.push(&PushBatch { clock, rows, ..PushBatch::default() }).await
+        // Compression leaves a gradient of −1 as it is.
+        self.session
+            .push(&PushBatch { clock, rows, compresses: true, ..PushBatch::default() })
+            .await
     }
 
     fn acknowledge(&mut self, sent: Instant) {

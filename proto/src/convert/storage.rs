@@ -5,7 +5,7 @@ use downpour_core::model::storage::{Age, Eviction, Storage};
 
 use crate::{Invalid, v1};
 
-pub(super) fn row_format(field: &'static str, value: i32) -> Result<RowFormat, Invalid> {
+fn row_format(field: &'static str, value: i32) -> Result<RowFormat, Invalid> {
     match v1::RowFormat::try_from(value).map_err(|_| unknown(field, value))? {
         v1::RowFormat::F32 => Ok(RowFormat::F32),
         v1::RowFormat::Bf16 => Ok(RowFormat::Bf16),

@@ -9,7 +9,7 @@ use downpour_core::model::spec::InvalidSpec;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::CLOCK_MAX;
 
-use crate::tensor::Keys;
+use crate::tensor::{KEY_BYTES, Keys};
 use crate::{Invalid, v1};
 
 /// Maximum number of variables in one part of a request.
@@ -64,17 +64,21 @@ pub fn updates_in_order(updates: &[v1::Update]) -> Result<(), Invalid> {
 pub fn update(update: &v1::Update) -> Result<(), Invalid> {
     required("updates.variable", update.variable)?;
     PushRate::from(update).validate().map_err(InvalidSpec::from)?;
-    let row_bytes = match &update.body {
-        Some(v1::update::Body::Rows(rows)) => rows.gradients.len(),
+    let rows = match &update.body {
+        Some(v1::update::Body::Rows(rows)) => rows.keys.len() / KEY_BYTES,
         _ => 0,
     };
-    if !update.pulled.is_empty() && update.pulled.len() != row_bytes {
-        return Err(Invalid::new("updates.pulled", "must have the size of the rows' gradients"));
+    if !update.projections.is_empty() && update.projections.len() != rows * FLOAT_BYTES {
+        return Err(Invalid::new("updates.projections", "must have one float per row"));
     }
+    let value_bytes = if update.compressed { 1 } else { FLOAT_BYTES };
     match &update.body {
-        Some(v1::update::Body::Rows(rows)) => row_gradients(rows),
-        Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense),
-        Some(v1::update::Body::Values(dense)) => blocks("updates.values", dense),
+        Some(v1::update::Body::Rows(rows)) => row_gradients(rows, value_bytes),
+        Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense, value_bytes),
+        Some(_) if update.compressed => {
+            Err(Invalid::new("updates.compressed", "applies only to gradients outside a round"))
+        }
+        Some(v1::update::Body::Values(dense)) => blocks("updates.values", dense, value_bytes),
         Some(v1::update::Body::Assignment(assignment)) => {
             if assignment.steps.is_some_and(|steps| steps > CLOCK_MAX) {
                 return Err(Invalid::new("updates.assignment.steps", "is out of range"));
@@ -87,9 +91,9 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
                 return Err(Invalid::new("updates.contribution.round", "is out of range"));
             }
             match &contribution.body {
-                Some(v1::contribution::Body::Rows(rows)) => row_gradients(rows),
+                Some(v1::contribution::Body::Rows(rows)) => row_gradients(rows, value_bytes),
                 Some(v1::contribution::Body::Gradients(dense)) => {
-                    blocks("updates.gradients", dense)
+                    blocks("updates.gradients", dense, value_bytes)
                 }
                 None => Err(Invalid::new("updates.contribution.body", "is required")),
             }
@@ -111,10 +115,9 @@ impl v1::Update {
     }
 }
 
-fn row_gradients(rows: &v1::RowGradients) -> Result<(), Invalid> {
+fn row_gradients(rows: &v1::RowGradients, value_bytes: usize) -> Result<(), Invalid> {
     let keys = Keys::new("updates.rows.keys", &rows.keys)?;
-    // The float size depends on the table's row format, but is at least two bytes.
-    elements("updates.rows.gradients", rows.gradients.len(), 2, keys.len())
+    elements("updates.rows.gradients", rows.gradients.len(), value_bytes, keys.len())
 }
 
 /// Validates a [`v1::PullRequest`].
@@ -156,9 +159,9 @@ impl v1::PullDense {
     }
 }
 
-fn blocks(field: &'static str, dense: &v1::DenseBlocks) -> Result<(), Invalid> {
+fn blocks(field: &'static str, dense: &v1::DenseBlocks, value_bytes: usize) -> Result<(), Invalid> {
     increasing(field, dense.blocks.iter().copied())?;
-    elements(field, dense.values.len(), FLOAT_BYTES, dense.blocks.len())
+    elements(field, dense.values.len(), value_bytes, dense.blocks.len())
 }
 
 /// Checks that `bytes` fits `count` elements of at least one float each, and is 0 if `count` is.
@@ -300,7 +303,13 @@ mod tests {
     #[test]
     fn invalid_pull_error_names_the_field() {
         let rejected = |(first_block, end_block)| {
-            let dense = vec![v1::PullDense { variable: 1, have_lsn: 0, first_block, end_block }];
+            let dense = vec![v1::PullDense {
+                variable: 1,
+                have_lsn: 0,
+                first_block,
+                end_block,
+                compressed: false,
+            }];
             let part = v1::PullPart { epoch: 1, dense, ..Default::default() };
             let request =
                 v1::PullRequest { job: 1, incarnation: 1, parts: vec![part], ..Default::default() };

@@ -82,6 +82,12 @@ impl Connection {
         self.out.outgoing().remaining()
     }
 
+    /// Returns true if bytes have arrived that [`Connection::take`] has not returned.
+    #[must_use]
+    pub fn is_receiving(&self) -> bool {
+        !self.received.is_empty()
+    }
+
     /// Performs one write, read or idle check, whichever is ready first. Cancel safe.
     ///
     /// # Errors
@@ -130,7 +136,9 @@ impl Connection {
     pub fn take(&mut self) -> Result<Option<Frame>, Invalid> {
         Ok(match frame::take(&mut self.received)? {
             Ok(frame) => {
-                self.outstanding = self.outstanding.saturating_sub(1);
+                if frame.kind != Kind::Progress {
+                    self.outstanding = self.outstanding.saturating_sub(1);
+                }
                 Some(frame)
             }
             Err(missing) => {

@@ -247,6 +247,7 @@ impl Gather for v1::PullRows {
     fn gather(&self, out: &mut Segments) {
         out.uint(1, self.variable);
         out.bytes(2, &self.keys);
+        out.uint(3, self.compressed);
     }
 }
 
@@ -332,11 +333,12 @@ impl Gather for v1::Update {
             Some(update::Body::Contribution(contribution)) => out.message(70, contribution),
             None => {}
         }
+        out.uint(5, self.compressed);
+        out.bytes(6, &self.projections);
         if let Some(scale) = self.lr_scale {
             prost::encoding::float::encode(120, &scale, &mut out.open);
         }
         out.float(121, self.epoch);
-        out.bytes(122, &self.pulled);
         out.uint(123, self.missed_steps);
     }
 }
@@ -445,7 +447,7 @@ macro_rules! copied {
     };
 }
 
-copied!(v1::PushResponse, v1::ReplicateResponse, v1::Failure);
+copied!(v1::PushResponse, v1::ReplicateResponse, v1::Failure, ());
 
 #[cfg(test)]
 mod tests {
@@ -563,7 +565,7 @@ mod tests {
                 body,
                 lr_scale: (shard % 2 == 0).then_some(0.0),
                 epoch: (shard % 3) as f32,
-                pulled: traceparent.clone(),
+                compressed: !traceparent.is_empty(), projections: traceparent.clone(),
                 missed_steps: shard,
             });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
@@ -572,8 +574,8 @@ mod tests {
                 request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
                 step: Some(v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }),
             })?;
-            let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys });
-            let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard }; 2];
+            let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys, compressed: false });
+            let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard, compressed: false }; 2];
             let state = Some(v1::PullState { session, marks: traceparent.clone() });
             let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense, state };
             let parts = vec![part, v1::PullPart::default()];

@@ -119,6 +119,14 @@ impl Cluster {
         for node in self.nodes.iter().filter(|node| !node.alive) {
             add(false, format!("node {} is dead", node.name));
         }
+        let slow = self.nodes.iter().filter(|node| node.alive && node.admission == "slow");
+        for Node { name, .. } in slow {
+            let text = format!(
+                "node {name} is much slower than its peers; check its link and its CPU, and then \
+                 restart it or run `psctl node uncordon {name}`"
+            );
+            add(false, text);
+        }
         for job in &self.jobs {
             let Job { name, shards, lost_shards, under_replicated_shards, replicas, .. } = job;
             if *lost_shards > 0 {

@@ -20,7 +20,7 @@ pub struct Node {
     pub zone: String,
     /// Whether the server sends heartbeats.
     pub alive: bool,
-    /// One of `open`, `cordoned` and `draining`.
+    /// One of `open`, `cordoned`, `draining` and `slow`.
     pub admission: &'static str,
     /// Number of shards for which the server is the primary.
     pub primaries: u64,
@@ -106,6 +106,7 @@ impl Node {
             zone,
             alive,
             admission: match v1::Admission::try_from(admission) {
+                Ok(v1::Admission::Open) if view.slow => "slow",
                 Ok(v1::Admission::Open) => "open",
                 Ok(v1::Admission::Cordoned) => "cordoned",
                 Ok(v1::Admission::Draining) => "draining",

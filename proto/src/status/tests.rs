@@ -36,6 +36,7 @@ fn node(node: u32, name: &str, alive: bool) -> v1::NodeView {
         alive,
         admission: 0,
         drain_deadline_ms: None,
+        slow: false,
     }
 }
 
@@ -97,6 +98,10 @@ fn response() -> v1::GetClusterResponse {
         rolled_back,
         step_median_us: 1500,
         step_p95_us: 2_500_000,
+        received_bytes_per_step: 2000,
+        sent_bytes_per_step: 1000,
+        network_bound: true,
+        waits: Vec::new(),
     };
     let session = v1::SessionView {
         session: 4,
@@ -210,6 +215,7 @@ fn cluster_json_is_stable() {
                 "shard": 1, "epoch": 2, "first": 5, "last": 6, "first_clock": 2, "last_clock": null,
             }],
             "tasks_leased": 3, "tasks_done": 40,
+            "received_bytes_per_step": 2000, "sent_bytes_per_step": 1000, "network_bound": true,
         }])
     );
 }

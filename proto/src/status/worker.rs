@@ -31,6 +31,12 @@ pub struct Worker {
     pub step_p50_s: Option<f64>,
     /// 95th percentile of that latency.
     pub step_p95_s: Option<f64>,
+    /// Mean bytes that a recent step has received.
+    pub received_bytes_per_step: u64,
+    /// Mean bytes that a recent step has sent.
+    pub sent_bytes_per_step: u64,
+    /// Whether the bandwidth of a link limits the worker.
+    pub network_bound: bool,
     /// Whether the task queue considers the worker a straggler and reassigns its unstarted tasks.
     pub slow: bool,
     /// Acknowledged pushes that were lost when shards rolled back to a checkpoint.
@@ -109,6 +115,9 @@ pub(super) fn workers(status: &v1::JobStatus) -> Vec<Worker> {
             loss: (progress.clock > 0 && progress.loss.is_finite()).then_some(progress.loss),
             step_p50_s: seconds(progress.step_median_us),
             step_p95_s: seconds(progress.step_p95_us),
+            received_bytes_per_step: progress.received_bytes_per_step,
+            sent_bytes_per_step: progress.sent_bytes_per_step,
+            network_bound: progress.network_bound && !paused,
             slow: session.slow,
             rolled_back: progress.rolled_back.into_iter().map(RolledBack::from).collect(),
             tasks_leased: session.tasks_leased,

@@ -7,12 +7,14 @@
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, unfold};
 use hyper_util::rt::TokioIo;
 #[cfg(not(feature = "sim"))]
 use socket2::{SockRef, TcpKeepalive};
+use tokio_util::io::InspectWriter;
 use tonic::transport::{Channel, Endpoint, Server};
 use tower::layer::util::{Identity, Stack};
 
@@ -104,17 +106,7 @@ pub fn channel_with(
     role: Role,
     credentials: Option<Arc<Credentials>>,
 ) -> Result<Channel, Invalid> {
-    let invalid = |problem: String| Invalid::new("address", format!("{address:?} {problem}"));
-    let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    if !matches!(port, Some(Ok(1..))) {
-        return Err(invalid("is not host:port".into()));
-    }
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| invalid(format!("is not a valid address: {error}")))?;
-    let endpoint = endpoint
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES)
+    let endpoint = endpoint(address)?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
@@ -127,6 +119,45 @@ pub fn channel_with(
         }
     };
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(connect)))
+}
+
+/// Like [`channel`], for one long upload. Also returns a count of the bytes written so far.
+///
+/// It sends no pings, which would time out behind the data on a slow link. The caller must instead
+/// give up once the count stands still.
+///
+/// # Errors
+/// Fails if the address is not `host:port`.
+pub fn upload_channel(address: &str, role: Role) -> Result<(Channel, Arc<AtomicU64>), Invalid> {
+    let endpoint = endpoint(address)?;
+    let address = address.to_owned();
+    let written = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&written);
+    let connect = move |_| {
+        let address = address.clone();
+        let counter = Arc::clone(&counter);
+        let count =
+            move |bytes: &[u8]| _ = counter.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        async move {
+            let stream = Stream::connect(&address, role, Protocol::Grpc, tls::installed()).await;
+            stream.map(|stream| TokioIo::new(InspectWriter::new(stream, count)))
+        }
+    };
+    Ok((endpoint.connect_with_connector_lazy(tower::service_fn(connect)), written))
+}
+
+fn endpoint(address: &str) -> Result<Endpoint, Invalid> {
+    let invalid = |problem: String| Invalid::new("address", format!("{address:?} {problem}"));
+    let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    if !matches!(port, Some(Ok(1..))) {
+        return Err(invalid("is not host:port".into()));
+    }
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| invalid(format!("is not a valid address: {error}")))?;
+    Ok(endpoint
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use downpour_proto::access::{self, Caller};
@@ -25,6 +26,11 @@ use crate::rpc::decode_limits::{self, PULL, PUSH, REPLICATE};
 use crate::rpc::service::check_job;
 use crate::rpc::{pull, push, replica};
 
+/// How often a backup tells its primary that a request is still arriving.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a primary tells a client that its pushes still wait for the backups.
+const WAITING_INTERVAL: Duration = Duration::from_secs(3);
+
 /// The reason a connection ended early.
 #[derive(Debug, Error)]
 enum ConnectionError {
@@ -43,6 +49,8 @@ struct Connection {
     /// Reusable buffer for pulled values.
     values: BytesMut,
     segments: Segments,
+    /// On a replication stream, when the primary was last sent a frame.
+    answered_primary: Option<Instant>,
     /// Pushes waiting for their backups, in request order.
     waiting: FuturesOrdered<Pin<Box<dyn Future<Output = Reply> + Send>>>,
 }
@@ -65,6 +73,7 @@ pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: Strea
         received: BytesMut::new(),
         values: BytesMut::new(),
         segments: Segments::default(),
+        answered_primary: None,
         waiting: FuturesOrdered::new(),
     };
     if let Some(Err(error)) = token.run_until_cancelled(connection.run()).await {
@@ -74,12 +83,27 @@ pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: Strea
 
 impl Connection {
     async fn run(&mut self) -> Result<(), ConnectionError> {
+        let mut silent_since = tokio::time::Instant::now();
         loop {
+            if self.waiting.is_empty() {
+                silent_since = tokio::time::Instant::now();
+            }
             let missing = self.handle_requests().await?;
+            if !self.received.is_empty()
+                && self.answered_primary.is_some_and(|at| at.elapsed() > PROGRESS_INTERVAL)
+            {
+                self.answered_primary = Some(Instant::now());
+                self.segments.frame(Kind::Progress, 0, &());
+            }
             self.flush().await?;
             let full = self.waiting.len() >= self.process.config.push_requests_max;
             let mut spare = frame::reserve_for_read(&mut self.received, missing);
+            let silence = tokio::time::sleep_until(silent_since + WAITING_INTERVAL);
             tokio::select! {
+                () = silence, if !self.waiting.is_empty() => {
+                    silent_since = tokio::time::Instant::now();
+                    self.segments.frame(Kind::Progress, 0, &());
+                }
                 Some(Reply { request, reply }) = self.waiting.next() => {
                     self.segments.frame(Kind::Pushed, request, &reply);
                 }
@@ -123,7 +147,7 @@ impl Connection {
                         return Err(Invalid::new("records", status.message()).into());
                     }
                 },
-                Kind::Pulled | Kind::Pushed | Kind::Replicated | Kind::Failed => {
+                Kind::Pulled | Kind::Pushed | Kind::Replicated | Kind::Failed | Kind::Progress => {
                     let invalid = Invalid::new(
                         "frame.kind",
                         "is a response kind, but a request was expected",
@@ -147,6 +171,7 @@ impl Connection {
 
     async fn replicate(&mut self, body: Bytes) -> Result<v1::ReplicateResponse, Status> {
         self.caller.check_call(access::REPLICATE)?;
+        self.answered_primary = Some(Instant::now());
         replica::apply_records(&self.current, decode_limits::decode(REPLICATE, body)?).await
     }
 

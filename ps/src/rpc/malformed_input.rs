@@ -74,7 +74,7 @@ fn a_pull() -> v1::PullRequest {
             state: None,
             shard: 0,
             epoch: 1,
-            rows: vec![v1::PullRows { variable: COUNTS.0, keys }],
+            rows: vec![v1::PullRows { variable: COUNTS.0, keys, compressed: false }],
             dense: vec![v1::PullDense { variable: DENSE.0, ..Default::default() }],
         }],
         ..Default::default()
@@ -347,7 +347,7 @@ async fn pull_with_oversized_response_is_rejected() {
     let (host, _) = serving();
     let keys = (0..6_000_000u64).flat_map(u64::to_le_bytes).collect();
     let mut request = a_pull();
-    request.parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys }];
+    request.parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys, compressed: false }];
     let status =
         pull::serve(Some(&host), request, &mut BytesMut::new()).await.expect_err("72 MB of rows");
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -374,7 +374,7 @@ async fn pull_size_limit_includes_per_part_overhead() {
     let keys = (0..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
     let part = |shard| v1::PullPart { shard, epoch: 1, ..Default::default() };
     let mut parts: Vec<_> = (0..SHARDS_MAX).map(part).collect();
-    parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys }];
+    parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys, compressed: false }];
     let request = v1::PullRequest { job: 2, parts, ..a_pull() };
     let answer = pull::serve(Some(&host), request, &mut BytesMut::new()).await;
     let Err(status) = answer else { panic!("the response should exceed the message size limit") };
@@ -423,9 +423,9 @@ async fn pull_returns_one_row_per_key_for_large_and_empty_lists() {
     let keys = |keys: std::ops::Range<u64>| keys.flat_map(u64::to_le_bytes).collect();
     let mut request = a_pull();
     request.parts[0].rows = vec![
-        v1::PullRows { variable: COUNTS.0, keys: keys(0..5000) },
-        v1::PullRows { variable: EMBEDDING.0, keys: keys(0..0) },
-        v1::PullRows { variable: 4, keys: keys(0..1) },
+        v1::PullRows { variable: COUNTS.0, keys: keys(0..5000), compressed: false },
+        v1::PullRows { variable: EMBEDDING.0, keys: keys(0..0), compressed: false },
+        v1::PullRows { variable: 4, keys: keys(0..1), compressed: false },
     ];
     let reply =
         pull::serve(Some(&host), request.clone(), &mut BytesMut::new()).await.expect("well-formed");

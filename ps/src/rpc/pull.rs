@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_node::trace::Span;
 use downpour_proto::convert::validate;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
@@ -205,9 +206,10 @@ fn pull_dense(
     let id = VariableId(wanted.variable);
     let have = Lsn(wanted.have_lsn);
     let among = wanted.blocks();
-    let (bytes, blocks) = state.dense_size(id, have, &among)?;
+    let encoding = Encoding::Weights.when(wanted.compressed);
+    let (bytes, blocks) = state.dense_size(id, have, &among, encoding)?;
     take_capacity("parts.dense", remaining, bytes + blocks * NUMBER_BYTES_MAX)?;
-    Ok(state.pull_dense(id, have, &among)?)
+    Ok(state.pull_dense(id, have, &among, encoding)?)
 }
 
 /// Reads the rows of one part into a single buffer, incrementally.
@@ -236,7 +238,8 @@ impl<'a> Rows<'a> {
         let mut bytes = 0usize;
         for wanted in self.wanted {
             let count = wanted.keys.len() / KEY_BYTES;
-            let row_bytes = state.row_bytes(VariableId(wanted.variable))?;
+            let encoding = Encoding::Weights.when(wanted.compressed);
+            let row_bytes = state.row_bytes(VariableId(wanted.variable), encoding)?;
             take_capacity("parts.rows.keys", remaining, count.saturating_mul(row_bytes))?;
             bytes += count * row_bytes;
             self.ends.push(bytes);
@@ -252,7 +255,8 @@ impl<'a> Rows<'a> {
         while let Some(wanted) = self.wanted.get(self.next).filter(|_| budget > 0) {
             let rest = &wanted.keys[self.offset..];
             let keys = &rest[..rest.len().min(budget)];
-            now.push((VariableId(wanted.variable), Keys::trusted(keys)));
+            let encoding = Encoding::Weights.when(wanted.compressed);
+            now.push((VariableId(wanted.variable), Keys::trusted(keys), encoding));
             (budget, self.offset) = (budget - keys.len(), self.offset + keys.len());
             if self.offset == wanted.keys.len() {
                 (self.next, self.offset) = (self.next + 1, 0);
@@ -306,7 +310,8 @@ mod tests {
             let here = move |key: &u64| shard_of(*key, salt("counts"), 2) == ShardId(shard);
             let keys: Vec<u8> =
                 (0u64..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
-            let rows = vec![v1::PullRows { variable: COUNTS.0, keys: keys.into() }];
+            let rows =
+                vec![v1::PullRows { variable: COUNTS.0, keys: keys.into(), compressed: false }];
             v1::PullPart { shard, epoch: 1, rows, dense: Vec::new(), state: None }
         };
         let request = v1::PullRequest {

@@ -20,16 +20,15 @@ use bytes::BytesMut;
 use downpour_checkpoint::write::VariableSize;
 use downpour_core::hash::salt;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
-use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::spec::{Shape, TableSpec, Variable};
-use downpour_core::model::tensor_bytes::all_finite;
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
 };
 use downpour_core::protocol::lineage::Lineage;
 use downpour_core::simd::prefetch::Prefetcher;
-use downpour_proto::tensor::{Keys, put_narrowed, widened};
+use downpour_proto::tensor::{Keys, put_encoded};
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
@@ -468,18 +467,20 @@ impl ShardState {
     /// rows of earlier tables remain in `out`.
     pub fn pull_rows(
         &self,
-        wanted: &[(VariableId, Keys<'_>)],
+        wanted: &[(VariableId, Keys<'_>, Encoding)],
         out: &mut BytesMut,
     ) -> Result<(), PullError> {
-        let lists = wanted.iter().map_while(|&(id, keys)| Some((self.table(id)?, keys)));
+        let lists = wanted.iter().map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
         let mut hints = RowHints::compute(lists, Access::Pull);
-        wanted.iter().try_for_each(|&(id, keys)| self.pull_table(id, keys, &mut hints, out))
+        let mut floats = BytesMut::new();
+        wanted.iter().try_for_each(|&table| self.pull_table(table, &mut floats, &mut hints, out))
     }
 
+    /// `floats` is a buffer for rows that are compressed.
     fn pull_table(
         &self,
-        id: VariableId,
-        keys: Keys<'_>,
+        (id, keys, encoding): (VariableId, Keys<'_>, Encoding),
+        floats: &mut BytesMut,
         hints: &mut RowHints,
         out: &mut BytesMut,
     ) -> Result<(), PullError> {
@@ -488,14 +489,13 @@ impl ShardState {
             return Err(PullError::Mismatch(id));
         };
         let before = out.len();
-        let all_have_rows = match variable.row_format() {
-            RowFormat::F32 => table.pull(keys, hints, out),
-            RowFormat::Bf16 => {
-                let mut wide = BytesMut::new();
-                let all = table.pull(keys, hints, &mut wide);
-                put_narrowed(out, &wide);
-                all
-            }
+        let all_have_rows = if encoding.is_compressed() {
+            floats.clear();
+            let all = table.pull(keys, hints, floats);
+            put_encoded(out, encoding, floats, table.dim());
+            all
+        } else {
+            table.pull(keys, hints, out)
         };
         // Only this shard's keys ever get rows, so routing needs checking only if a row is missing.
         if !all_have_rows && !variable.partition.contains_all(keys) {
@@ -515,19 +515,20 @@ impl ShardState {
         id: VariableId,
         have: Lsn,
         range: &Range<u32>,
+        encoding: Encoding,
     ) -> Result<v1::PulledDense, PullError> {
         let (dense, have) = self.dense(id, have)?;
-        Ok(dense.pull(have, range))
+        Ok(dense.pull(have, range, encoding))
     }
 
     /// Returns the number of bytes that [`ShardState::pull_rows`] appends per key.
     ///
     /// # Errors
     /// Fails if the variable is undefined or is not a table.
-    pub fn row_bytes(&self, id: VariableId) -> Result<usize, PullError> {
+    pub fn row_bytes(&self, id: VariableId, encoding: Encoding) -> Result<usize, PullError> {
         let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
         match &variable.parameters {
-            Parameters::Table(table) => Ok(variable.row_format().row_bytes(table.dim())),
+            Parameters::Table(table) => Ok(encoding.row_bytes(table.dim())),
             Parameters::Dense(_) => Err(PullError::Mismatch(id)),
         }
     }
@@ -541,9 +542,10 @@ impl ShardState {
         id: VariableId,
         have: Lsn,
         range: &Range<u32>,
+        encoding: Encoding,
     ) -> Result<(usize, usize), PullError> {
         let (dense, have) = self.dense(id, have)?;
-        Ok(dense.newer_size(have, range))
+        Ok(dense.newer_size(have, range, encoding))
     }
 
     /// Prefetches the state of the given variables. Row accesses have evicted it from the cache
@@ -577,57 +579,50 @@ impl ShardState {
         }
     }
 
-    fn check(
-        &self,
-        id: VariableId,
-        change: &Change,
-        finite: FiniteCheck,
-    ) -> Result<(), RejectionReason> {
-        self.check_shape(id, change, finite, UninitializedBlocks::Rejected)
+    fn check(&self, update: &Update, finite: FiniteCheck) -> Result<(), RejectionReason> {
+        let Update { variable, change, compressed, .. } = update;
+        self.check_shape(*variable, change, *compressed, finite, UninitializedBlocks::Rejected)
     }
 
     fn check_shape(
         &self,
         id: VariableId,
         change: &Change,
+        compressed: bool,
         finite: FiniteCheck,
         uninitialized: UninitializedBlocks,
     ) -> Result<(), RejectionReason> {
         let variable = self.variable(id).ok_or(RejectionReason::UnknownVariable)?;
-        let format = variable.row_format();
         let change = match change {
             Change::Assignment(assignment) => return variable.check_assignment(assignment, finite),
             Change::Contribution { gradients, .. } => gradients,
             change => change,
         };
-        let (fits, floats) = match (&variable.parameters, change) {
+        let is_trusted = finite == FiniteCheck::Skipped;
+        let is_finite = match (&variable.parameters, change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let local = || variable.partition.contains_all(Keys::trusted(keys));
-                let row_bytes = format.row_bytes(table.dim());
-                (table::fits(keys, gradients, row_bytes) && local(), gradients)
+                let encoding = Encoding::RowGradients.when(compressed);
+                let fits = table::fits(keys, gradients, encoding.row_bytes(table.dim()))
+                    && variable.partition.contains_all(Keys::trusted(keys));
+                fits.then(|| is_trusted || encoding.is_finite(gradients, table.dim()))
             }
-            (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                let fits = dense.fits(&blocks.numbers, &blocks.floats);
-                let initialized = uninitialized == UninitializedBlocks::Allowed
+            (Parameters::Dense(dense), Change::Gradients(blocks) | Change::Values(blocks)) => {
+                let encoding = Encoding::DenseGradients.when(compressed);
+                let is_ready = !change.is_gradient()
+                    || uninitialized == UninitializedBlocks::Allowed
                     || dense.initialized(&blocks.numbers);
-                (fits && initialized, &blocks.floats)
+                let fits = is_ready && dense.fits(&blocks.numbers, &blocks.floats, encoding);
+                fits.then(|| {
+                    is_trusted || dense.is_finite(&blocks.numbers, &blocks.floats, encoding)
+                })
             }
-            (Parameters::Dense(dense), Change::Values(blocks)) => {
-                (dense.fits(&blocks.numbers, &blocks.floats), &blocks.floats)
-            }
-            _ => return Err(RejectionReason::WrongShape),
+            _ => None,
         };
-        if !fits {
-            return Err(RejectionReason::WrongShape);
+        if is_finite.ok_or(RejectionReason::WrongShape)? {
+            Ok(())
+        } else {
+            Err(RejectionReason::NotFinite)
         }
-        let all_finite = match format {
-            RowFormat::F32 => all_finite,
-            RowFormat::Bf16 => all_finite_bf16,
-        };
-        if finite == FiniteCheck::Required && !all_finite(floats) {
-            return Err(RejectionReason::NotFinite);
-        }
-        Ok(())
     }
 
     fn apply_push(
@@ -642,9 +637,7 @@ impl ShardState {
         if self.dedup_table.check(push.session, push.sequence) != DedupVerdict::Apply {
             return Err(ApplyError::Sequence(lsn));
         }
-        let fits = |update: &Update| {
-            self.check(update.variable, &update.change, FiniteCheck::Skipped).is_ok()
-        };
+        let fits = |update: &Update| self.check(update, FiniteCheck::Skipped).is_ok();
         if source == Source::Remote && !push.updates.iter().all(fits) {
             return Err(ApplyError::Mismatch(lsn));
         }
@@ -653,6 +646,7 @@ impl ShardState {
             _ => None,
         });
         let mut hints = RowHints::compute(lists, Access::Push);
+        let mut buffer = Vec::new();
         let mut applied = ApplyStats::default();
         for update in &push.updates {
             if let Change::Contribution { round, gradients } = &update.change {
@@ -663,7 +657,10 @@ impl ShardState {
             let Some(variable) = self.variable_mut(update.variable) else { continue };
             match &update.change {
                 Change::Assignment(assignment) => variable.assign(assignment, lsn),
-                _ => applied.skipped_elements += variable.apply(update, &mut hints, lsn),
+                _ => {
+                    applied.skipped_elements +=
+                        variable.apply(update, &mut hints, &mut buffer, lsn);
+                }
             }
             variable.report(&mut applied);
         }
@@ -784,7 +781,7 @@ impl VariableState {
     fn new(variable: &Variable, identity: ShardIdentity) -> Self {
         let ShardIdentity { shard, shards, seed } = identity;
         let spec = &variable.spec;
-        let partition = Partition { shard, shards, salt: spec.routing_salt() };
+        let partition = Partition { shard, router: spec.router(shards) };
         let parameters = match &spec.shape {
             Shape::Table(TableSpec { dim, init, storage, .. }) => {
                 let dim = *dim as usize;
@@ -810,32 +807,31 @@ impl VariableState {
         }
     }
 
-    /// Returns the wire format of the variable's updates.
-    fn row_format(&self) -> RowFormat {
-        match &self.variable.spec.shape {
-            Shape::Table(table) => table.row_format,
-            Shape::Dense(_) => RowFormat::F32,
-        }
-    }
-
-    /// Applies a validated update.
-    fn apply(&mut self, update: &Update, hints: &mut RowHints, lsn: Lsn) -> u64 {
-        let scalars = &update.scalars;
-        let format = self.row_format();
+    /// Applies a validated update. `buffer` receives decoded gradients.
+    fn apply(
+        &mut self,
+        update: &Update,
+        hints: &mut RowHints,
+        buffer: &mut Vec<u8>,
+        lsn: Lsn,
+    ) -> u64 {
+        let Update { scalars, projections, compressed, .. } = update;
         let skipped = match (&mut self.parameters, &update.change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 let keys = Keys::trusted(keys);
-                match format {
-                    _ if !update.pulled.is_empty() => {
-                        let rows = StaleRows::new(gradients, &update.pulled, format);
-                        table.push_stale(keys, hints, rows, scalars, lsn)
-                    }
-                    RowFormat::F32 => table.push(keys, hints, gradients, scalars, lsn),
-                    RowFormat::Bf16 => table.push(keys, hints, &widened(gradients), scalars, lsn),
+                let encoding = Encoding::RowGradients.when(*compressed);
+                let gradients = encoding.decoded(gradients, table.dim(), buffer);
+                if projections.is_empty() {
+                    table.push(keys, hints, gradients, scalars, lsn)
+                } else {
+                    let pulled_as = Encoding::Weights.when(*compressed);
+                    let rows = StaleRows { gradients, projections, pulled_as };
+                    table.push_stale(keys, hints, rows, scalars, lsn)
                 }
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)
+                let encoding = Encoding::DenseGradients.when(*compressed);
+                dense.push(&blocks.numbers, &blocks.floats, encoding, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Values(blocks)) => {
                 dense.put(&blocks.numbers, &blocks.floats, lsn);

@@ -13,6 +13,7 @@ mod simulation;
 mod snapshot;
 
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::protocol::dedup::{
     ClosedSessions, Rejection, RejectionReason, TRACKED_SESSIONS_MAX,
 };
@@ -157,7 +158,10 @@ fn blocks_reject_gradients_until_initialized_once() {
     );
     push(&mut primary, values(2, 4.0));
     push(&mut primary, values(3, 5.0));
-    let pulled = primary.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("defined");
+    let pulled = primary
+        .state()
+        .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
+        .expect("defined");
     assert_eq!((pulled.blocks, pulled.uninitialized), (vec![0, 1, 2], 0));
     assert!(
         downpour_core::model::tensor_bytes::floats(&pulled.values.into_contiguous())
@@ -175,8 +179,9 @@ fn pull_from_a_lost_lsn_returns_all_blocks() {
     // A client reads this record, but it never reaches a backup.
     push(&mut old, counting(2, &[5]));
     new.on_view(view(2, route(2, 1, 2, &[2])));
-    let newer_than =
-        |have| new.state().pull_dense(DENSE, have, &ALL_BLOCKS).expect("defined").blocks;
+    let newer_than = |have| {
+        new.state().pull_dense(DENSE, have, &ALL_BLOCKS, Encoding::Exact).expect("defined").blocks
+    };
     assert_eq!(newer_than(old.last()), [0, 1, 2]);
     assert_eq!(newer_than(new.last()), [0; 0]);
 }

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::id::{Lsn, ShardId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{OptimizerSpec, StepScalars};
 use downpour_core::model::spec::DenseSpec;
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
-use downpour_core::routing::{all_on, shard_of};
+use downpour_core::routing::Router;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
-use downpour_proto::tensor::{Keys, put_floats};
+use downpour_proto::tensor::{Keys, put_floats, put_values};
 use downpour_proto::v1;
 
 use crate::storage::snapshot::{SnapshotId, SnapshotRange};
@@ -77,18 +78,16 @@ impl BlocksOut {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Partition {
     pub(crate) shard: ShardId,
-    pub(crate) shards: u32,
-    /// Salt of the routing function.
-    pub(crate) salt: u64,
+    pub(crate) router: Router,
 }
 
 impl Partition {
     pub(crate) fn contains(self, number: u64) -> bool {
-        shard_of(number, self.salt, self.shards) == self.shard
+        self.router.shard_of(number) == self.shard
     }
 
     pub(crate) fn contains_all(self, keys: Keys<'_>) -> bool {
-        all_on(self.shard, keys.as_bytes(), self.salt, self.shards)
+        self.router.all_on(self.shard, keys.as_bytes())
     }
 }
 
@@ -162,12 +161,20 @@ impl Dense {
 
     /// Returns true if all of `numbers` (ascending) belong to this shard and `values` has the
     /// matching length.
-    pub(crate) fn fits(&self, numbers: &[u32], values: &[u8]) -> bool {
+    pub(crate) fn fits(&self, numbers: &[u32], values: &[u8], encoding: Encoding) -> bool {
         let is_local = |number: &u32| {
             *number < self.spec.blocks() && self.partition.contains((*number).into())
         };
-        let floats: usize = numbers.iter().map(|&number| self.spec.block_len(number)).sum();
-        numbers.iter().all(is_local) && floats * FLOAT_BYTES == values.len()
+        let sizes = numbers.iter().map(|&number| encoding.row_bytes(self.spec.block_len(number)));
+        numbers.iter().all(is_local) && sizes.sum::<usize>() == values.len()
+    }
+
+    /// Returns true if `values`, which [fit](Dense::fits), are all finite.
+    pub(crate) fn is_finite(&self, numbers: &[u32], mut values: &[u8], encoding: Encoding) -> bool {
+        numbers.iter().map(|&number| self.spec.block_len(number)).all(|len| {
+            let block = values.split_off(..encoding.row_bytes(len));
+            block.is_some_and(|block| encoding.is_finite(block, len))
+        })
     }
 
     /// Returns the size of a block's weights, in bytes.
@@ -249,14 +256,17 @@ impl Dense {
         &mut self,
         numbers: &[u32],
         mut gradients: &[u8],
+        encoding: Encoding,
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
         let update = self.optimizer.update(scalars);
         let mut skipped = 0;
+        let mut buffer = Vec::new();
         for number in numbers {
             let len = self.spec.block_len(*number);
-            let (gradient, rest) = gradients.split_at(len * FLOAT_BYTES);
+            let (gradient, rest) = gradients.split_at(encoding.row_bytes(len));
+            let gradient = encoding.decoded(gradient, len, &mut buffer);
             gradients = rest;
             let Some(block) = self.blocks.get_mut(number) else { continue };
             self.snapshots.iter_mut().for_each(|snapshot| snapshot.before_write(*number, block));
@@ -269,21 +279,34 @@ impl Dense {
 
     /// Returns the total weight bytes and the number of blocks in `range` that are newer than
     /// `have`.
-    pub(crate) fn newer_size(&self, have: Lsn, range: &Range<u32>) -> (usize, usize) {
+    pub(crate) fn newer_size(
+        &self,
+        have: Lsn,
+        range: &Range<u32>,
+        encoding: Encoding,
+    ) -> (usize, usize) {
         self.newer(have, range).fold((0, 0), |(bytes, blocks), (number, _)| {
-            (bytes + self.spec.block_len(number) * FLOAT_BYTES, blocks + 1)
+            (bytes + encoding.row_bytes(self.spec.block_len(number)), blocks + 1)
         })
     }
 
     /// Returns the current weights of the blocks in `range` that are newer than `have`. Large
     /// blocks are shared instead of copied.
-    pub(crate) fn pull(&self, have: Lsn, range: &Range<u32>) -> v1::PulledDense {
+    pub(crate) fn pull(
+        &self,
+        have: Lsn,
+        range: &Range<u32>,
+        encoding: Encoding,
+    ) -> v1::PulledDense {
         let newer = || self.newer(have, range);
-        let values = if cfg!(target_endian = "little") && self.block_bytes(0) >= OWN_BUFFER_BYTES {
+        let is_as_stored = cfg!(target_endian = "little") && !encoding.is_compressed();
+        let values = if is_as_stored && self.block_bytes(0) >= OWN_BUFFER_BYTES {
             newer().map(|(_, block)| Bytes::from_owner(block.weights.clone())).collect()
         } else {
-            let mut out = BytesMut::with_capacity(self.newer_size(have, range).0);
-            newer().for_each(|(_, block)| put_floats(&mut out, &block.weights.0));
+            let mut out = BytesMut::with_capacity(self.newer_size(have, range, encoding).0);
+            for (_, Block { weights, .. }) in newer() {
+                put_values(&mut out, encoding, &weights.0, weights.0.len());
+            }
             out.freeze().into()
         };
         let blocks = newer().map(|(number, _)| number).collect();
@@ -416,9 +439,13 @@ mod tests {
 
     /// Returns a tensor of 21 floats in blocks of 8, on a single shard.
     fn dense() -> Dense {
-        let spec = DenseSpec { shape: vec![3, 7], block_floats: 8 };
+        let spec = DenseSpec { shape: vec![3, 7], block_floats: 8, striped: false };
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
-        Dense::new(spec, optimizer, Partition { shard: ShardId(0), shards: 1, salt: 3 })
+        Dense::new(
+            spec,
+            optimizer,
+            Partition { shard: ShardId(0), router: Router { shards: 1, salt: 3, striped: false } },
+        )
     }
 
     fn raw(value: f32, count: usize) -> Vec<u8> {
@@ -426,9 +453,9 @@ mod tests {
     }
 
     fn pulled(dense: &Dense, have: u64, range: Range<u32>) -> (Vec<u32>, Vec<f32>) {
-        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &range);
+        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &range, Encoding::Exact);
         let out = values.into_contiguous();
-        assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &range));
+        assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &range, Encoding::Exact));
         (blocks, floats(&out).collect())
     }
 
@@ -447,8 +474,8 @@ mod tests {
     #[test]
     fn blocks_are_counted_only_when_they_are_pulled() {
         let mut dense = dense();
-        dense.partition.shards = 2;
-        dense.spec = DenseSpec { shape: vec![100], block_floats: 1 };
+        dense.partition.router.shards = 2;
+        dense.spec = DenseSpec { shape: vec![100], block_floats: 1, striped: false };
         let owned = Vec::from_iter((0..100).filter(|&at| dense.partition.contains(at.into())));
         dense.put(&owned[1..], &raw(1.0, owned.len() - 1), Lsn(1));
         assert_eq!(dense.owned.get(), None);
@@ -463,7 +490,7 @@ mod tests {
         dense.put(&[0, 1, 2], &raw(1.0, 21), Lsn(1));
         let scalars =
             StepScalars { learning_rate: 1.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
-        assert_eq!(dense.push(&[2], &raw(0.25, 5), &scalars, Lsn(2)), 0);
+        assert_eq!(dense.push(&[2], &raw(0.25, 5), Encoding::Exact, &scalars, Lsn(2)), 0);
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![2], vec![0.75; 5]));
         assert_eq!(pulled(&dense, 2, ALL_BLOCKS), (vec![], vec![]));
         assert_eq!(pulled(&dense, 1, 0..2), (vec![], vec![]));
@@ -472,15 +499,15 @@ mod tests {
 
     #[test]
     fn large_pull_is_zero_copy_and_unaffected_by_later_pushes() {
-        let spec = DenseSpec { shape: vec![1500], block_floats: 1024 };
+        let spec = DenseSpec { shape: vec![1500], block_floats: 1024, striped: false };
         let adagrad = Adagrad { learning_rate: 1.0, epsilon: 1e-10, initial_accumulator: 0.0 };
         let optimizer = OptimizerSpec::Adagrad(adagrad);
         let mut dense = Dense::new(spec, optimizer, dense().partition);
         dense.put(&[0, 1], &raw(3.0, 1500), Lsn(1));
-        let response = dense.pull(Lsn::ZERO, &ALL_BLOCKS).values;
+        let response = dense.pull(Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact).values;
         let blocks = dense.blocks.values().map(|block| block.weights.as_ref().as_ptr());
         assert!(response.pieces().map(|chunk| chunk.as_ptr()).eq(blocks));
-        dense.push(&[0, 1], &raw(1.0, 1500), &optimizer.scalars(1, 1), Lsn(2));
+        dense.push(&[0, 1], &raw(1.0, 1500), Encoding::Exact, &optimizer.scalars(1, 1), Lsn(2));
         assert_eq!(response.into_contiguous(), raw(3.0, 1500));
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![0, 1], vec![2.0; 1500]));
     }
@@ -488,12 +515,12 @@ mod tests {
     #[test]
     fn blocks_of_another_length_or_shard_do_not_fit() {
         let dense = dense();
-        assert!(dense.fits(&[0, 2], &raw(0.0, 13)));
-        assert!(!dense.fits(&[0, 2], &raw(0.0, 16)));
-        assert!(!dense.fits(&[3], &[]), "past the end");
+        assert!(dense.fits(&[0, 2], &raw(0.0, 13), Encoding::Exact));
+        assert!(!dense.fits(&[0, 2], &raw(0.0, 16), Encoding::Exact));
+        assert!(!dense.fits(&[3], &[], Encoding::Exact), "past the end");
         let elsewhere =
             Dense { partition: Partition { shard: ShardId(9), ..dense.partition }, ..dense };
-        assert!(!elsewhere.fits(&[0], &raw(0.0, 8)));
+        assert!(!elsewhere.fits(&[0], &raw(0.0, 8), Encoding::Exact));
         assert!(!elsewhere.initialized(&[0]));
     }
 }

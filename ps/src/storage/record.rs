@@ -121,8 +121,10 @@ pub struct Update {
     pub variable: VariableId,
     /// The gradients or values to apply.
     pub change: Change,
-    /// Empty, or the weights that row gradients were computed from, in the same shape and format.
-    pub pulled: Bytes,
+    /// Whether the gradients are compressed. The log keeps them so, and every replica decodes them.
+    pub compressed: bool,
+    /// Empty, or one f32 per row that describes the weights that its gradient was computed from.
+    pub projections: Bytes,
     /// The worker's inputs to the learning rate. Only a contribution needs them after it is
     /// resolved, because its round ends later.
     pub rate: PushRate,
@@ -140,7 +142,7 @@ pub enum Change {
     Rows {
         /// Raw little-endian keys, strictly increasing.
         keys: Bytes,
-        /// Raw little-endian gradients of shape keys × dim.
+        /// The gradients, of shape keys × dim.
         gradients: Bytes,
     },
     /// Gradients of dense blocks.
@@ -163,7 +165,7 @@ pub enum Change {
 pub struct Blocks {
     /// The block numbers, strictly increasing.
     pub numbers: Vec<u32>,
-    /// Raw little-endian floats of the blocks, concatenated.
+    /// The values of the blocks, concatenated.
     pub floats: Bytes,
 }
 
@@ -224,7 +226,7 @@ impl Record {
         if let Body::Push(push) = &mut record.body {
             for update in &mut push.updates {
                 update.change = update.change.detached();
-                update.pulled = Bytes::copy_from_slice(&update.pulled);
+                update.projections = Bytes::copy_from_slice(&update.projections);
             }
         }
         record
@@ -250,13 +252,14 @@ impl Update {
             rate: PushRate::from(&update),
             change: required("updates.body", update.body)?.try_into()?,
             step: 0,
-            pulled: update.pulled,
+            compressed: update.compressed,
+            projections: update.projections,
             scalars: StepScalars { missed_steps: update.missed_steps, ..scalars(0.0, 0.0, 0.0)? },
         })
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Update>() + self.change.bytes() + self.pulled.len()
+        size_of::<Update>() + self.change.bytes() + self.projections.len()
     }
 }
 
@@ -516,10 +519,11 @@ impl From<&Update> for v1::ResolvedUpdate {
     fn from(update: &Update) -> Self {
         v1::ResolvedUpdate {
             update: Some(v1::Update {
-                pulled: if planted(Bug::DampOnlyOnPrimary) {
+                compressed: update.compressed,
+                projections: if planted(Bug::DampOnlyOnPrimary) {
                     Bytes::new()
                 } else {
-                    update.pulled.clone()
+                    update.projections.clone()
                 },
                 missed_steps: update.scalars.missed_steps,
                 ..update.change.to_proto(update.variable, update.rate)
@@ -612,7 +616,8 @@ impl TryFrom<v1::ResolvedUpdate> for Update {
             rate: PushRate::from(&update),
             change: required("record.update.body", update.body)?.try_into()?,
             step: resolved.step,
-            pulled: update.pulled,
+            compressed: update.compressed,
+            projections: update.projections,
             scalars: StepScalars {
                 missed_steps: update.missed_steps,
                 ..scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?
@@ -655,7 +660,8 @@ mod tests {
         let update = Update {
             variable: VariableId(3),
             change,
-            pulled: Bytes::new(),
+            compressed: false,
+            projections: Bytes::new(),
             rate: PushRate { scale: 0.5, epoch: 1.5 },
             step: 9,
             scalars,
@@ -688,7 +694,8 @@ mod tests {
         let gradients = Box::new(Change::Gradients(blocks));
         let contributed = [rows(3), Change::Contribution { round: 3, gradients }];
         let update = |(variable, change)| Update {
-            pulled: Bytes::new(),
+            compressed: false,
+            projections: Bytes::new(),
             variable,
             change,
             rate: Default::default(),

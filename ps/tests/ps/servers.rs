@@ -159,6 +159,7 @@ impl Client<'_> {
             rows: vec![v1::PullRows {
                 variable: 1,
                 keys: key_of(shard).to_le_bytes().to_vec().into(),
+                compressed: false,
             }],
             dense: Vec::new(),
         };

@@ -151,8 +151,9 @@ class Loader:
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
         timing: After training, where the time went. `reading`, `waiting` (for servers and other
-            workers) and `computing` are shares from 0 to 1, `bottleneck` names one of them, and
-            `remedy` says what helps. `pipeline_depth` is the mean depth. Otherwise `None`.
+            workers) and `computing` are shares from 0 to 1, `bottleneck` names one of them or
+            "network", and `remedy` says what helps. `pipeline_depth`, `received_bytes_per_step` and
+            `sent_bytes_per_step` are means. Otherwise `None`.
 
     Examples:
         >>> job = cluster.job("epochs")

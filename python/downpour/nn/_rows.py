@@ -243,7 +243,8 @@ class EmbeddingModule(nn.Module):
         in_training = self.training and model.trains
         records = in_training and torch.is_grad_enabled()
         trains = records or (in_training and _torch_private.is_checkpointing())
-        results = model.step.lookup(groups, trains, self)
+        evaluates = not (self.training or model.module.training)
+        results = model.step.lookup(groups, trains, evaluates, self)
         if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
             for attribute, definition in self.definitions.items():
                 model.tables[definition.name].note_lookup(getattr(self, attribute).requires_grad)

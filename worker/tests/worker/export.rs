@@ -237,7 +237,7 @@ fn compare_with_the_worker(models: &[(&str, &str, &str)], export_flags: &[&str])
 fn exported_model_scores_match_the_worker() {
     let models = [
         ("lr", "binary", "--lr-table 0.1"),
-        ("deepfm", "mixed", "--hidden 16,8 --norm batch --row-format bf16"),
+        ("deepfm", "mixed", "--hidden 16,8 --norm batch --compression on"),
         ("wide-deep", "dims", "--hidden 16,8 --norm layer"),
         ("mf-bpr", "ranking", ""),
     ];

@@ -165,6 +165,7 @@ pub(super) async fn server(shared: Arc<Shared>, number: u32) -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").context("cannot listen; raise `ulimit -n`")?;
     let connection = Connection::new(&shared)?;
     let request = v1::RegisterServerRequest {
+        protocol_version: downpour_proto::transport::group::PROTOCOL_VERSION,
         name: number.to_string(),
         address: listener.local_addr()?.to_string(),
         request_id: connection.coordinators.request_id(),

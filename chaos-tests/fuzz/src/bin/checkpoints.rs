@@ -14,6 +14,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, SessionId, ShardId};
+use downpour_core::model::encoding::Encoding;
 use downpour_fuzz::{job, mutate, write_seeds};
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
@@ -76,8 +77,11 @@ fn train(header: &ShardHeader, state: ShardState) {
     let keys = job::raw_keys([3, 4]);
     let session = header.sessions.first().map_or(1, |entry| entry.session);
     for variable in header.variables() {
-        _ = shard.state().pull_rows(&[(variable.id, Keys::trusted(&keys))], &mut BytesMut::new());
-        _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX));
+        _ = shard.state().pull_rows(
+            &[(variable.id, Keys::trusted(&keys), Encoding::Exact)],
+            &mut BytesMut::new(),
+        );
+        _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX), Encoding::Exact);
     }
     let saved = write(&header.owner, job::snapshot(&mut shard));
     load(saved).expect("a restored shard can be saved and restored again");

@@ -110,7 +110,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let shards = vec![v1::ShardRecords { job: 1, epoch: 1, records, ..Default::default() }];
     let replicate = v1::ReplicateRequest { shards, ..Default::default() };
 
-    let rows = vec![v1::PullRows { variable: 1, keys: keys.clone() }];
+    let rows = vec![v1::PullRows { variable: 1, keys: keys.clone(), compressed: false }];
     let parts = vec![v1::PullPart { epoch: 1, rows, ..Default::default() }];
     let pull = v1::PullRequest { job: 1, parts, ..Default::default() };
     let values = job::raw_values(OWN_BUFFER_BYTES + 4).into();

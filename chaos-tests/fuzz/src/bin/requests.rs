@@ -205,7 +205,9 @@ fn encoded(message: &impl Message) -> Bytes {
 }
 
 fn pull(job: u64, epoch: u64, keys: Bytes) -> Bytes {
-    let rows = [1, 2].map(|variable| v1::PullRows { variable, keys: keys.clone() }).into();
+    let rows = [1, 2]
+        .map(|variable| v1::PullRows { variable, keys: keys.clone(), compressed: variable == 2 })
+        .into();
     let dense = vec![v1::PullDense { variable: 3, ..Default::default() }];
     let parts = vec![v1::PullPart { epoch, rows, dense, ..Default::default() }];
     let incarnation = job::server(1).incarnation.0;

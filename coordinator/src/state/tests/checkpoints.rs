@@ -120,7 +120,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
     let spec = VariableSpec {
         name: "d".into(),
         optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 }),
-        shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2 }),
+        shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2, striped: false }),
     };
     let request = RestoreSpec {
         uri: URI.into(),
@@ -232,7 +232,7 @@ fn checkpoint_captures_job_metadata_at_its_start() {
     let spec = |name: &str| VariableSpec {
         name: name.into(),
         optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 }),
-        shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2 }),
+        shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2, striped: false }),
     };
     let both = Command::DefineVariables(JOB, session, vec![spec("a"), spec("b")]);
     assert!(matches!(machine.apply(both), Ok(Reply::Defined { .. })));

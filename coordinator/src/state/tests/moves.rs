@@ -500,3 +500,33 @@ fn transfers_do_not_wait_for_those_of_a_lower_priority() {
     senders.sort();
     assert_eq!(senders, [first, first, second, second]);
 }
+
+#[test]
+fn slow_server_loses_its_primary_and_if_possible_its_backup() {
+    for replicas in [2, 3] {
+        let (mut machine, replica_set) = Machine::with_job(3, replicas);
+        let slow = replica_set[0];
+        machine.apply(Command::MarkSlow(vec![slow])).unwrap();
+        let promotions = crate::leader::slow_servers::promotions(machine.state.cluster());
+        assert_eq!(machine.apply(Command::Place(promotions)), Ok(Reply::Placed(1)));
+        assert_ne!(machine.route().primary, Some(slow));
+        machine.reconcile();
+        let route = machine.route();
+        assert_eq!(route.in_sync.len(), replicas as usize);
+        assert_eq!(route.moving.map(|moving| moving.from), (replicas == 2).then_some(slow));
+    }
+}
+
+#[test]
+fn few_servers_are_slow_until_they_restart_or_are_uncordoned() {
+    let (mut machine, servers) = Machine::with_job(3, 3);
+    let is_slow = |machine: &Machine, server| machine.state.cluster().is_slow(server);
+    machine.apply(Command::MarkSlow(servers.clone())).unwrap();
+    assert!(is_slow(&machine, servers[0]) && !is_slow(&machine, servers[1]));
+    machine.apply(Command::Admit(servers[0].node, Admission::Open)).unwrap();
+    machine.apply(Command::MarkSlow(vec![servers[1]])).unwrap();
+    assert!(!is_slow(&machine, servers[0]) && is_slow(&machine, servers[1]));
+    let restarted = machine.restart(servers[1]);
+    machine.apply(Command::MarkSlow(vec![servers[1]])).unwrap();
+    assert!(!is_slow(&machine, restarted));
+}

@@ -456,7 +456,8 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
     let head = u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     assert_eq!(bytes.len() - 8 - head, 3 * 7 * 4, "all blocks are exported");
     // Add 1,000 variables of the maximum size, as if they had been defined after the snapshots.
-    let huge = Shape::Dense(DenseSpec { shape: vec![1 << 32], block_floats: 1 << 20 });
+    let huge =
+        Shape::Dense(DenseSpec { shape: vec![1 << 32], block_floats: 1 << 20, striped: false });
     for id in 4..1004 {
         let name = format!("huge-{id}");
         let spec = VariableSpec { name, shape: huge.clone(), ..manifest.variables[1].spec.clone() };

@@ -144,6 +144,7 @@ pub(crate) mod tests {
             alive,
             admission: downpour_core::cluster::view::Admission::Open,
             drain_deadline_ms: None,
+            slow: false,
         }
     }
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, ShardId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
-use downpour_core::routing::shard_of;
-use downpour_proto::tensor::get_floats;
+use downpour_proto::tensor::get_values;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -30,10 +30,10 @@ impl DenseLayout {
     /// Computes the layout of a dense variable. Returns `None` for a table.
     pub(crate) fn new(variable: &Variable, shards: u32) -> Option<Self> {
         let Shape::Dense(dense) = &variable.spec.shape else { return None };
-        let salt = variable.spec.routing_salt();
+        let router = variable.spec.router(shards);
         let mut by_shard = vec![Vec::new(); shards as usize];
         for block in 0..dense.blocks() {
-            by_shard[shard_of(block.into(), salt, shards).0 as usize].push(block);
+            by_shard[router.shard_of(block.into()).0 as usize].push(block);
         }
         let shards = (0..).map(ShardId).zip(by_shard).filter(|(_, blocks)| !blocks.is_empty());
         Some(DenseLayout {
@@ -86,9 +86,9 @@ impl DenseLayout {
         pieces
     }
 
-    /// Returns the total number of floats in `blocks`.
-    pub(crate) fn floats_of(&self, blocks: &[u32]) -> usize {
-        blocks.iter().map(|&block| self.range(block).len()).sum()
+    /// Returns the total size of `blocks` on the network.
+    pub(crate) fn bytes_of(&self, blocks: &[u32], encoding: Encoding) -> usize {
+        blocks.iter().map(|&block| encoding.row_bytes(self.range(block).len())).sum()
     }
 }
 
@@ -124,6 +124,8 @@ pub struct DenseCache {
 pub(crate) struct CachedTensor {
     pub(crate) layout: Arc<DenseLayout>,
     pub(crate) values: Vec<f32>,
+    /// The encoding of the current or latest pull.
+    pub(crate) encoding: Encoding,
     pub(crate) pieces: Vec<Piece>,
 }
 
@@ -148,6 +150,7 @@ impl DenseCache {
         layouts.dedup_by_key(|layout| layout.variable);
         let tensors = layouts.into_iter().map(|layout| CachedTensor {
             values: vec![0.0; layout.floats],
+            encoding: Encoding::Exact,
             pieces: layout.pieces(message_bytes),
             layout,
         });
@@ -181,6 +184,13 @@ impl DenseCache {
 }
 
 impl CachedTensor {
+    /// Prepares a pull in `encoding`. An exact pull must not keep blocks that were rounded.
+    pub(crate) fn set_encoding(&mut self, encoding: Encoding) {
+        if std::mem::replace(&mut self.encoding, encoding) != encoding {
+            self.pieces.iter_mut().for_each(|piece| piece.have = Lsn::ZERO);
+        }
+    }
+
     /// Returns the shard and the blocks of a piece.
     pub(crate) fn blocks(&self, piece: &Piece) -> (ShardId, &[u32]) {
         let (shard, blocks) = &self.layout.shards[piece.shard_index];
@@ -205,7 +215,7 @@ impl CachedTensor {
                 "shard {shard} returned blocks that are out of order or were not requested"
             ));
         }
-        if pulled.values.len() != self.layout.floats_of(blocks) * FLOAT_BYTES {
+        if pulled.values.len() != self.layout.bytes_of(blocks, self.encoding) {
             return Err(format!("{} bytes for {} blocks", pulled.values.len(), blocks.len()));
         }
         if pulled.uninitialized as usize > own.len() {
@@ -215,8 +225,8 @@ impl CachedTensor {
         let mut bytes = &values[..];
         for &block in blocks {
             let target = &mut self.values[self.layout.range(block)];
-            let (block_bytes, rest) = bytes.split_at(target.len() * FLOAT_BYTES);
-            get_floats("dense", block_bytes, target).map_err(|error| error.to_string())?;
+            let (block_bytes, rest) = bytes.split_at(self.encoding.row_bytes(target.len()));
+            get_values(block_bytes, self.encoding, target.len(), target);
             bytes = rest;
         }
         let piece = &mut self.pieces[at];

@@ -6,8 +6,7 @@ use std::ops::Range;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId, VariableId};
-use downpour_core::model::row_format::RowFormat;
-use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::model::encoding::Encoding;
 use downpour_proto::tensor::{RowSelection, get_rows};
 use downpour_proto::v1;
 
@@ -99,7 +98,7 @@ struct Table {
     index: usize,
     variable: VariableId,
     dim: usize,
-    format: RowFormat,
+    encoding: Encoding,
     /// Maximum number of rows per message.
     rows_max: usize,
     partition: Partition,
@@ -122,6 +121,7 @@ impl Plan {
         view: &JobView,
         tables: &[TableRows<'_>],
         dense: Option<&DenseCache>,
+        compresses: bool,
         message_bytes: usize,
     ) -> Result<(Self, Vec<Work>), Error> {
         let mut order: Vec<usize> = (0..tables.len()).collect();
@@ -134,15 +134,16 @@ impl Plan {
         let mut plan = Plan { tables: Vec::with_capacity(order.len()) };
         for index in order {
             let TableRows { variable, keys, values } = &tables[index];
-            let TableLayout { dim, arrangement, format } = table(view, *variable)?;
+            let TableLayout { dim, arrangement } = table(view, *variable)?;
+            let encoding = Encoding::Weights.when(compresses && view.is_compressible(*variable));
             check_floats("values", values.len(), keys.len() * dim)?;
             let partition = Partition::new(keys, arrangement)?;
-            let rows_max = (message_bytes / format.row_bytes(dim)).max(1);
+            let rows_max = (message_bytes / encoding.row_bytes(dim)).max(1);
             plan.tables.push(Table {
                 index,
                 variable: *variable,
                 dim,
-                format,
+                encoding,
                 rows_max,
                 partition,
             });
@@ -157,7 +158,7 @@ impl Plan {
                 let count = table.partition.on(shard).len();
                 while start < count {
                     let end = (start + table.rows_max).min(count);
-                    let reply_bytes = (end - start) * table.format.row_bytes(table.dim);
+                    let reply_bytes = (end - start) * table.encoding.row_bytes(table.dim);
                     work.push(Work {
                         shard,
                         target: Target::Rows { table: at, start, end },
@@ -170,7 +171,7 @@ impl Plan {
         for (tensor, cached) in dense.iter().flat_map(|dense| dense.tensors.iter().enumerate()) {
             for (at, piece) in cached.pieces.iter().enumerate() {
                 let (shard, blocks) = cached.blocks(piece);
-                let reply_bytes = cached.layout.floats_of(blocks) * FLOAT_BYTES;
+                let reply_bytes = cached.layout.bytes_of(blocks, cached.encoding);
                 work.push(Work { shard, target: Target::Dense { tensor, at }, reply_bytes });
             }
         }
@@ -228,7 +229,11 @@ impl Plan {
                         let table = &self.tables[*table];
                         let rows = &tables[table.index];
                         let keys = table.partition.keys(part.shard, *start..*end);
-                        wire.rows.push(v1::PullRows { variable: rows.variable.0, keys });
+                        wire.rows.push(v1::PullRows {
+                            variable: rows.variable.0,
+                            keys,
+                            compressed: table.encoding.is_compressed(),
+                        });
                     }
                     Target::Dense { tensor, at } => {
                         if let Some(dense) = dense {
@@ -238,6 +243,7 @@ impl Plan {
                             wire.dense.push(v1::PullDense {
                                 variable: tensor.layout.variable.0,
                                 have_lsn: piece.have.0,
+                                compressed: tensor.encoding.is_compressed(),
                                 first_block: blocks[0],
                                 end_block: blocks[blocks.len() - 1] + 1,
                             });
@@ -277,7 +283,7 @@ impl Plan {
                     marks.resize(len, 0);
                 }
                 Target::Dense { tensor, .. } => marks.extend(dense.map(|dense| {
-                    u8::from(wanted.variables.contains_key(&dense.tensors[tensor].layout.variable))
+                    u8::from(wanted.wants_slots(dense.tensors[tensor].layout.variable))
                 })),
             }
         }
@@ -350,7 +356,7 @@ impl Plan {
                     let positions = table.partition.on(part.shard).part(*start..*end);
                     let bytes = rows.next().ok_or("rows are missing")?;
                     let values = &mut *tables[table.index].values;
-                    get_rows("rows", bytes, table.format, table.dim, &positions, values)
+                    get_rows("rows", bytes, table.encoding, table.dim, &positions, values)
                         .map_err(|error| error.to_string())?;
                 }
                 Target::Dense { tensor, at } => {
@@ -386,7 +392,7 @@ mod tests {
     /// tensor of 50 floats in blocks of 8.
     fn job(shards: u32) -> JobView {
         let table = || Shape::Table(TableSpec::new(DIM, Init::Zeros, "t"));
-        let dense = Shape::Dense(DenseSpec { shape: vec![50], block_floats: 8 });
+        let dense = Shape::Dense(DenseSpec { shape: vec![50], block_floats: 8, striped: false });
         let shapes = [("one", table()), ("two", table()), ("net", dense)];
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
         let variables = (1..).map(VariableId).zip(shapes).map(|(id, (name, shape))| Variable {
@@ -456,7 +462,7 @@ mod tests {
                 TableRows { variable: VariableId(1), keys: &keys[0], values: first },
             ];
             let mut cache = cache(&job, MESSAGE_BYTES);
-            let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), MESSAGE_BYTES).unwrap();
+            let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
             let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, 2, route);
             prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "shards without a primary are deferred");
             let anywhere = |_| Route { epoch: PrimaryEpoch(5), primary: Some(server(9, 9)) };
@@ -490,7 +496,8 @@ mod tests {
             let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
             let mut requested = Vec::new();
             for pull in 1u64..=2 {
-                let (plan, mut work) = Plan::new(&job, &[], Some(&cache), message_bytes).unwrap();
+                let (plan, mut work) =
+                    Plan::new(&job, &[], Some(&cache), false, message_bytes).unwrap();
                 let messages = Plan::messages(&mut work, message_bytes, 1, everywhere);
                 for (message, lsn) in messages.iter().zip(10 * pull..) {
                     let request = plan.request(JobId(1), message, &[], Some(&cache));
@@ -517,7 +524,8 @@ mod tests {
         let mut values = vec![7.0; DIM as usize];
         let mut tables = [TableRows { variable: VariableId(1), keys: &[1], values: &mut values }];
         let mut cache = cache(&job, MESSAGE_BYTES);
-        let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), MESSAGE_BYTES).unwrap();
+        let (plan, mut work) =
+            Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
         let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
         let message = Plan::messages(&mut work, MESSAGE_BYTES, 2, everywhere).remove(0);
         let request = plan.request(JobId(1), &message, &tables, Some(&cache));

@@ -18,6 +18,14 @@ pub struct OptimizerState {
     pub is_incomplete: bool,
 }
 
+impl OptimizerState {
+    /// Returns true if the pull asks for a dense variable's slots, and not only for its steps.
+    #[must_use]
+    pub fn wants_slots(&self, variable: VariableId) -> bool {
+        self.variables.get(&variable).is_some_and(|state| state.offsets.len() > 1)
+    }
+}
+
 /// The state of some *entries* of a variable: rows in the order of the pull, or dense blocks.
 #[derive(Debug)]
 pub struct VariableState {
@@ -58,6 +66,12 @@ impl VariableState {
         Self::new(optimizer, lengths.map(|length| optimizer.state_width(length)))
     }
 
+    /// Asks only for the [pieces](VariableState::pieces) of a dense variable.
+    #[must_use]
+    pub fn of_steps(optimizer: &OptimizerSpec) -> Self {
+        Self::new(optimizer, std::iter::empty())
+    }
+
     fn new(optimizer: &OptimizerSpec, widths: impl Iterator<Item = usize>) -> Self {
         let mut end = 0;
         let mut offsets = vec![0];
@@ -84,8 +98,8 @@ impl VariableState {
 
     /// Takes the state of `piece` from the front of `bytes`. Returns `None` if they are too few.
     pub(super) fn receive(&mut self, piece: StatePiece, bytes: &mut &[u8]) -> Option<()> {
-        let range =
-            *self.offsets.get(piece.entries.start)?..*self.offsets.get(piece.entries.end)?;
+        let offset = |entry| self.offsets.get(entry).copied().unwrap_or(self.floats.len());
+        let range = offset(piece.entries.start)..offset(piece.entries.end);
         let own = bytes.split_off(..range.len() * FLOAT_BYTES)?;
         get_floats("state", own, &mut self.floats[range]).ok()?;
         self.pieces.push(piece);

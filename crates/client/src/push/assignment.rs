@@ -6,7 +6,6 @@ use bytes::BytesMut;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ShardId, VariableId};
 use downpour_core::model::spec::Shape;
-use downpour_core::routing::shard_of;
 use downpour_proto::tensor::put_floats;
 use downpour_proto::v1;
 
@@ -111,8 +110,10 @@ impl Assignment<'_> {
     /// Validates the assignment and splits it by shard.
     pub(crate) fn split(&self, view: &JobView) -> Result<BTreeMap<ShardId, v1::Assignment>, Error> {
         let stride = self.check(view)?;
-        let salt = view.variable(self.variable).map_or(0, |variable| variable.spec.routing_salt());
-        let item = |(&key, values)| (shard_of(key, salt, view.spec.shards), key, values);
+        let unknown = || Error::unknown_variable(&view.spec.name, self.variable);
+        let router =
+            view.variable(self.variable).ok_or_else(unknown)?.spec.router(view.spec.shards);
+        let item = |(&key, values)| (router.shard_of(key), key, values);
         let mut items: Vec<_> =
             self.keys.iter().zip(self.values.chunks(stride)).map(item).collect();
         items.sort_unstable_by_key(|&(shard, key, _)| (shard, key));

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ShardId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::PushRate;
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{InvalidSpec, Shape};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
-use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_floats, put_rows};
+use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_rows, put_values};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::{self, update::Body};
 
@@ -42,8 +42,8 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
     let dense = dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES);
     let assigned =
         batch.assignments.iter().map(|one| size_of_val(one.keys) + size_of_val(one.values));
-    let pulled = batch.pulled.values().map(|pulled| size_of_val(*pulled));
-    rows.chain(dense).chain(assigned).chain(pulled).sum()
+    let projections = batch.projections.values().map(|projections| size_of_val(*projections));
+    rows.chain(dense).chain(assigned).chain(projections).sum()
 }
 
 /// A batch that has been validated against the job's variables. Parts are encoded incrementally, so
@@ -75,9 +75,10 @@ struct Source<'a> {
 enum Payload<'a> {
     Rows {
         rows: RowGradients<'a>,
-        /// See [`PushBatch::pulled`].
-        pulled: Option<&'a [f32]>,
+        /// See [`PushBatch::projections`].
+        projections: Option<&'a [f32]>,
         columns: TableLayout,
+        encoding: Encoding,
         partition: Partition,
         /// The gradients in wire format, if each shard's rows can be sent without copying.
         zero_copy: Option<Bytes>,
@@ -91,6 +92,7 @@ enum Payload<'a> {
 struct Tensor<'a> {
     floats: Floats<'a>,
     layout: Arc<DenseLayout>,
+    encoding: Encoding,
     missed_steps: u32,
     /// The floats in wire format, if the blocks can be sent without copying.
     zero_copy: Option<Bytes>,
@@ -109,16 +111,21 @@ impl<'a> Encoder<'a> {
         // The gradients of a round are never stale.
         let may_be_stale =
             |id| batch.round.as_ref().is_none_or(|round| !round.variables.contains(&id));
-        // The pulled weights are optional, so they must not make a large push fail.
-        let has_room = size(batch) / view.spec.shards as usize <= PART_BYTES_MAX / 2;
-        let tensor = |dense: &DenseTensor<'a>| {
+        let compresses = |id| batch.compresses && batch.round.is_none() && view.is_compressible(id);
+        let tensor = |dense: &DenseTensor<'a>, encoding: Encoding| {
             let missed_steps = if may_be_stale(dense.variable) { batch.missed_steps } else { 0 };
             let layout = layouts.get(view, dense.variable)?;
             check_floats("dense", dense.floats.len(), layout.floats)?;
             // Small blocks would be copied later anyway, and each would cost a buffer of its own.
             let large = layout.range(0).len() * FLOAT_BYTES >= OWN_BUFFER_BYTES;
-            let zero_copy = dense.floats.bytes().filter(|_| large);
-            Ok::<_, Error>(Tensor { floats: dense.floats, layout, missed_steps, zero_copy })
+            let zero_copy = dense.floats.bytes().filter(|_| large && !encoding.is_compressed());
+            Ok::<_, Error>(Tensor {
+                floats: dense.floats,
+                layout,
+                encoding,
+                missed_steps,
+                zero_copy,
+            })
         };
         let mut sources =
             Vec::with_capacity(batch.rows.len() + batch.dense.len() + batch.values.len());
@@ -126,14 +133,16 @@ impl<'a> Encoder<'a> {
             let columns = table(view, rows.variable)?;
             check_floats("gradients", rows.gradients.len(), rows.keys.len() * columns.dim)?;
             let partition = Partition::new(rows.keys, columns.arrangement)?;
-            let wire_compatible = partition.arranged() && columns.format == RowFormat::F32;
+            let encoding = Encoding::RowGradients.when(compresses(rows.variable));
+            let wire_compatible = partition.arranged() && !encoding.is_compressed();
             let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
-            let pulled = batch.pulled.get(&rows.variable).copied();
-            let pulled = pulled.filter(|_| has_room && may_be_stale(rows.variable));
-            if let Some(pulled) = pulled {
-                check_floats("pulled", pulled.len(), rows.gradients.len())?;
+            let projections = batch.projections.get(&rows.variable).copied();
+            let projections = projections.filter(|_| may_be_stale(rows.variable));
+            if let Some(projections) = projections {
+                check_floats("projections", projections.len(), rows.keys.len())?;
             }
-            let payload = Payload::Rows { rows, pulled, columns, partition, zero_copy };
+            let payload =
+                Payload::Rows { rows, projections, columns, encoding, partition, zero_copy };
             sources.push(Source {
                 variable: rows.variable,
                 rate: batch.rate(rows.variable),
@@ -141,7 +150,8 @@ impl<'a> Encoder<'a> {
             });
         }
         for dense in &batch.dense {
-            let payload = Payload::Gradients(tensor(dense)?);
+            let encoding = Encoding::DenseGradients.when(compresses(dense.variable));
+            let payload = Payload::Gradients(tensor(dense, encoding)?);
             sources.push(Source {
                 variable: dense.variable,
                 rate: batch.rate(dense.variable),
@@ -149,7 +159,7 @@ impl<'a> Encoder<'a> {
             });
         }
         for dense in &batch.values {
-            let payload = Payload::Values(tensor(dense)?);
+            let payload = Payload::Values(tensor(dense, Encoding::Exact)?);
             sources.push(Source {
                 variable: dense.variable,
                 rate: batch.rate(dense.variable),
@@ -223,7 +233,7 @@ impl Source<'_> {
     /// Returns true if the floats must be copied into a buffer before sending.
     fn is_copied(&self) -> bool {
         match &self.payload {
-            Payload::Rows { pulled: Some(_), .. } => true,
+            Payload::Rows { projections: Some(_), .. } => true,
             Payload::Rows { zero_copy, .. }
             | Payload::Gradients(Tensor { zero_copy, .. })
             | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
@@ -234,14 +244,14 @@ impl Source<'_> {
     /// Returns the size in bytes of this variable's tensors for `shard`.
     fn bytes(&self, shard: ShardId) -> usize {
         match &self.payload {
-            Payload::Rows { columns, partition, pulled, .. } => {
-                let tensors = 1 + usize::from(pulled.is_some());
-                let row_bytes = KEY_BYTES + tensors * columns.format.row_bytes(columns.dim);
+            Payload::Rows { columns, encoding, partition, projections, .. } => {
+                let projection_bytes = projections.map_or(0, |_| FLOAT_BYTES);
+                let row_bytes = KEY_BYTES + encoding.row_bytes(columns.dim) + projection_bytes;
                 partition.on(shard).len() * row_bytes
             }
-            Payload::Gradients(Tensor { layout, .. }) | Payload::Values(Tensor { layout, .. }) => {
-                let blocks = layout.blocks_on(shard);
-                layout.floats_of(blocks) * FLOAT_BYTES + blocks.len() * NUMBER_BYTES_MAX
+            Payload::Gradients(tensor) | Payload::Values(tensor) => {
+                let blocks = tensor.layout.blocks_on(shard);
+                tensor.layout.bytes_of(blocks, tensor.encoding) + blocks.len() * NUMBER_BYTES_MAX
             }
             Payload::Assignment(parts) => {
                 parts.get(&shard).map_or(0, |part| part.keys.len() + part.values.len())
@@ -252,7 +262,7 @@ impl Source<'_> {
     fn update(&self, shard: ShardId, out: &mut BytesMut) -> Option<v1::Update> {
         let mut update = v1::Update { variable: self.variable.0, ..Default::default() };
         let body = match &self.payload {
-            Payload::Rows { rows, pulled, columns, partition, zero_copy } => {
+            Payload::Rows { rows, projections, columns, encoding, partition, zero_copy } => {
                 let positions = partition.on(shard);
                 if positions.is_empty() {
                     return None;
@@ -264,18 +274,20 @@ impl Source<'_> {
                         zero_copy.slice(range.start * row_bytes..range.end * row_bytes)
                     }
                     _ => {
-                        put_rows(out, columns.format, &rows.gradients, columns.dim, &positions);
+                        put_rows(out, *encoding, &rows.gradients, columns.dim, &positions);
                         out.split().freeze()
                     }
                 };
-                if let Some(pulled) = pulled {
-                    put_rows(out, columns.format, pulled, columns.dim, &positions);
-                    update.pulled = out.split().freeze();
+                if let Some(projections) = projections {
+                    put_rows(out, Encoding::Exact, projections, 1, &positions);
+                    update.projections = out.split().freeze();
                 }
+                update.compressed = encoding.is_compressed();
                 Body::Rows(v1::RowGradients { keys, gradients })
             }
             Payload::Gradients(tensor) => {
                 update.missed_steps = tensor.missed_steps;
+                update.compressed = tensor.encoding.is_compressed();
                 Body::Gradients(tensor.blocks_on(shard, out)?)
             }
             Payload::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
@@ -299,7 +311,9 @@ impl Tensor<'_> {
                 .map(|range| zero_copy.slice(range.start * FLOAT_BYTES..range.end * FLOAT_BYTES))
                 .collect(),
             None => {
-                ranges.for_each(|range| put_floats(out, &self.floats[range]));
+                for block in ranges.map(|range| &self.floats[range]) {
+                    put_values(out, self.encoding, block, block.len());
+                }
                 out.split().freeze().into()
             }
         };
@@ -323,7 +337,6 @@ fn check_part(shard: ShardId, bytes: usize) -> Result<(), Error> {
 pub(crate) struct TableLayout {
     pub(crate) dim: usize,
     pub(crate) arrangement: Arrangement,
-    pub(crate) format: RowFormat,
 }
 
 /// Looks up the layout of a table. Fails if the variable is unknown or dense.
@@ -336,7 +349,6 @@ pub(crate) fn table(view: &JobView, id: VariableId) -> Result<TableLayout, Error
                 salt: variable.spec.routing_salt(),
                 shards: view.spec.shards,
             },
-            format: table.row_format,
         }),
         Shape::Dense(_) => {
             let problem = format!("{:?} is dense, not a table", variable.spec.name);
@@ -377,8 +389,11 @@ mod tests {
     /// Returns a job in which variables 1 and 3 are tables of dimension 2, and variable 2 is dense.
     fn job() -> JobView {
         let table = || Shape::Table(TableSpec::new(2, Init::Zeros, "t"));
-        let dense =
-            Shape::Dense(DenseSpec { shape: vec![TENSOR as u64], block_floats: BLOCK as u32 });
+        let dense = Shape::Dense(DenseSpec {
+            shape: vec![TENSOR as u64],
+            block_floats: BLOCK as u32,
+            striped: false,
+        });
         let shapes = [("one", table()), ("net", dense), ("two", table())];
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
         let variables = (1..).map(VariableId).zip(shapes).map(|(id, (name, shape))| Variable {

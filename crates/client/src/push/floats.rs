@@ -11,9 +11,8 @@ pub enum Floats<'a> {
     /// Copied before [`crate::Session::push`] returns, so the caller can reuse the memory.
     Borrowed(&'a [f32]),
     /// Retained until every server has acknowledged the push, and sent without copying. For table
-    /// rows, this requires keys in the order of the table's [`crate::Arrangement`] and the `f32`
-    /// row format. Copying is about a tenth of the client's work for wide rows, and half for dense
-    /// tensors.
+    /// rows, this requires keys in the order of the table's [`crate::Arrangement`]. Copying is
+    /// about a tenth of the client's work for wide rows, and half for dense tensors.
     Shared(&'a SharedFloats),
 }
 

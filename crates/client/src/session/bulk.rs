@@ -185,7 +185,7 @@ async fn assigned(ticket: PushTicket) -> Result<(), Error> {
     }
 }
 
-/// Some rows or blocks of a variable, in `f32` whatever the row format.
+/// Some rows or blocks of a variable, in `f32`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
     /// The keys or block numbers.

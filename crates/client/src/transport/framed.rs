@@ -10,6 +10,8 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
+use crate::transport::meter::{Meter, Receiving};
+
 /// Maximum number of requests that are dequeued together and sent with one system call.
 const BATCH_MAX: usize = 64;
 
@@ -25,6 +27,9 @@ trait Exchange {
     /// # Errors
     /// Fails if the frame is not a valid response. The connection must then be closed.
     fn receive(&mut self, frame: Frame) -> Result<(), Status>;
+
+    /// Records whether only a part of a response has arrived.
+    fn set_receiving(&mut self, _: bool) {}
 }
 
 /// Connects and sends requests until the connection fails or times out, or the queue closes.
@@ -55,6 +60,7 @@ async fn run<E: Exchange>(
                 }
                 loop {
                     match connection.take() {
+                        Ok(Some(frame)) if frame.kind == Kind::Progress => {}
                         Ok(Some(frame)) => {
                             if let Err(status) = exchange.receive(frame) {
                                 return status;
@@ -67,6 +73,7 @@ async fn run<E: Exchange>(
                         Err(invalid) => return Status::internal(invalid.to_string()),
                     }
                 }
+                exchange.set_receiving(connection.is_receiving());
             }
         }
     }
@@ -74,7 +81,10 @@ async fn run<E: Exchange>(
 
 /// Sends pulls to one server. Connects lazily, and reconnects after a failure.
 #[derive(Debug, Default)]
-pub(crate) struct PullConnection(Mutex<Option<mpsc::UnboundedSender<Call>>>);
+pub(crate) struct PullConnection {
+    calls: Mutex<Option<mpsc::UnboundedSender<Call>>>,
+    meter: Meter,
+}
 
 #[derive(Debug)]
 struct Call {
@@ -84,11 +94,17 @@ struct Call {
 
 #[derive(Default)]
 struct PullExchange {
+    meter: Meter,
+    receiving: Option<Receiving>,
     next: u64,
     waiting: VecDeque<(u64, oneshot::Sender<Result<v1::PullResponse, Status>>)>,
 }
 
 impl PullConnection {
+    pub(crate) fn new(meter: Meter) -> Self {
+        Self { calls: Mutex::default(), meter }
+    }
+
     /// Sends a pull and waits for the response.
     ///
     /// # Errors
@@ -105,7 +121,7 @@ impl PullConnection {
     }
 
     fn send(&self, address: &str, hello: Hello, call: Call) {
-        let mut calls = self.0.lock();
+        let mut calls = self.calls.lock();
         let call = match &*calls {
             None => call,
             Some(open) => match open.send(call) {
@@ -118,8 +134,8 @@ impl PullConnection {
         _ = sender.send(call);
         *calls = Some(sender);
         let address = address.to_owned();
+        let mut pulling = PullExchange { meter: self.meter.clone(), ..PullExchange::default() };
         tokio::spawn(async move {
-            let mut pulling = PullExchange::default();
             let status = run(&address, hello, &mut queue, &mut pulling).await;
             queue.close();
             while let Some(call) = queue.recv().await {
@@ -134,6 +150,12 @@ impl PullConnection {
 
 impl Exchange for PullExchange {
     type Request = Call;
+
+    fn set_receiving(&mut self, is_receiving: bool) {
+        if is_receiving != self.receiving.is_some() {
+            self.receiving = is_receiving.then(|| self.meter.start_receiving());
+        }
+    }
 
     fn send(&mut self, Call { request, respond }: Call, connection: &mut Connection) {
         self.next += 1;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use downpour_core::id::{ServerRef, SessionId};
 use downpour_proto::access::Role;
@@ -20,6 +21,11 @@ use tonic::transport::Channel;
 use crate::Error;
 use crate::control::state::JobState;
 use crate::transport::framed;
+use crate::transport::meter::Meter;
+
+/// The timeout of a pull over gRPC, for a server that hangs with its connection open. A framed
+/// connection instead fails once it makes no progress.
+const GRPC_PULL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The transport for pulls and pushes. Both carry the same messages to the same port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,6 +82,7 @@ pub(crate) struct Servers {
     /// Whether the last pull response reported that the server is busy with other clients.
     crowded: AtomicBool,
     known: Mutex<HashMap<ServerRef, Server>>,
+    pub(crate) meter: Meter,
 }
 
 /// A connection to one server incarnation. Clones are cheap.
@@ -101,6 +108,7 @@ impl Servers {
             lanes,
             crowded: AtomicBool::new(false),
             known: Mutex::default(),
+            meter: Meter::default(),
         }
     }
 
@@ -131,7 +139,8 @@ impl Servers {
             Transport::Framed => {
                 let address = address.to_owned();
                 let session = self.session;
-                let pulls = Default::default();
+                let pulls =
+                    std::array::from_fn(|_| framed::PullConnection::new(self.meter.clone()));
                 Server::Framed(Arc::new(Framed { address, session, pulls }))
             }
             Transport::Grpc => Server::Grpc(
@@ -167,7 +176,11 @@ impl Server {
                 let pulls = &server.pulls[lane as usize % server.pulls.len()];
                 pulls.pull(&server.address, server.hello(lane), request).await
             }
-            Server::Grpc(client) => Ok(client.pull(request).await?.into_inner()),
+            Server::Grpc(client) => {
+                let response = tokio::time::timeout(GRPC_PULL_TIMEOUT, client.pull(request)).await;
+                let timed_out = |_| Status::deadline_exceeded("request timed out");
+                Ok(response.map_err(timed_out)??.into_inner())
+            }
         }
     }
 

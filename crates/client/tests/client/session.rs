@@ -30,7 +30,7 @@ fn table(name: &str, dim: u32) -> VariableSpec {
 }
 
 fn dense(name: &str, floats: u64, block_floats: u32) -> VariableSpec {
-    let shape = Shape::Dense(DenseSpec { shape: vec![floats], block_floats });
+    let shape = Shape::Dense(DenseSpec { shape: vec![floats], block_floats, striped: false });
     VariableSpec { name: name.into(), optimizer: sgd(), shape }
 }
 

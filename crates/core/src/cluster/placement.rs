@@ -20,6 +20,8 @@ pub struct Candidate {
     pub server: ServerRef,
     /// The server's zone.
     pub zone: String,
+    /// A slow server is used only if the others are too few.
+    pub slow: bool,
     /// The number of replicas that it hosts for other jobs.
     pub replicas: u64,
     /// The number of those replicas that are primaries.
@@ -51,7 +53,10 @@ pub fn place(
     if candidates.len() < replicas as usize || candidates.is_empty() {
         return Err(TooFewServers { replicas, servers: candidates.len() });
     }
-    let order = round_robin_order(candidates);
+    let mut order = round_robin_order(candidates);
+    if order.iter().filter(|candidate| !candidate.slow).count() >= replicas.max(1) as usize {
+        order.retain(|candidate| !candidate.slow);
+    }
     let mut plan = Plan::new(&order, shards as usize, replicas as usize);
     for shard in 0..shards as usize {
         for _ in 1..replicas {
@@ -82,6 +87,11 @@ pub fn replacement(
         |candidate: &&Candidate| assigned.iter().any(|one| one.node == candidate.server.node);
     let zones: Vec<&str> = live.iter().filter(has_shard).map(|one| one.zone.as_str()).collect();
     let others = free.iter().filter(|candidate| !has_shard(candidate));
+    // A fast server that is busy with other transfers is worth waiting for.
+    let has_fast = live.iter().any(|candidate| {
+        !candidate.slow && !has_shard(&candidate) && tried != Some(candidate.server)
+    });
+    let others = others.filter(|candidate| !(candidate.slow && has_fast));
     let best = others.min_by_key(|candidate| {
         let shares_zone = zones.contains(&candidate.zone.as_str());
         let was_tried = tried == Some(candidate.server);
@@ -223,7 +233,13 @@ mod tests {
     fn candidate(node: u32, zone: u8, replica_count: u64) -> Candidate {
         let server =
             ServerRef { node: NodeId(node), incarnation: Incarnation(u64::from(node) + 100) };
-        Candidate { server, zone: format!("zone-{zone}"), replicas: replica_count, primaries: 0 }
+        Candidate {
+            server,
+            zone: format!("zone-{zone}"),
+            replicas: replica_count,
+            primaries: 0,
+            slow: false,
+        }
     }
 
     fn spread(counts: &BTreeMap<ServerRef, u32>) -> u32 {

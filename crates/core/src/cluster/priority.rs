@@ -1,7 +1,7 @@
 //! The priorities of background transfers. The leader starts transfers in this order, and each
 //! server divides its spare capacity by it.
 
-use crate::cluster::view::{Admission, NodeView};
+use crate::cluster::view::NodeView;
 use crate::routing::ShardRoute;
 
 /// The reason for a background transfer, from the least to the most important.
@@ -13,7 +13,7 @@ pub enum Priority {
     Drain,
     /// Saves a shard to a checkpoint.
     Checkpoint,
-    /// Moves a replica off a server that must be drained by a deadline.
+    /// Moves a replica off a server that must be drained by a deadline, or that is slow.
     Deadline,
     /// Adds a replica to an under-replicated shard.
     Redundancy,
@@ -28,9 +28,9 @@ impl Priority {
     /// replicas. `source` is the server that the shard's move takes a replica from, if any.
     #[must_use]
     pub fn of_transfer(route: &ShardRoute, replicas: u32, source: Option<&NodeView>) -> Self {
-        match source.filter(|node| node.admission == Admission::Draining) {
+        match source.filter(|node| node.is_evacuated()) {
             _ if route.staying().count() < replicas as usize => Self::Redundancy,
-            Some(node) if node.drain_deadline_ms.is_some() => Self::Deadline,
+            Some(node) if node.slow || node.drain_deadline_ms.is_some() => Self::Deadline,
             Some(_) => Self::Drain,
             None => Self::Rebalance,
         }

@@ -11,6 +11,9 @@
 //! plan changes each shard at most once, because steps are based on the committed placement;
 //! repeated plans converge.
 //!
+//! The bytes on a server's link count like memory. The work mostly counts rows, and so would hide
+//! a link that dense weights fill.
+//!
 //! Promotions are nearly free and are preferred, while a move costs the bytes it transfers. Closed
 //! and full servers receive nothing, a node never hosts two replicas of a shard, and replicas in
 //! different zones stay in different zones.
@@ -38,6 +41,8 @@ const UNIFORM_WEIGHT: f64 = 0.1;
 /// The relative memory load above which a server would run out sooner than the others. Imbalance
 /// below it is free, because a server with hot shards should have fewer of them.
 const MEMORY_FAIR: f64 = 1.15;
+/// The same for the bytes on a link.
+const LINK_FAIR: f64 = 1.1;
 /// The minimum reduction of the objective that justifies a step.
 const GAIN_MIN: f64 = 1e-3;
 /// Maximum number of move destinations that one plan evaluates, leaving the rest to the next plan.
@@ -57,6 +62,9 @@ pub struct Server {
     pub open: bool,
     /// Whether it is being drained. It then has no share of the load.
     pub draining: bool,
+    /// Whether it is drained only because it is slow. It then keeps, and takes from other drains,
+    /// the replicas that have no equally safe place elsewhere.
+    pub slow: bool,
     /// The number of cores that it serves requests with, or 0 if unknown.
     pub cores: u32,
     /// Its capacity for replicas in bytes, or 0 if unknown.
@@ -96,10 +104,13 @@ impl Traffic {
     /// Returns the work for the server, in equivalent bytes per second.
     #[must_use]
     pub fn work(self) -> f64 {
-        // Rates are reported by servers, so they may be any value, including NaN.
-        let bounded = |rate: f64| if rate > 0.0 { rate.min(RATE_MAX) } else { 0.0 };
         ROW_BYTES * bounded(self.rows) + bounded(self.bytes)
     }
+}
+
+/// Rates are reported by servers, so they may be any value, including NaN.
+fn bounded(rate: f64) -> f64 {
+    if rate > 0.0 { rate.min(RATE_MAX) } else { 0.0 }
 }
 
 /// The current placement and load of a shard.
@@ -209,7 +220,7 @@ pub fn evacuate(
     let mut to_move: Vec<(f64, usize, usize)> = Vec::new();
     for (shard, replicas) in planner.replicas.iter().enumerate() {
         for (replica, &at) in replicas.iter().enumerate().filter(|(_, at)| servers[**at].draining) {
-            let Load { work, memory } = planner.weight(shard, replica);
+            let Load { work, memory, .. } = planner.weight(shard, replica);
             to_move.push((work + memory, shard, at));
         }
     }
@@ -225,7 +236,9 @@ pub fn evacuate(
                 plan.steps.push(step);
             }
             Err(full) => {
-                plan.stuck += 1;
+                if !servers[from].slow {
+                    plan.stuck += 1;
+                }
                 plan.full |= full;
             }
         }
@@ -233,35 +246,50 @@ pub fn evacuate(
     Plan { after: planner.relative_work(), ..plan }
 }
 
-/// An amount of work and memory.
+/// An amount of work, memory and bytes on the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[allow(missing_docs)]
 pub struct Load {
     pub work: f64,
     pub memory: f64,
+    pub link: f64,
 }
 
 impl Load {
     fn plus(self, other: Load, sign: f64) -> Load {
-        Load { work: self.work + sign * other.work, memory: self.memory + sign * other.memory }
+        Load {
+            work: self.work + sign * other.work,
+            memory: self.memory + sign * other.memory,
+            link: self.link + sign * other.link,
+        }
     }
 
     /// Returns this load relative to the fair share `part`.
     fn relative_to(self, part: Load) -> Load {
-        Load { work: self.work / part.work, memory: self.memory / part.memory }
+        Load {
+            work: self.work / part.work,
+            memory: self.memory / part.memory,
+            link: self.link / part.link,
+        }
     }
 
     /// Returns a server's term in the objective: its deviation from its fair share of work, plus
-    /// its excess memory.
+    /// its excess memory and traffic.
     fn cost(self, part: Load) -> f64 {
         let relative = self.relative_to(part);
-        part.work * (relative.work - 1.0).powi(2) + part.memory * relative.excess_memory().powi(2)
+        part.work * (relative.work - 1.0).powi(2)
+            + part.memory * relative.excess_memory().powi(2)
+            + part.link * relative.excess_link().powi(2)
     }
 
-    /// Reduces a relative load to one number: the worse of work and memory.
+    /// Reduces a relative load to one number: its worst part.
     fn worst(self) -> f64 {
         // Memory counts as much as a work imbalance of equal cost.
-        self.work.max(1.0 + self.excess_memory())
+        self.work.max(1.0 + self.excess_memory().max(self.excess_link()))
+    }
+
+    fn excess_link(self) -> f64 {
+        (self.link - LINK_FAIR).max(0.0)
     }
 
     fn excess_memory(self) -> f64 {
@@ -316,8 +344,11 @@ impl<'a> Planner<'a> {
         let weight = |shard: &Shard| {
             let memory = share(shard.bytes as f64, all_bytes, 1.0);
             let applied = BACKUP_WORK * shard.pushes.work();
-            let load = |work, idle| Load { work: share(work, all_work, idle), memory };
-            (load(work(shard), 1.0), load(applied, BACKUP_WORK))
+            let pushed = bounded(shard.pushes.bytes);
+            // A primary receives a push, and sends it to each backup.
+            let served = bounded(shard.pulls.bytes) + pushed * shard.replicas.len() as f64;
+            let load = |work, idle, link| Load { work: share(work, all_work, idle), memory, link };
+            (load(work(shard), 1.0, served), load(applied, BACKUP_WORK, pushed))
         };
         let cores = fair_shares_of(servers, |one| one.cores.into());
         let capacities = fair_shares_of(servers, |one| one.capacity);
@@ -327,7 +358,7 @@ impl<'a> Planner<'a> {
             loads: vec![Load::default(); servers.len()],
             fair_shares: cores
                 .zip(capacities)
-                .map(|(work, memory)| Load { work, memory })
+                .map(|(work, memory)| Load { work, memory, link: work })
                 .collect(),
             highest: 0.0,
             headrooms: servers.iter().map(|server| server.headroom).collect(),
@@ -347,7 +378,7 @@ impl<'a> Planner<'a> {
         }
         let stay = servers.iter().filter(|server| !server.draining).count().max(1) as f64;
         let mean = |sum: f64| if sum > 0.0 { sum / stay } else { 1.0 };
-        let mean = Load { work: mean(sum.work), memory: mean(sum.memory) };
+        let mean = Load { work: mean(sum.work), memory: mean(sum.memory), link: mean(sum.link) };
         planner.loads.iter_mut().for_each(|load| *load = load.relative_to(mean));
         planner.weights.iter_mut().for_each(|(primary, backup)| {
             (*primary, *backup) = (primary.relative_to(mean), backup.relative_to(mean));
@@ -407,7 +438,8 @@ impl<'a> Planner<'a> {
                 }
             };
             if replica == 0 {
-                for &to in replicas.iter().skip(1).filter(|to| self.servers[**to].open) {
+                let may_lead = |to: &&usize| self.servers[**to].open && !self.servers[**to].slow;
+                for &to in replicas.iter().skip(1).filter(may_lead) {
                     let more = self.weight(shard, 0).plus(self.weight(shard, 1), -1.0);
                     consider(Change::Promote(server(to)), self.gain(from, to, more));
                 }
@@ -418,10 +450,7 @@ impl<'a> Planner<'a> {
             let weight = self.weight(shard, replica);
             self.evaluations.update(|evaluations| evaluations + self.servers.len() as u64);
             for to in 0..self.servers.len() {
-                if self.can_accept(shard, from, to)
-                    && self.same_zone_replicas(shard, from, to)
-                        <= self.same_zone_replicas(shard, from, from)
-                {
+                if self.can_accept(shard, from, to) {
                     let gain = self.gain(from, to, weight) - TRANSFER_COST * weight.memory;
                     consider(Change::Move(Move { from: server(from), to: server(to) }), gain);
                 }
@@ -447,18 +476,23 @@ impl<'a> Planner<'a> {
         self.is_eligible(shard, from, to) && self.headrooms[to].fits(self.shards[shard].bytes)
     }
 
-    /// Returns true if server `to` is open and its node has no replica of `shard`.
+    /// Returns true if server `to` is open and its node has no replica of `shard`. Only a replica
+    /// that must leave may go to a slow server, or to the zone of another replica.
     fn is_eligible(&self, shard: usize, from: usize, to: usize) -> bool {
         let node = |at: usize| -> NodeId { self.servers[at].server.node };
         let twice = self.replicas[shard].iter().any(|other| node(*other) == node(to));
-        to != from && self.servers[to].open && !twice
+        let must_leave = self.servers[from].draining && !self.servers[from].slow;
+        let neighbors = |at: usize| self.same_zone_replicas(shard, from, at);
+        let is_no_worse = || !self.servers[to].slow && neighbors(to) <= neighbors(from);
+        to != from && self.servers[to].open && !twice && (must_leave || is_no_worse())
     }
 
     /// Counts the shard's other remaining replicas in the zone of server `at`.
     fn same_zone_replicas(&self, shard: usize, from: usize, at: usize) -> usize {
         let others = self.replicas[shard].iter().map(|other| &self.servers[*other]);
-        let stay =
-            others.filter(|other| !other.draining && other.server != self.servers[from].server);
+        let stay = others.filter(|other| {
+            (other.slow || !other.draining) && other.server != self.servers[from].server
+        });
         stay.filter(|other| other.zone == self.servers[at].zone).count()
     }
 
@@ -479,7 +513,8 @@ impl<'a> Planner<'a> {
         let fit = free.iter().copied().filter(|to| self.can_accept(shard, from, *to));
         let best = fit.min_by(|&a, &b| {
             let reach = |to: usize| {
-                (last == Some(self.servers[to].server), self.same_zone_replicas(shard, from, to))
+                let Server { server, slow, .. } = self.servers[to];
+                (last == Some(server), self.same_zone_replicas(shard, from, to), slow)
             };
             let relative = |to: usize| {
                 let then = self.loads[to].plus(weight, 1.0).relative_to(self.fair_shares[to]);

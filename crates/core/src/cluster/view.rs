@@ -43,6 +43,12 @@ impl JobView {
         self.variables.get((id.0 as usize).checked_sub(1)?)
     }
 
+    /// Returns true if the job has this variable, and compression applies to it.
+    #[must_use]
+    pub fn is_compressible(&self, id: VariableId) -> bool {
+        self.variable(id).is_some_and(|variable| variable.spec.is_compressible())
+    }
+
     /// Returns the route of `shard`.
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Option<&ShardRoute> {
@@ -67,6 +73,16 @@ pub struct NodeView {
     pub admission: Admission,
     /// The time by which a draining server should be empty, in milliseconds since the Unix epoch.
     pub drain_deadline_ms: Option<u64>,
+    /// Whether the leader has found this incarnation [much slower](super::slowness) than its peers.
+    pub slow: bool,
+}
+
+impl NodeView {
+    /// Returns true if the leader moves the server's replicas to other servers.
+    #[must_use]
+    pub fn is_evacuated(&self) -> bool {
+        self.slow || self.admission == Admission::Draining
+    }
 }
 
 /// An operator's setting for whether a server hosts replicas.

@@ -29,14 +29,13 @@ impl VariableSpec {
 fn fields(spec: &VariableSpec) -> Vec<(&'static str, String)> {
     let mut fields = Vec::new();
     match &spec.shape {
-        Shape::Table(TableSpec { dim, init, group, row_format, storage: _ }) => fields.extend([
+        Shape::Table(TableSpec { dim, init, group, storage: _ }) => fields.extend([
             ("kind", "table".into()),
             ("dim", dim.to_string()),
             ("init", describe_init(*init)),
             ("group", group.clone()),
-            ("row_format", row_format.name().into()),
         ]),
-        Shape::Dense(DenseSpec { shape, block_floats }) => fields.extend([
+        Shape::Dense(DenseSpec { shape, block_floats, striped: _ }) => fields.extend([
             ("kind", "dense".into()),
             ("shape", format!("[{}]", crate::id::list(shape))),
             ("block_floats", block_floats.to_string()),

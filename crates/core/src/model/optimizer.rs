@@ -50,6 +50,7 @@ pub use adagrad::Adagrad;
 pub use adam::Adam;
 pub use adam_w::AdamW;
 pub use average::Average;
+pub use damping::projection;
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};

@@ -1,8 +1,6 @@
 //! The float types of table rows. Servers always compute in f32.
 
-use crate::model::tensor_bytes::FLOAT_BYTES;
-
-/// The float type of rows, on the wire or in memory.
+/// The float type of rows in a server's memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RowFormat {
     /// 32-bit floats, without loss.
@@ -14,21 +12,6 @@ pub enum RowFormat {
 }
 
 impl RowFormat {
-    /// Returns the size of one float, in bytes.
-    #[must_use]
-    pub const fn float_bytes(self) -> usize {
-        match self {
-            RowFormat::F32 => FLOAT_BYTES,
-            RowFormat::Bf16 => size_of::<u16>(),
-        }
-    }
-
-    /// Returns the size of a row of `dim` floats, in bytes.
-    #[must_use]
-    pub const fn row_bytes(self, dim: usize) -> usize {
-        dim * self.float_bytes()
-    }
-
     /// Returns the name used in commands and variable definitions.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -62,16 +45,6 @@ pub const fn from_bf16(bits: u16) -> f32 {
     f32::from_bits((bits as u32) << 16)
 }
 
-/// Returns true if every bfloat16 in a raw tensor is finite.
-#[must_use]
-pub fn all_finite_bf16(bytes: &[u8]) -> bool {
-    const EXPONENT: u16 = 0x7F80;
-    let (floats, _) = bytes.as_chunks::<2>();
-    floats
-        .iter()
-        .fold(true, |finite, &bytes| finite & (u16::from_le_bytes(bytes) & EXPONENT != EXPONENT))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -101,7 +74,6 @@ mod tests {
         fn bf16_values_round_trip(bits: u16) {
             let value = from_bf16(bits);
             prop_assert!(value.is_nan() || to_bf16(value) == bits);
-            prop_assert_eq!(all_finite_bf16(&bits.to_le_bytes()), value.is_finite());
         }
     }
 

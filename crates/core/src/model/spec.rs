@@ -8,9 +8,8 @@ use crate::model::history::OptimizerHistory;
 use crate::model::init::Init;
 use crate::model::optimizer::{OptimizerSpec, Rule};
 use crate::model::parameter::InvalidParameter;
-use crate::model::row_format::RowFormat;
 use crate::model::storage::{RowLayout, Storage};
-use crate::routing::shard_of;
+use crate::routing::Router;
 
 /// Maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 200;
@@ -122,24 +121,21 @@ pub struct TableSpec {
     pub init: Init,
     /// The routing group. Tables in the same group place equal keys on the same shard.
     pub group: String,
-    /// The wire format of rows and their gradients.
-    pub row_format: RowFormat,
     /// How the rows are stored, admitted and removed. Only these settings can change.
     pub storage: Storage,
 }
 
 impl TableSpec {
-    /// Creates a table definition with the `f32` row format and the default storage.
+    /// Creates a table definition with the default storage.
     #[must_use]
     pub fn new(dim: u32, init: Init, group: impl Into<String>) -> Self {
-        let (row_format, storage) = Default::default();
-        TableSpec { dim, init, group: group.into(), row_format, storage }
+        TableSpec { dim, init, group: group.into(), storage: Storage::default() }
     }
 
-    /// Returns the size of a row on the wire, in bytes.
+    /// Returns the size of an uncompressed row on the network, in bytes.
     #[must_use]
     pub fn row_bytes(&self) -> usize {
-        self.row_format.row_bytes(self.dim as usize)
+        self.dim as usize * size_of::<f32>()
     }
 }
 
@@ -150,6 +146,9 @@ pub struct DenseSpec {
     pub shape: Vec<u64>,
     /// The number of floats per block.
     pub block_floats: u32,
+    /// Whether consecutive blocks are on consecutive shards. Otherwise they are hashed like keys,
+    /// as in the first checkpoints, which loads the servers unevenly.
+    pub striped: bool,
 }
 
 impl DenseSpec {
@@ -183,14 +182,17 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// Returns true if `other` differs at most in its [`Storage`].
+    /// Returns true if `other` differs at most in its [`Storage`], or in where its blocks are.
     #[must_use]
     pub fn matches(&self, other: &Shape) -> bool {
         match (self, other) {
             (Shape::Table(one), Shape::Table(other)) => {
                 *one == TableSpec { storage: one.storage, ..other.clone() }
             }
-            _ => self == other,
+            (Shape::Dense(one), Shape::Dense(other)) => {
+                *one == DenseSpec { striped: one.striped, ..other.clone() }
+            }
+            _ => false,
         }
     }
 }
@@ -271,8 +273,14 @@ impl VariableSpec {
         self.storage().shard_rows_max(self.row_layout()?, 1)
     }
 
-    /// Returns the salt for [`shard_of`], derived from the table's group or the dense variable's
-    /// name.
+    /// Returns the map from the variable's keys or blocks to the `shards` of its job.
+    #[must_use]
+    pub fn router(&self, shards: u32) -> Router {
+        let striped = matches!(&self.shape, Shape::Dense(dense) if dense.striped);
+        Router { salt: self.routing_salt(), shards, striped }
+    }
+
+    /// Returns the salt of the [`Router`], from the table's group or the dense variable's name.
     #[must_use]
     pub fn routing_salt(&self) -> u64 {
         match &self.shape {
@@ -296,8 +304,8 @@ pub struct Variable {
 /// Returns the ids of a dense variable's blocks on `shard`, in ascending order.
 pub fn dense_blocks_on(spec: &VariableSpec, shard: ShardId, shards: u32) -> Vec<u32> {
     let Shape::Dense(dense) = &spec.shape else { return Vec::new() };
-    let salt = spec.routing_salt();
-    (0..dense.blocks()).filter(|&block| shard_of(block.into(), salt, shards) == shard).collect()
+    let router = spec.router(shards);
+    (0..dense.blocks()).filter(|&block| router.shard_of(block.into()) == shard).collect()
 }
 
 #[cfg(test)]
@@ -321,10 +329,10 @@ mod tests {
 
     #[test]
     fn dense_blocks_tile_the_tensor() {
-        let dense = DenseSpec { shape: vec![3, 7], block_floats: 8 };
+        let dense = DenseSpec { shape: vec![3, 7], block_floats: 8, striped: false };
         assert_eq!((dense.floats(), dense.blocks()), (21, 3));
         assert_eq!((0..3).map(|block| dense.block_len(block)).collect::<Vec<_>>(), [8, 8, 5]);
-        let scalar = DenseSpec { shape: vec![], block_floats: 8 };
+        let scalar = DenseSpec { shape: vec![], block_floats: 8, striped: false };
         assert_eq!((scalar.floats(), scalar.blocks(), scalar.block_len(0)), (1, 1, 1));
     }
 }

@@ -1,6 +1,6 @@
 //! Rows pulled from a table.
 
-use downpour_client::{DenseCache, OptimizerState, PullPosition, Session, TableRows};
+use downpour_client::{DenseCache, PullOptions, PullPosition, Session, TableRows};
 use downpour_node::trace::Span;
 
 use super::{Gather, JaggedIndices, UniqueKeys, unique};
@@ -38,29 +38,20 @@ pub(crate) async fn lookup(
     table: &TableHandle,
     keys: &[u64],
 ) -> Result<Vec<f32>> {
-    Ok(pull(session, &[(table, keys)], None, &[]).await?.0.remove(0))
+    Ok(pull(session, &[(table, keys)], None, PullOptions::default()).await?.0.remove(0))
 }
 
-/// Pulls the rows of several tables, and the changed blocks of `dense`, in one round trip. The pull
-/// is traced under `traceparent`, unless that is empty.
+/// Pulls the rows of several tables, and the changed blocks of `dense`, in one round trip.
 pub(crate) async fn pull(
     session: &Session,
     tables: &[(&TableHandle, &[u64])],
     dense: Option<&mut DenseCache>,
-    traceparent: &[u8],
+    mut options: PullOptions<'_>,
 ) -> Result<(Vec<Vec<f32>>, PullPosition)> {
-    pull_with_state(session, tables, dense, None, traceparent).await
-}
-
-/// Like [`pull`], but also reads the optimizer `state` that is asked for.
-pub(crate) async fn pull_with_state(
-    session: &Session,
-    tables: &[(&TableHandle, &[u64])],
-    dense: Option<&mut DenseCache>,
-    state: Option<&mut OptimizerState>,
-    traceparent: &[u8],
-) -> Result<(Vec<Vec<f32>>, PullPosition)> {
-    let span = Span::client(traceparent, "pull");
+    let span = Span::client(&options.traceparent, "pull");
+    options.traceparent = span.traceparent();
+    // Synchronous training promises the result of a single process.
+    options.compresses &= session.state().view.consistency.backup_workers().is_none();
     span.int("downpour.rows", tables.iter().map(|(_, keys)| keys.len()).sum::<usize>());
     let zeros = tables.iter().map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]);
     let mut rows: Vec<Vec<f32>> = zeros.collect();
@@ -68,7 +59,6 @@ pub(crate) async fn pull_with_state(
         .filter(|((_, keys), _)| !keys.is_empty())
         .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
         .collect();
-    let pulled =
-        span.check(session.pull_with(&mut requests, dense, state, span.traceparent()).await)?;
+    let pulled = span.check(session.pull_with(&mut requests, dense, options).await)?;
     Ok((rows, pulled))
 }

@@ -6,8 +6,7 @@ use std::time::Instant;
 use super::Job;
 use crate::metrics::Mean;
 
-/// The missed steps from which gradients are corrected. That doubles the bytes of a row's push,
-/// which two workers should not pay.
+/// The missed steps from which gradients are corrected. Two workers do not need that.
 const CORRECTED_STEPS_MIN: f64 = 1.5;
 /// The mean staleness above which even corrected gradients often cost quality.
 const HIGH_CORRECTED_STEPS: f64 = 12.0;
@@ -25,6 +24,8 @@ pub(crate) struct Asynchrony {
     missed: Mean,
     /// A moving average of the steps of other workers among these.
     recent: f64,
+    /// The same for the worker's own steps that it has not predicted, because it is not alone.
+    recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,
 }
@@ -35,12 +36,18 @@ impl Asynchrony {
 
     /// Records a push that missed `steps` steps, of which at least `of_others` were not this
     /// worker's. Returns a warning while the staleness is high.
-    pub(crate) fn observe(&mut self, steps: f64, of_others: f64) -> Option<String> {
+    pub(crate) fn observe(
+        &mut self,
+        steps: f64,
+        of_others: f64,
+        unpredicted: f64,
+    ) -> Option<String> {
         self.missed.add(steps, 1.0);
         self.steps = RECENT_STEPS.min(self.steps + 1);
         self.recent += (of_others - self.recent) / f64::from(self.steps);
+        self.recent_own += (unpredicted - self.recent_own) / f64::from(self.steps);
         let mean = self.missed.value()?;
-        let is_own = steps - of_others > Self::HIGH_STEPS && mean > Self::HIGH_STEPS;
+        let is_own = steps - of_others - unpredicted > Self::HIGH_STEPS && mean > Self::HIGH_STEPS;
         (self.steps == RECENT_STEPS && (is_own || mean > HIGH_CORRECTED_STEPS)).then(|| {
             format!(
                 "staleness is high: gradients have missed the updates of {mean:.0} steps on \
@@ -52,7 +59,13 @@ impl Asynchrony {
 
     /// Returns the steps that the next gradient will miss, or 0 if it needs no correction.
     pub(crate) fn missed_steps(&self) -> u32 {
-        if self.recent < CORRECTED_STEPS_MIN { 0 } else { self.recent.round() as u32 }
+        let missed = self.recent + self.recent_own;
+        if missed < CORRECTED_STEPS_MIN { 0 } else { missed.round() as u32 }
+    }
+
+    /// Returns true if most recent steps have missed no update of another worker.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.recent < 0.5
     }
 }
 
@@ -79,7 +92,8 @@ mod tests {
     fn only_steps_of_others_are_corrected() {
         let after = |steps, of_others| {
             let mut asynchrony = Asynchrony::default();
-            let warnings = (0..20).filter_map(|_| asynchrony.observe(steps, of_others)).count();
+            let warnings =
+                (0..20).filter_map(|_| asynchrony.observe(steps, of_others, 0.0)).count();
             (asynchrony.missed_steps(), warnings > 0)
         };
         assert_eq!(after(1.0, 1.0), (0, false));

@@ -6,7 +6,6 @@ use std::time::Duration;
 use downpour_client::{
     Error as ClientError, Job as ClientJob, Session, SessionKind, SessionOptions, Transport,
 };
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::consistency::Consistency;
 use parking_lot::Mutex;
@@ -31,7 +30,7 @@ pub struct JobBuilder {
     pub(super) seed: Option<u64>,
     pub(super) seed_if_new: u64,
     pub(super) consistency: Option<Consistency>,
-    pub(super) row_format: Option<RowFormat>,
+    pub(super) compression: Option<bool>,
     pub(super) must_exist: bool,
     pub(super) checkpoints: Option<Checkpoints>,
     pub(super) start_over: bool,
@@ -56,7 +55,7 @@ impl JobBuilder {
             seed: None,
             seed_if_new: 0,
             consistency: None,
-            row_format: None,
+            compression: None,
             must_exist: false,
             checkpoints: None,
             start_over: false,
@@ -103,10 +102,10 @@ impl JobBuilder {
         self
     }
 
-    /// Sets the [wire format](crate::Table::row_format) of the tables that name none. Default:
-    /// that of the existing table, or [`RowFormat::F32`].
-    pub fn row_format(mut self, row_format: RowFormat) -> Self {
-        self.row_format = Some(row_format);
+    /// Sets whether this worker's training steps pull and push with fewer bits
+    /// (docs/guides/network.md). Default: true, unless the cluster is on this machine.
+    pub fn compression(mut self, compresses: bool) -> Self {
+        self.compression = Some(compresses);
         self
     }
 
@@ -238,7 +237,7 @@ impl JobBuilder {
             sessions: Sessions::new(session, self.session),
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
-            row_format: self.row_format,
+            network: super::network::Network::new(self.compression),
             model: Mutex::default(),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),

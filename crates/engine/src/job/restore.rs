@@ -51,7 +51,11 @@ impl Job {
         let salt = state.view.variable(table.id()).map_or(0, |table| table.spec.routing_salt());
         let keys = key_of_each_shard(salt, state.view.spec.shards);
         let (_, pulled) = self.cluster().block_on_interruptible(async {
-            with_session_error(session, pull(session, &[(table, &keys)], None, &[]).await).await
+            with_session_error(
+                session,
+                pull(session, &[(table, &keys)], None, Default::default()).await,
+            )
+            .await
         })?;
         let status = self.status()?;
         let mut changes = pulled.changes;

@@ -3,7 +3,6 @@ use std::sync::Arc;
 use downpour_client::Arrangement;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_core::model::storage::Storage;
 use downpour_data::Salt;
@@ -32,7 +31,6 @@ pub struct Table {
     optimizer: OptimizerSpec,
     init: Init,
     group: Option<String>,
-    row_format: Option<RowFormat>,
     pub(crate) storage: Option<Storage>,
 }
 
@@ -45,7 +43,6 @@ impl Table {
             optimizer: Adagrad::lr(0.05).into(),
             init: Init::Normal { mean: 0.0, std: 0.01 },
             group: None,
-            row_format: None,
             storage: None,
         }
     }
@@ -69,17 +66,6 @@ impl Table {
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
-        self
-    }
-
-    /// Sets the wire format of rows and their gradients. Default:
-    /// [the job's](crate::JobBuilder::row_format).
-    ///
-    /// [`RowFormat::Bf16`] halves the bytes sent and rounds values to 8 bits of precision. Servers
-    /// always compute with 32-bit floats.
-    #[must_use]
-    pub fn row_format(mut self, row_format: RowFormat) -> Self {
-        self.row_format = Some(row_format);
         self
     }
 
@@ -107,19 +93,14 @@ impl Table {
     /// # Errors
     /// Fails if the name, the dimension, the initializer, the optimizer or the storage is invalid.
     pub fn validate(&self, name: &str) -> Result<()> {
-        Ok(self
-            .clone()
-            .spec(name, RowFormat::F32)
-            .validate()
-            .map_err(downpour_client::Error::from)?)
+        Ok(self.clone().spec(name).validate().map_err(downpour_client::Error::from)?)
     }
 
-    pub(crate) fn spec(self, name: &str, default_format: RowFormat) -> VariableSpec {
+    pub(crate) fn spec(self, name: &str) -> VariableSpec {
         let table = TableSpec {
             dim: self.dim,
             init: self.init,
             group: self.group.unwrap_or_else(|| name.into()),
-            row_format: self.row_format.unwrap_or(default_format),
             storage: self.storage.unwrap_or_default(),
         };
         VariableSpec { name: name.into(), optimizer: self.optimizer, shape: Shape::Table(table) }

@@ -110,7 +110,8 @@ impl ManualLoop {
         let traceparent = self.span.get_or_insert_with(sample).traceparent();
         let rows = self.run(async |this| {
             this.start_step().await?;
-            let (rows, pulled) = pull(&this.context.session, tables, None, &traceparent).await?;
+            let options = this.context.pull_options(traceparent);
+            let (rows, pulled) = pull(&this.context.session, tables, None, options).await?;
             this.pulled = Arc::new(pulled);
             this.context.keep_pulled(tables, &rows);
             Ok(rows)
@@ -176,8 +177,8 @@ impl ManualLoop {
             this.start_step().await?;
             drop(waiting);
             let dense = Some(&mut this.dense);
-            let traceparent = span.traceparent();
-            this.pulled = Arc::new(pull(&this.context.session, &[], dense, &traceparent).await?.1);
+            let options = this.context.pull_options(span.traceparent());
+            this.pulled = Arc::new(pull(&this.context.session, &[], dense, options).await?.1);
             Ok(())
         })
     }

@@ -392,9 +392,9 @@ impl MetricsLogger {
         // Without predictions, the pipeline is always full of this worker's own steps.
         let own = predicted.unwrap_or_else(|| self.depth.value().unwrap_or(1.0) - 1.0);
         // Hybrid mode has rounds too, and its tables still need the correction.
-        let of_others = push.staleness - own;
+        let of_others = push.staleness - own - push.unpredicted;
         let steps = if push.in_round { 0.0 } else { push.staleness - predicted.unwrap_or(0.0) };
-        let warning = self.asynchrony.lock().observe(steps, of_others);
+        let warning = self.asynchrony.lock().observe(steps, of_others, push.unpredicted);
         if let Some(warning) = warning {
             self.warnings.warn("staleness", &warning);
         }

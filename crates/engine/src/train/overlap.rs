@@ -1,15 +1,16 @@
-//! Chooses the pipeline depth, and tells where the time goes. Pure: the caller supplies the times.
+//! Chooses the pipeline depth. Pure: the caller supplies the times.
 //!
 //! By Little's law, a loop needs `(latency + compute) / period` steps in flight. The latency is
 //! measured at depth 1. Under load it includes queues, which a deeper pipeline would only lengthen.
 
-use std::fmt;
 use std::ops::Add;
 use std::time::Duration;
 
 /// The most steps that the workers of a job have in flight together because of overlap. More would
 /// cost model quality.
 pub(super) const STEPS_MAX: usize = 12;
+/// A full link needs one step each to pull, to compute and to push. More would only queue.
+const FULL_LINK_DEPTH: usize = 3;
 /// The number of steps that a decision is based on, beyond the depth.
 const SAMPLE_STEPS: usize = 4;
 /// The number of steps after which the latency is measured again.
@@ -58,33 +59,6 @@ impl Timing {
         let total = self.total().max(Duration::from_nanos(1));
         [self.reading, self.waiting, self.computing].map(|time| time.div_duration_f64(total))
     }
-
-    /// Returns what limits the loop, which is "reading", "waiting" or "computing", and a remedy.
-    #[must_use]
-    pub fn bottleneck(self) -> (&'static str, &'static str) {
-        // Waits overlap with the computation, so a visible one means that its stage is the slowest.
-        match self.shares() {
-            [_, _, computing] if computing >= 0.75 => {
-                ("computing", "use a faster device or more workers")
-            }
-            [reading, waiting, _] if reading > waiting => {
-                ("reading", "read fewer columns, convert any text files to Parquet, or add cores")
-            }
-            _ => ("waiting", "use larger batches, more servers, or a higher pipeline depth"),
-        }
-    }
-}
-
-impl fmt::Display for Timing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [reading, waiting, computing] = self.shares().map(|share| 100.0 * share);
-        let (bottleneck, remedy) = self.bottleneck();
-        write!(
-            f,
-            "reading {reading:.0}%, waiting for servers {waiting:.0}%, computing {computing:.0}%; \
-             the bottleneck is {bottleneck}, so to train faster, {remedy}"
-        )
-    }
 }
 
 /// The depth of a loop that chooses it by itself.
@@ -106,6 +80,7 @@ pub(super) struct Overlap {
     pause_steps: usize,
     /// The number of other workers, estimated as their pushes during one step of this worker.
     others: f64,
+    is_link_full: bool,
 }
 
 impl Overlap {
@@ -118,9 +93,15 @@ impl Overlap {
         self.others += SMOOTHING * (missed_steps / self.depth() as f64 - self.others);
     }
 
+    /// Records whether the latency comes from a lack of bandwidth.
+    pub(super) fn observe_link(&mut self, is_full: bool) {
+        self.is_link_full = is_full;
+    }
+
     /// Records a step, and revises the depth within this worker's share of `steps_max`.
     pub(super) fn observe(&mut self, step: Timing, steps_max: usize) {
         let depth_max = (steps_max as f64 / (1.0 + self.others.round())) as usize;
+        let depth_max = if self.is_link_full { depth_max.min(FULL_LINK_DEPTH) } else { depth_max };
         self.set_depth(self.depth().min(depth_max));
         self.steps += 1;
         if self.ignored_steps > 0 {
@@ -224,6 +205,13 @@ mod tests {
         for (latency_ms, service_ms, depth) in cases {
             assert_eq!(run(&mut Overlap::default(), latency_ms, service_ms), depth);
         }
+    }
+
+    #[test]
+    fn full_link_is_not_taken_for_a_long_one() {
+        let overlap = &mut Overlap::default();
+        overlap.observe_link(true);
+        assert_eq!(run(overlap, 900, 0), FULL_LINK_DEPTH);
     }
 
     #[test]

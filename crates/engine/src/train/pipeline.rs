@@ -9,6 +9,9 @@
 //! A training loop chooses its depth unless it is given one (`overlap`), and applies the pushes
 //! that a pull missed to its values (`predictor`). Evaluations and in-order mode do neither.
 //!
+//! At depth 1, a worker that shares a remote cluster with others still pulls while its last push
+//! is on its way. That uses both directions of its link, and adds one step to the staleness.
+//!
 //! In *in-order* mode, operations are serialized: `depth` pulls, then for each step its push, the
 //! acknowledgment and the next pull. Step t then sees **exactly** the pushes up to t − depth
 //! regardless of network timing, so a single worker produces byte-identical results on every run,
@@ -36,8 +39,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, Ramp,
-    RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
+    Clock, DenseCache, DenseTensor, PullOptions, PullPosition, PushBatch, PushOutcome, PushTicket,
+    Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -45,6 +48,7 @@ use downpour_core::protocol::marks::TaskStep;
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -53,8 +57,8 @@ use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use super::traces;
 use crate::Result;
-use crate::batch::{PreparedBatch, UniqueKeys, pull, pull_with_state};
-use crate::job::{InFlight, InFlightGuard, LrScales, StepEnd, with_session_error};
+use crate::batch::{PreparedBatch, UniqueKeys, pull};
+use crate::job::{Asynchrony, InFlight, InFlightGuard, LrScales, StepEnd, with_session_error};
 use crate::spec::TableHandle;
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
@@ -95,6 +99,8 @@ pub(crate) struct PushStats {
     pub(crate) staleness: f64,
     /// How many of those were this worker's. `None` if the step did not see them.
     pub(crate) predicted: Option<f64>,
+    /// How many were this worker's, in a loop that predicts only while the worker is alone.
+    pub(crate) unpredicted: f64,
     /// Number of steps that the fastest worker advanced in that time, as the maximum over shards.
     /// `None` if no server reported it.
     pub(crate) stale_clocks: Option<u64>,
@@ -129,8 +135,9 @@ pub(crate) struct Push {
     pub(crate) clock: u64,
     pub(crate) rows: Vec<(VariableId, UniqueKeys, SharedFloats)>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
-    /// See [`PushBatch::pulled`].
-    pub(crate) pulled: BTreeMap<VariableId, Vec<f32>>,
+    /// See [`PushBatch::projections`].
+    pub(crate) projections: BTreeMap<VariableId, Vec<f32>>,
+    pub(crate) compresses: bool,
     pub(crate) missed_steps: u32,
     pub(crate) step: Option<TaskStep>,
     pub(crate) lr_scales: LrScales,
@@ -151,6 +158,12 @@ pub(crate) struct TrainPipeline {
     pub(crate) depth: watch::Receiver<usize>,
     /// The pushes that a step must see. `None` if it takes its values as they are pulled.
     pub(crate) own_pushes: Option<InFlight>,
+    /// Set together with `own_pushes`.
+    pub(crate) keys_in_flight: Option<KeysInFlight>,
+    pub(crate) asynchrony: Arc<Mutex<Asynchrony>>,
+    /// Whether a pull may overtake the last push at depth 1, if the job has other workers.
+    pub(crate) is_duplex: bool,
+    pub(crate) compresses: bool,
     pub(crate) in_order: bool,
     pub(crate) prepared: mpsc::Receiver<Result<ReaderEvent>>,
     /// Delivers loaded batches to the caller. `None` once there are no more.
@@ -192,6 +205,7 @@ struct PendingBatch {
 struct OpenStep {
     /// The state of the shards at the time of the pull.
     pulled: Arc<PullPosition>,
+    is_predicted: bool,
     number: u64,
     batch: Batch,
     since: Instant,
@@ -246,7 +260,7 @@ impl TrainPipeline {
         let mut scheduler = Scheduler::new(self.in_order, step_barriers, self.clock);
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
         let predicts = self.own_pushes.is_some();
-        let mut keys_in_flight = KeysInFlight::default();
+        let mut keys_in_flight = self.keys_in_flight.take();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
         let mut pushes = FuturesUnordered::new();
@@ -261,6 +275,9 @@ impl TrainPipeline {
             // An evaluation does not train, so it ignores clocks.
             let ignores_clocks = self.dense_once || clocks.is_idle();
             let at_barrier = step_barriers && self.session.barrier_requested();
+            let is_alone = self.asynchrony.lock().is_alone();
+            let overtakes = self.is_duplex && !is_alone && ignores_clocks && !pushes.is_empty();
+            let depth = if overtakes { depth.max(2) } else { depth };
             let plan = scheduler.plan(Conditions {
                 ignores_clocks,
                 at_barrier,
@@ -292,9 +309,9 @@ impl TrainPipeline {
             if let Some((work, grant)) = plan.pull {
                 let job = self.session.state();
                 let round = grant.round(&job.view);
-                let basis = predicts
-                    .then(|| keys_in_flight.add(job, work.number, &work.prepared, &self.dense))
-                    .flatten();
+                let basis = keys_in_flight.as_mut().and_then(|keys| {
+                    keys.add(job, work.number, &work.prepared, &self.dense, is_alone)
+                });
                 let cache = self.cache()?;
                 let session = self.session.clone();
                 let span = match self.dense_once {
@@ -304,7 +321,8 @@ impl TrainPipeline {
                 let ramp = ramp.as_ref().filter(|_| round.is_none());
                 let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
                 let permission = (grant.ahead, round, slot);
-                pulls.push_back(load(session, work, read_delay, permission, (cache, basis), span));
+                let wanted = (cache, basis, self.compresses);
+                pulls.push_back(load(session, work, read_delay, permission, wanted, span));
                 continue;
             }
             batch_wanted = batch_wanted.or_else(|| plan.poll_reader.then(SystemTime::now));
@@ -343,7 +361,7 @@ impl TrainPipeline {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
                         if let Some(OpenStep { number, batch, since, round, slot, .. }) = scheduler.on_skip(clock) {
-                            keys_in_flight.skip(number);
+                            keys_in_flight.iter_mut().for_each(|keys| keys.skip(number));
                             // A pull that has begun may be waiting for this very slot.
                             spare_slot = slot.filter(|_| pulls.is_empty());
                             clocks.finish_step(round.map(|one| one.round.number), true);
@@ -366,12 +384,13 @@ impl TrainPipeline {
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
                         let session = self.session.clone();
                         let own_pushes = self.own_pushes.clone();
+                        let options = PullOptions { compresses: self.compresses, state: None, traceparent };
                         lookups.push(async move {
                             if let Some(own_pushes) = own_pushes {
                                 own_pushes.wait_idle().await;
                             }
                             // The receiver is gone if the step was dropped in the meantime.
-                            let rows = pull(&session, &[(&table, &keys)], None, &traceparent).await;
+                            let rows = pull(&session, &[(&table, &keys)], None, options).await;
                             let rows = rows.map(|(mut rows, _)| rows.remove(0));
                             _ = reply.send(with_session_error(&session, rows).await);
                         });
@@ -379,7 +398,7 @@ impl TrainPipeline {
                 },
                 Some(pushed) = pushes.next() => {
                     let step: AckedStep = pushed?;
-                    keys_in_flight.acknowledge(step.number);
+                    keys_in_flight.iter_mut().for_each(|keys| keys.acknowledge(step.number));
                     let number = step.round.as_ref().map(|contribution| contribution.round.number);
                     clocks.finish_step(number, step.late);
                     let counted = scheduler.on_acknowledged(step, clocks.awaits_round());
@@ -454,7 +473,8 @@ impl Push {
             // A contribution takes effect only when its round ends, which it may never do.
             step: step.filter(|_| round.is_none()),
             sequences: Some(self.receipt.sequences.clone()),
-            pulled: self.pulled.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
+            compresses: self.compresses,
+            projections: self.projections.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
             missed_steps: self.missed_steps,
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
@@ -480,7 +500,7 @@ impl PushStats {
         let stale_clocks = outcome.stale_clocks;
         let predicted =
             own_parts.map(|parts| staleness.min(parts as f64 / records.len().max(1) as f64));
-        Self { staleness, predicted, stale_clocks, ahead, in_round, rejected }
+        Self { staleness, predicted, unpredicted: 0.0, stale_clocks, ahead, in_round, rejected }
     }
 }
 
@@ -497,7 +517,7 @@ async fn load(
     PendingBatch { number, prepared, retry }: PendingBatch,
     read_delay: Duration,
     (ahead, round, slot): (u64, Option<StepRound>, Option<Slot>),
-    (mut dense, mut basis): (Option<DenseCache>, Option<Basis>),
+    (mut dense, mut basis, compresses): (Option<DenseCache>, Option<Basis>, bool),
     span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
     if let Some(slot) = &slot {
@@ -513,12 +533,13 @@ async fn load(
     let batch = Batch { samples, end: StepEnd::Pushed };
     let tables = prepared.tables();
     let traceparent = span.traceparent();
-    let wanted = basis.as_mut().map(|basis| &mut basis.state);
-    let (rows, pulled) =
-        span.check(pull_with_state(&session, &tables, dense.as_mut(), wanted, &traceparent).await)?;
+    let state = basis.as_mut().map(|basis| &mut basis.state);
+    let is_predicted = state.as_ref().is_some_and(|state| !state.variables.is_empty());
+    let options = PullOptions { compresses, state, traceparent: traceparent.clone() };
+    let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), options).await)?;
     let pulled = Arc::new(pulled);
     let since = Instant::now();
-    let step = OpenStep { pulled, number, batch, since, ahead, slot, round, span };
+    let step = OpenStep { pulled, is_predicted, number, batch, since, ahead, slot, round, span };
     let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
@@ -542,12 +563,15 @@ async fn acknowledged(
     receipt: Option<Arc<Receipt>>,
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
-    let OpenStep { number, batch, since, ahead, slot, round, span, pulled } = step;
+    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_predicted } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
     drop(slot);
     let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
-    let stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
+    let mut stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
+    if !is_predicted && let Some(own) = &mut stats.predicted {
+        stats.unpredicted = std::mem::take(own);
+    }
     let late = outcome.late();
     if let Some(receipt) = receipt {
         _ = receipt.acknowledged.set(Instant::now());

@@ -2,31 +2,38 @@
 //! (docs/internals/protocol.md 2.16). Does no I/O.
 //!
 //! The keys of the steps in flight are known when a pull starts, so the pull asks for the optimizer
-//! state of the rows that those steps will change, and of the dense weights. Each shard also tells
-//! which of the worker's pushes it had applied. The worker applies the others with the servers' own
-//! kernels, so that a lone worker sees the same bits as if it had waited.
+//! state of the rows that those steps will change. Each shard also tells which of the worker's
+//! pushes it had applied. The worker applies the others with the servers' own kernels, so that it
+//! sees the same bits as if it had waited.
 //!
-//! Predictions affect only the values that gradients are computed from. They are never pushed, and
-//! each step starts from newly pulled values, so errors do not accumulate.
+//! Every step changes all dense weights, so their state is pulled rarely. In between, the worker
+//! keeps a copy up to date, and compares its step counts with those of each pull.
+//!
+//! Only a lone worker predicts. Among several, most of what a pull misses comes from the others.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use downpour_client::{JobState, OptimizerState, PushSequences, StatePiece, VariableState};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{PushRate, StepScalars, Update};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::routing::shards_of;
 use downpour_core::simd::prefetch::Prefetcher;
 
-use super::pipeline::Push;
+use super::pipeline::{LoadedBatch, Push};
 use crate::batch::{PreparedBatch, UniqueKeys};
 
 /// The most batches without a push whose gradients are expected in a later one.
 const ACCUMULATED_MAX: u64 = 32;
+/// The number of pulls after which the dense state is pulled again. The step counts do not show
+/// that another process has overwritten weights.
+const KEPT_PULLS_MAX: u32 = 128;
 /// The number of rows by which memory is fetched ahead of its update.
 const PREFETCH_ROWS: usize = 12;
 
@@ -38,8 +45,13 @@ pub(crate) struct Receipt {
 }
 
 /// The keys of the batches whose gradients the servers may not have yet, by the batch's number.
-#[derive(Default)]
-pub(super) struct KeysInFlight(BTreeMap<u64, BatchKeys>);
+pub(crate) struct KeysInFlight {
+    batches: BTreeMap<u64, BatchKeys>,
+    /// The number of further pulls that need no dense state.
+    kept_pulls: u32,
+    /// See [`UpdatePredictor::needs_state`].
+    needs_state: Arc<AtomicBool>,
+}
 
 struct BatchKeys {
     tables: Arc<[UniqueKeys]>,
@@ -73,10 +85,23 @@ impl KeysInFlight {
         number: u64,
         batch: &PreparedBatch,
         dense: &[VariableId],
+        is_alone: bool,
     ) -> Option<Basis> {
-        let is_needed = self.0.values().any(|earlier| !earlier.is_skipped);
-        let basis = is_needed.then(|| self.basis(job, batch, dense));
-        self.0.insert(number, BatchKeys { tables: batch.keys.clone().into(), is_skipped: false });
+        let is_needed = self.batches.values().any(|earlier| !earlier.is_skipped);
+        let predicts = is_needed && is_alone;
+        if self.needs_state.swap(false, Ordering::Relaxed) || !predicts {
+            self.kept_pulls = 0;
+        }
+        let basis = if predicts {
+            let basis = self.basis(job, batch, dense);
+            self.kept_pulls = self.kept_pulls.checked_sub(1).unwrap_or(KEPT_PULLS_MAX);
+            Some(basis)
+        } else {
+            // The pull still tells which of the missed pushes are the worker's own.
+            is_needed.then(|| Basis { state: OptimizerState::default(), job, earlier: Vec::new() })
+        };
+        self.batches
+            .insert(number, BatchKeys { tables: batch.keys.clone().into(), is_skipped: false });
         basis
     }
 
@@ -85,7 +110,7 @@ impl KeysInFlight {
             let common = tables.iter().enumerate().map(|(at, keys)| batch.common_keys(at, keys));
             EarlierBatch { keys: tables.clone(), common: common.collect() }
         };
-        let earlier = Vec::from_iter(self.0.values().map(compare));
+        let earlier = Vec::from_iter(self.batches.values().map(compare));
         let view = &job.view;
         let mut state = OptimizerState::default();
         for (at, table) in batch.layout.tables.iter().enumerate() {
@@ -101,20 +126,25 @@ impl KeysInFlight {
         for variable in dense.iter().filter_map(|&id| trained(view, id)) {
             let Shape::Dense(shape) = &variable.spec.shape else { continue };
             let lengths = (0..shape.blocks()).map(|block| shape.block_len(block));
-            state
-                .variables
-                .insert(variable.id, VariableState::of_blocks(&variable.spec.optimizer, lengths));
+            let optimizer = &variable.spec.optimizer;
+            let blocks = if self.kept_pulls == 0 {
+                VariableState::of_blocks(optimizer, lengths)
+            } else {
+                VariableState::of_steps(optimizer)
+            };
+            state.variables.insert(variable.id, blocks);
         }
         Basis { state, job, earlier }
     }
 
     pub(super) fn skip(&mut self, number: u64) {
-        self.0.entry(number).and_modify(|batch| batch.is_skipped = true);
-        self.0.retain(|&other, batch| !batch.is_skipped || other + ACCUMULATED_MAX > number);
+        self.batches.entry(number).and_modify(|batch| batch.is_skipped = true);
+        self.batches.retain(|&other, batch| !batch.is_skipped || other + ACCUMULATED_MAX > number);
     }
 
     pub(super) fn acknowledge(&mut self, number: u64) {
-        self.0.retain(|&other, batch| other > number || (other < number && !batch.is_skipped));
+        self.batches
+            .retain(|&other, batch| other > number || (other < number && !batch.is_skipped));
     }
 }
 
@@ -122,42 +152,92 @@ fn trained(view: &JobView, id: VariableId) -> Option<&Variable> {
     view.variable(id).filter(|variable| !variable.spec.optimizer.frozen)
 }
 
-/// The pushes that a pull may still have missed, oldest first.
+/// The values of dense variables.
+type DenseValues = BTreeMap<VariableId, Vec<f32>>;
+
+/// Predicts the steps of a loop, in the order of their pulls.
 #[derive(Debug, Default)]
-pub(crate) struct UpdatePredictor(Vec<Arc<Push>>);
+pub(crate) struct UpdatePredictor {
+    /// The pushes that a pull may still have missed, oldest first.
+    pushes: Vec<Arc<Push>>,
+    kept: Option<KeptDense>,
+    /// Makes the pipeline's next pull ask for the dense state.
+    needs_state: Arc<AtomicBool>,
+}
+
+/// The worker's copy of the trained dense variables, which has all of its pushes.
+#[derive(Debug)]
+struct KeptDense {
+    /// The start of the pull that the copy began with, and the job at that time.
+    since: Instant,
+    job: Arc<JobState>,
+    variables: BTreeMap<VariableId, (Vec<f32>, VariableState)>,
+    /// The pushes that have yet to be applied.
+    pending: Vec<Arc<Push>>,
+}
 
 impl UpdatePredictor {
+    /// Returns the pipeline's side of this predictor.
+    pub(super) fn keys_in_flight(&self) -> KeysInFlight {
+        let needs_state = self.needs_state.clone();
+        KeysInFlight { batches: BTreeMap::new(), kept_pulls: 0, needs_state }
+    }
+
     /// Adds a push that is about to be sent.
     pub(super) fn record(&mut self, push: Arc<Push>) {
-        self.0.push(push);
+        if let Some(kept) = &mut self.kept {
+            kept.pending.push(push.clone());
+        }
+        self.pushes.push(push);
     }
 
-    /// Forgets the pushes that a pull that began at `started` includes, as all later ones do.
-    pub(super) fn forget_before(&mut self, started: Instant) {
-        self.0.retain(|push| push.receipt.acknowledged.get().is_none_or(|at| *at >= started));
-    }
-
-    /// Applies the pushes that the pull of `rows` and `dense` missed. Returns `None`, and leaves
-    /// arbitrary values, if that needs state that the pull does not have.
+    /// Applies the pushes that the pull missed to the rows of `loaded`, and returns the dense
+    /// weights that they change. `assigned` is when the worker last overwrote values. Returns
+    /// `None`, and leaves arbitrary rows, if the step must be pulled again.
     pub(super) fn predict(
-        &self,
+        &mut self,
+        loaded: &mut LoadedBatch,
+        now: &JobView,
+        assigned: Option<Instant>,
+    ) -> Option<DenseValues> {
+        let started = loaded.started;
+        self.pushes.retain(|push| push.receipt.acknowledged.get().is_none_or(|at| *at >= started));
+        let is_current = |since, job: &JobState| {
+            let revision = |variable: &Variable| variable.history.revision;
+            let before = job.view.variables.iter().map(revision);
+            assigned < Some(since) && before.eq(now.variables.iter().map(revision))
+        };
+        let kept = self.kept.take().filter(|kept| is_current(kept.since, &kept.job));
+        let dense = match loaded.basis.take() {
+            Some(basis) if is_current(started, &basis.job) => self.apply(basis, loaded, kept),
+            Some(_) => None,
+            None => (assigned < Some(started)).then(BTreeMap::new),
+        };
+        self.needs_state.fetch_or(dense.is_none(), Ordering::Relaxed);
+        dense
+    }
+
+    fn apply(
+        &mut self,
         Basis { mut state, job, earlier }: Basis,
-        batch: &PreparedBatch,
-        rows: &mut [Vec<f32>],
-        dense: &mut BTreeMap<VariableId, Vec<f32>>,
-    ) -> Option<()> {
+        loaded: &mut LoadedBatch,
+        kept: Option<KeptDense>,
+    ) -> Option<DenseValues> {
+        let LoadedBatch { prepared: batch, rows, dense, started, .. } = loaded;
         let view = &job.view;
         if state.is_incomplete {
             return None;
         }
-        let missed = self.0.iter().map(|push| Missed {
+        let missed = self.pushes.iter().map(|push| Missed {
             push,
             sequences: push.receipt.sequences.of_shards(view.spec.shards),
         });
         let missed = Vec::from_iter(missed);
-        for (at, (table, values)) in batch.layout.tables.iter().zip(rows).enumerate() {
-            let Some(state) = state.variables.get_mut(&table.id()) else { continue };
+        for state in state.variables.values_mut() {
             state.pieces.sort_unstable_by_key(|piece| piece.entries.start);
+        }
+        for (at, (table, values)) in batch.layout.tables.iter().zip(rows).enumerate() {
+            let Some(state) = &mut state.variables.remove(&table.id()) else { continue };
             // A push usually has exactly the keys of its batch.
             let common =
                 |keys: &[u64]| match earlier.iter().find(|earlier| earlier.keys[at] == keys) {
@@ -168,13 +248,51 @@ impl UpdatePredictor {
                 push.apply_to_rows(view.variable(table.id())?, common, values, state)?;
             }
         }
-        for push in &missed {
-            for (id, gradient) in &push.push.dense {
-                let Some(state) = state.variables.get_mut(id) else { continue };
-                push.apply_to_blocks(view.variable(*id)?, gradient, dense.get_mut(id)?, state)?;
-            }
+        // Only dense variables are left, and either all or none come with their slots.
+        let Some(&first) = state.variables.keys().next() else { return Some(BTreeMap::new()) };
+        if state.wants_slots(first) {
+            let pulled = |(id, state)| Some((id, (dense.as_ref()?.values(id)?.to_vec(), state)));
+            let variables = state.variables.into_iter().map(pulled).collect::<Option<_>>()?;
+            let mut kept = KeptDense { since: *started, job, variables, pending: Vec::new() };
+            missed.iter().try_for_each(|push| kept.apply(push))?;
+            return Some(self.kept.insert(kept).values());
+        }
+        let mut kept = kept?;
+        for push in std::mem::take(&mut kept.pending) {
+            kept.apply(&Missed { push: &push, sequences: vec![None; view.spec.shards as usize] })?;
+        }
+        // If another worker has pushed, the pulled weights are the better ones.
+        let is_alone = kept.has_the_steps_of(&state, &missed);
+        self.needs_state.fetch_or(!is_alone, Ordering::Relaxed);
+        let kept = self.kept.insert(kept);
+        Some(if is_alone { kept.values() } else { BTreeMap::new() })
+    }
+}
+
+impl KeptDense {
+    fn apply(&mut self, missed: &Missed<'_>) -> Option<()> {
+        for (id, gradient) in &missed.push.dense {
+            let Some((values, state)) = self.variables.get_mut(id) else { continue };
+            missed.apply_to_blocks(self.job.view.variable(*id)?, gradient, values, state)?;
         }
         Some(())
+    }
+
+    /// Returns true if the copy has as many updates as `pulled` and the pushes that it `missed`.
+    fn has_the_steps_of(&self, pulled: &OptimizerState, missed: &[Missed<'_>]) -> bool {
+        pulled.variables.iter().all(|(id, state)| {
+            let has_it = |missed: &&Missed<'_>| missed.push.dense.iter().any(|(own, _)| own == id);
+            let pushes = Vec::from_iter(missed.iter().filter(has_it));
+            let steps = state.pieces.iter().map(|piece| {
+                piece.steps + pushes.iter().filter(|push| push.is_missed_by(piece)).count() as u64
+            });
+            let kept = self.variables.get(id).into_iter().flat_map(|(_, state)| &state.pieces);
+            steps.eq(kept.map(|piece| piece.steps))
+        })
+    }
+
+    fn values(&self) -> DenseValues {
+        self.variables.iter().map(|(id, (values, _))| (*id, values.clone())).collect()
     }
 }
 
@@ -255,6 +373,8 @@ impl Missed<'_> {
         state: &mut VariableState,
     ) -> Option<()> {
         let Shape::Dense(shape) = &variable.spec.shape else { return None };
+        let is_compressed = self.push.compresses && variable.spec.is_compressible();
+        let mut rounded = Vec::new();
         for at in 0..state.pieces.len() {
             let piece = &mut state.pieces[at];
             if !self.is_missed_by(piece) {
@@ -265,11 +385,14 @@ impl Missed<'_> {
             for block in piece.entries.clone() {
                 let start = block * shape.block_floats as usize;
                 let range = start..start + shape.block_len(block as u32);
-                update.apply(
-                    &mut values[range.clone()],
-                    state.slots(block)?,
-                    bytes(gradient, range)?,
-                );
+                let mut gradient = bytes(gradient, range.clone())?;
+                // The copy would otherwise drift away from the servers' weights.
+                if is_compressed {
+                    gradient.clone_into(&mut rounded);
+                    Encoding::DenseGradients.round(&mut rounded);
+                    gradient = &rounded;
+                }
+                update.apply(&mut values[range], state.slots(block)?, gradient);
             }
         }
         Some(())

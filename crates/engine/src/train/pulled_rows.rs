@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
+use downpour_core::model::optimizer::projection;
 use foldhash::HashMap;
 
 use super::pipeline::Push;
@@ -34,11 +35,19 @@ impl PulledRows {
         }
     }
 
-    /// Returns, for each table of `push`, the first pulled values of its keys.
+    /// Returns, for each table of `push`, the projections of the first pulled values of its keys.
     pub(super) fn take_for(&mut self, push: &Push) -> BTreeMap<VariableId, Vec<f32>> {
         let mut tables = std::mem::take(&mut self.0);
-        let rows = push.rows.iter();
-        rows.filter_map(|(id, keys, _)| Some((*id, arrange(tables.remove(id)?, keys)))).collect()
+        let rows = push.rows.iter().filter(|(_, keys, _)| !keys.is_empty());
+        let projections = rows.filter_map(|(id, keys, gradients)| {
+            let values = arrange(tables.remove(id)?, keys);
+            let dim = values.len() / keys.len();
+            let pairs = values.chunks(dim).zip(gradients.chunks(dim));
+            let sums = pairs
+                .map(|(row, gradient)| projection(row.iter().copied(), gradient.iter().copied()));
+            Some((*id, sums.collect()))
+        });
+        projections.collect()
     }
 }
 

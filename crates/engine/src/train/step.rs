@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use downpour_client::{DenseCache, JobState, Session};
+use bytes::Bytes;
+use downpour_client::{DenseCache, PullOptions, Session};
 use downpour_core::id::VariableId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_data::{Encoded, Objective, Pooling};
@@ -67,6 +68,7 @@ pub struct DenseWeights {
 pub(crate) struct Context {
     /// True for a training loop, false for an evaluation.
     pub(crate) trains: bool,
+    pub(super) compresses: bool,
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
     pub(crate) losses: Mutex<LossCheck>,
@@ -120,6 +122,7 @@ impl Context {
             pulled_rows: Mutex::default(),
             lookup_time: Mutex::default(),
             trains: metrics.is_some(),
+            compresses: metrics.is_some() && job.choose_compression(),
             on_nonfinite: policy,
             open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
@@ -129,6 +132,10 @@ impl Context {
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
         }
+    }
+
+    pub(super) fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
+        PullOptions { compresses: self.compresses, state: None, traceparent }
     }
 
     /// Remembers rows that the model reads, if their gradients will be stale.
@@ -177,7 +184,8 @@ impl Context {
             }
             push.rows.push((table.id(), keys, gradient.into()));
         }
-        push.pulled = self.pulled_rows.lock().take_for(&push);
+        push.compresses = self.compresses;
+        push.projections = self.pulled_rows.lock().take_for(&push);
         push.missed_steps = self.asynchrony.lock().missed_steps();
         for (id, gradient) in dense_gradients {
             let variable = self.dense.iter().find(|variable| variable.id == id);
@@ -214,23 +222,9 @@ impl Context {
         &self,
         loaded: &mut LoadedBatch,
     ) -> Option<BTreeMap<VariableId, Vec<f32>>> {
-        let mut dense = BTreeMap::new();
-        let Some(predictor) = &self.predictor else { return Some(dense) };
-        let mut predictor = predictor.lock();
-        predictor.forget_before(loaded.started);
-        if self.asynchrony.lock().assigned >= Some(loaded.started) {
-            return None;
-        }
-        let Some(basis) = loaded.basis.take() else { return Some(dense) };
-        let revisions = |job: &JobState| {
-            Vec::from_iter(job.view.variables.iter().map(|variable| variable.history.revision))
-        };
-        if revisions(&basis.job) != revisions(&self.session.state()) {
-            return None;
-        }
-        let pulled = |&id| Some((id, loaded.dense.as_ref()?.values(id)?.to_vec()));
-        dense.extend(basis.state.variables.keys().filter_map(pulled));
-        predictor.predict(basis, &loaded.prepared, &mut loaded.rows, &mut dense).map(|()| dense)
+        let Some(predictor) = &self.predictor else { return Some(BTreeMap::new()) };
+        let assigned = self.asynchrony.lock().assigned;
+        predictor.lock().predict(loaded, &self.session.state().view, assigned)
     }
 }
 
@@ -405,7 +399,7 @@ impl Step {
 }
 
 impl Job {
-    /// Like [`Job::pull`], but the pull sees the earlier steps, and is in the trace of `step`.
+    /// Like [`Job::pull`], but as a part of `step`. The pull sees the earlier steps.
     ///
     /// # Errors
     /// Fails as [`Job::pull`] does.
@@ -416,7 +410,8 @@ impl Job {
     ) -> Result<Vec<Vec<f32>>> {
         let started = Instant::now();
         self.wait_for_pushes()?;
-        let rows = self.pull_traced(tables, &step.guard.span.traceparent())?;
+        let options = step.guard.context.pull_options(step.guard.span.traceparent());
+        let rows = self.pull_with(tables, options)?;
         *step.guard.context.lookup_time.lock() += started.elapsed();
         step.guard.context.keep_pulled(tables, &rows);
         Ok(rows)

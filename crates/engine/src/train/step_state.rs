@@ -362,8 +362,8 @@ impl StepState {
         let pulled = match &self.step {
             _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
             _ if trains && !self.loading => self.manual()?.pull(&wanted)?,
-            Some(step) => self.job.pull_during(step, &wanted)?,
-            None => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
+            Some(step) if trains => self.job.pull_during(step, &wanted)?,
+            _ => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
         };
         let mut results = located.into_iter().zip(pulled);
         let select = |group: &Vec<Lookup>| {
@@ -392,6 +392,18 @@ impl StepState {
             found
         };
         Ok(groups.iter().map(select).collect())
+    }
+
+    /// Like [`StepState::lookup`] for an evaluation, but ignores the step's rows, which compression
+    /// may have rounded.
+    ///
+    /// # Errors
+    /// Fails as [`StepState::lookup`] does.
+    pub fn lookup_exact(&mut self, groups: &[Vec<Lookup>]) -> Result<Vec<Found>> {
+        let rounded = std::mem::take(&mut self.rows);
+        let found = self.lookup(groups, false);
+        self.rows = rounded;
+        found
     }
 
     /// Ends the step. `dense` has the gradients of the dense variables, each with its position.

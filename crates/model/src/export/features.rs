@@ -140,7 +140,7 @@ pub struct TableInfo {
     pub salt: u64,
     /// The initializer.
     pub init: InitInfo,
-    /// Whether training rounded the rows to bfloat16 before it used them.
+    /// Whether training rounded the rows to bfloat16 before it used them, as only 0.1 could.
     pub bf16: bool,
 }
 

@@ -5,6 +5,7 @@ use crate::output::Format;
 mod columns;
 mod inspect;
 mod memory;
+mod network;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {

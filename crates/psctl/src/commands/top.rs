@@ -175,6 +175,7 @@ impl Top {
             bytes(self.pulled_bytes_per_s as u64),
             count(self.samples_per_s as u64),
         );
+        text += &traffic(&self.workers);
         for problem in &self.problems {
             text += &format!("! {problem}\n");
         }
@@ -187,6 +188,26 @@ impl Top {
         }
         text
     }
+}
+
+/// Returns a line for each job whose workers have reported the bytes of their steps.
+fn traffic(workers: &[Worker]) -> String {
+    let training = Vec::from_iter(workers.iter().filter(|worker| worker.sent_bytes_per_step > 0));
+    let mut text = String::new();
+    for workers in training.chunk_by(|one, next| one.job == next.job) {
+        let count = workers.len() as u64;
+        let mean =
+            |of: fn(&Worker) -> u64| bytes(workers.iter().map(|worker| of(worker) / count).sum());
+        let received = mean(|worker| worker.received_bytes_per_step);
+        let sent = mean(|worker| worker.sent_bytes_per_step);
+        text += &format!("job {}: a step receives {received} and sends {sent}", workers[0].job);
+        let bound = workers.iter().filter(|worker| worker.network_bound).count();
+        if bound > 0 {
+            text += &format!("; the network limits {bound} of {count} workers");
+        }
+        text.push('\n');
+    }
+    text
 }
 
 fn rows<R: Row>(rows: &[R]) -> String {

@@ -19,6 +19,9 @@ const GAUGE_TICKS: u32 = 10;
 /// Learners are dropped once the retained log uses `1 / N` of its limit.
 const DROP_LEARNER_LOG_FRACTION: usize = 2;
 
+/// The most backup timeouts that a shard waits for a replica that is receiving other records.
+const QUEUED_TIMEOUTS_MAX: u32 = 20;
+
 /// For each lagging replica, its acknowledged LSN and when it stopped advancing.
 type Stalls = HashMap<(ShardKey, ServerRef), (Lsn, Instant)>;
 
@@ -80,7 +83,12 @@ fn check_replicas(
             if overdue {
                 seen.insert(name, (acked, since));
             }
-            if gone || (overdue && now.duration_since(since) > timeout) {
+            // A primary with a full link must not blame its backups for its own queue.
+            let progressed_at = host.stream(replica).progressed_at(hosted.key);
+            let is_queued = progressed_at.is_some_and(|at| now.duration_since(at) <= timeout)
+                && !host.peers.marked_dead(replica);
+            let patience = if is_queued { timeout * QUEUED_TIMEOUTS_MAX } else { timeout };
+            if gone || (overdue && now.duration_since(since) > patience) {
                 warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, %acked, gone,
                     "removing a replica that is not acknowledging records");
                 // A learner that has not been proposed can be dropped immediately.

@@ -26,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const YIELD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Multiplier on the backup timeout for a replica that responds but does not know the shard yet.
 const NOT_READY_TIMEOUT_FACTOR: u32 = 10;
+/// The same for a slow server, whose responses wait behind its records.
+const SLOW_TIMEOUT_FACTOR: u32 = 10;
 
 /// Spawns a task to drive a shard's promotion, unless one is already running.
 pub(crate) fn start(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
@@ -123,7 +125,7 @@ impl Driver<'_> {
         let mut progress = false;
         for (replica, outcome) in replicas.into_iter().zip(outcomes) {
             let since = *self.waiting_since.entry(replica).or_insert_with(Instant::now);
-            let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+            let time_limit = self.time_limit(replica);
             let should_remove = match outcome {
                 FenceOutcome::Fenced(fenced) if fenced.not_ready => {
                     since.elapsed() > time_limit * NOT_READY_TIMEOUT_FACTOR
@@ -146,6 +148,12 @@ impl Driver<'_> {
         progress
     }
 
+    fn time_limit(&self, replica: ServerRef) -> Duration {
+        let is_slow = self.server.peers.node(replica).is_some_and(|node| node.alive && node.slow);
+        let limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+        if is_slow { limit * SLOW_TIMEOUT_FACTOR } else { limit }
+    }
+
     async fn send_fence(&self, epoch: PrimaryEpoch, replica: ServerRef) -> FenceOutcome {
         let Ok(address) = self.server.peers.address(replica) else {
             return if self.server.peers.replaced(replica) {
@@ -161,7 +169,7 @@ impl Driver<'_> {
             candidate: Some(self.server.me.into()),
             incarnation: replica.incarnation.0,
         };
-        let timeout = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+        let timeout = self.time_limit(replica);
         let span = Span::client(&self.span.traceparent(), "fence");
         let request = span.text("server.address", &address).grpc(request);
         let request_future =
@@ -188,7 +196,7 @@ impl Driver<'_> {
     /// Fetches the missing records from another replica. Returns true on success.
     async fn fetch(&mut self, epoch: PrimaryEpoch, from: ServerRef, after: Lsn) -> bool {
         let since = *self.waiting_since.entry(from).or_insert_with(Instant::now);
-        let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+        let time_limit = self.time_limit(from);
         let span = Span::client(&self.span.traceparent(), "fetch log");
         let fetched = span.check(self.fetch_log(epoch, from, after, time_limit, &span).await);
         let problem = match fetched {

@@ -2,14 +2,14 @@
 //! set.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use downpour_core::cluster::priority::Priority;
 use downpour_node::failpoint;
 use downpour_node::trace::Span;
 use downpour_proto::access::Role;
-use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
+use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, upload_channel};
 use downpour_proto::v1::replica_client::ReplicaClient;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::v1::{self, WorkKind};
@@ -33,9 +33,11 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// The cost of a chunk as a multiple of the time to read it. Encoding and sending it take about as
 /// long each, on tasks that cannot be timed from here.
 const SEND_COST_FACTOR: u32 = 3;
-/// Time to wait for the learner to accept a chunk or send its final response. A learner that paces
+/// Time to wait for the learner to accept data or send its final response. A learner that paces
 /// a transfer at its slowest needs 4 s for the chunks that are in flight.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Less than this in a timeout is no progress, but only the answers to the pings of the learner.
+const PROGRESS_BYTES_MIN: u64 = 1024;
 /// Delay before retrying a transfer, multiplied by the number of attempts so far.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const BACKOFF_FACTOR_MAX: u32 = 20;
@@ -126,7 +128,8 @@ async fn send(
 ) -> Result<(), Status> {
     let address = host.peers.address(transfer.server)?;
     // With a connection of its own, a transfer can use its own core and never delays a fence.
-    let client = ReplicaClient::new(channel(&address, Role::Server)?);
+    let (channel, written) = upload_channel(&address, Role::Server)?;
+    let client = ReplicaClient::new(channel);
     let mut client = client.max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let header = v1::InstallSnapshotHeader {
@@ -141,10 +144,9 @@ async fn send(
     let header = v1::InstallSnapshotRequest { header: Some(header), ..Default::default() };
     let calling = client.install_snapshot(span.grpc(ReceiverStream::new(receiver)));
     tokio::pin!(calling);
-    let timed_out = |_| Status::deadline_exceeded("timed out sending the snapshot to the learner");
     let sending = async {
         let closed = |_| Status::unavailable("the stream was closed");
-        timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
+        unless_stalled(&written, chunks.send(header)).await?.map_err(closed)?;
         let mut total_bytes = 0;
         let mut schedule = Schedule::default();
         loop {
@@ -172,10 +174,7 @@ async fn send(
             let work = Work { priority, took, sent_bytes: bytes, behind };
             host.process.pacer.pace(work, &is_urgent).await;
             request.urgent = behind || is_urgent();
-            timeout(STALL_TIMEOUT, chunks.send(request))
-                .await
-                .map_err(timed_out)?
-                .map_err(closed)?;
+            unless_stalled(&written, chunks.send(request)).await?.map_err(closed)?;
             if end {
                 span.int("downpour.bytes", total_bytes);
                 return Ok::<(), Status>(());
@@ -193,11 +192,28 @@ async fn send(
                 return Err(status);
             }
             // The learner's response explains why it closed the stream.
-            let answered = timeout(STALL_TIMEOUT, calling).await.ok().and_then(Result::err);
+            let answered = unless_stalled(&written, calling).await.ok().and_then(Result::err);
             return Err(answered.unwrap_or(status));
         },
     }
-    timeout(STALL_TIMEOUT, calling).await.map_err(timed_out)?.map(drop)
+    unless_stalled(&written, calling).await?.map(drop)
+}
+
+/// Waits for `work` for as long as the count of `written` bytes keeps growing.
+async fn unless_stalled<T>(
+    written: &AtomicU64,
+    work: impl Future<Output = T>,
+) -> Result<T, Status> {
+    tokio::pin!(work);
+    loop {
+        let before = written.load(Ordering::Relaxed);
+        if let Ok(result) = timeout(STALL_TIMEOUT, &mut work).await {
+            return Ok(result);
+        }
+        if written.load(Ordering::Relaxed) - before < PROGRESS_BYTES_MIN {
+            return Err(Status::deadline_exceeded("timed out sending the snapshot to the learner"));
+        }
+    }
 }
 
 /// Spawns a task that proposes the learner for the in-sync set, unless one is already running. The
@@ -283,6 +299,7 @@ mod tests {
             alive: true,
             admission: Admission::Open,
             drain_deadline_ms: None,
+            slow: false,
         });
         let mut learner_route = route(1, 2, 1, &[1]);
         learner_route.learner = Some(server(2));

@@ -46,8 +46,18 @@ pub(crate) struct ReplicationStream {
     dirty: Mutex<DirtyShards>,
     wake: Notify,
     gone: AtomicBool,
+    progress: Mutex<Progress>,
     /// Bytes available on the peer for the new rows of one push, as last reported.
     pub(crate) headroom: AtomicU64,
+}
+
+/// What the peer's frames show about it.
+#[derive(Debug, Default)]
+struct Progress {
+    /// When the peer last reported that it is receiving.
+    at: Option<Instant>,
+    /// The shards whose last records the peer could not apply.
+    refused: BTreeSet<ShardKey>,
 }
 
 /// Round-robin queue of shards with data to send, so that a busy shard cannot starve the others.
@@ -96,7 +106,14 @@ impl ReplicationStream {
     fn new(peer: ServerRef) -> Self {
         let gone = AtomicBool::new(false);
         let headroom = AtomicU64::new(u64::MAX);
-        ReplicationStream { peer, dirty: Mutex::default(), wake: Notify::new(), gone, headroom }
+        ReplicationStream {
+            peer,
+            dirty: Mutex::default(),
+            wake: Notify::new(),
+            gone,
+            progress: Mutex::default(),
+            headroom,
+        }
     }
 
     /// Marks a shard as having data for the peer.
@@ -109,6 +126,12 @@ impl ReplicationStream {
     /// Returns true if the peer's process is known to have exited.
     pub(crate) fn gone(&self) -> bool {
         self.gone.load(Ordering::Acquire)
+    }
+
+    /// Returns when the peer was last known to take what it is sent, unless it refuses this shard.
+    pub(crate) fn progressed_at(&self, key: ShardKey) -> Option<Instant> {
+        let progress = self.progress.lock();
+        progress.at.filter(|_| !progress.refused.contains(&key))
     }
 
     async fn run(self: Arc<Self>, host: Arc<ServerState>) {
@@ -188,6 +211,10 @@ impl ReplicationStream {
                     let taken = driven.map_err(io_status).and_then(|()| {
                         while let Some(frame) = connection.take()? {
                             self.gone.store(false, Ordering::Release);
+                            self.progress.lock().at = Some(Instant::now());
+                            if frame.kind == Kind::Progress {
+                                continue;
+                            }
                             for ack in self.handle_response(frame)? {
                                 self.acknowledge(host, &ack, &mut not_ready);
                             }
@@ -272,6 +299,9 @@ impl ReplicationStream {
         let Some(hosted) = host.hosted(key) else { return };
         if ack.not_ready {
             not_ready.insert(key);
+            self.progress.lock().refused.insert(key);
+        } else {
+            self.progress.lock().refused.remove(&key);
         }
         let ack = Ack {
             epoch: PrimaryEpoch(ack.epoch),
@@ -370,6 +400,7 @@ mod tests {
             alive: true,
             admission: Admission::Open,
             drain_deadline_ms: None,
+            slow: false,
         });
         let two = changed(&view(2, route(2, 1, 1, &[1, 2])), |view| view.job = JobId(2));
         host.on_view(JobView::clone(&two));

@@ -100,8 +100,16 @@ mod tests {
             let (name, address, zone) = Default::default();
             let server = server(1);
             let alive = true;
-            let node =
-                NodeView { name, server, address, zone, alive, admission, drain_deadline_ms };
+            let node = NodeView {
+                name,
+                server,
+                address,
+                zone,
+                alive,
+                admission,
+                drain_deadline_ms,
+                slow: false,
+            };
             host.peers.on_node(node);
             (priority(&host, hosted.key), required_rate(&host, hosted.key).unwrap_or(0.0))
         };

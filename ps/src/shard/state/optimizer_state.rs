@@ -34,7 +34,7 @@ impl ShardState {
         let mut steps = Vec::with_capacity(part.rows.len() + part.dense.len());
         let mut rows = Vec::with_capacity(marks.len().min(ROWS_MAX));
         let mut floats = 0;
-        for v1::PullRows { variable, keys } in &part.rows {
+        for v1::PullRows { variable, keys, .. } in &part.rows {
             let variable = self.variable(VariableId(*variable))?;
             let Parameters::Table(table) = &variable.parameters else { return None };
             steps.push(variable.steps);

@@ -2,6 +2,7 @@
 
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::StepScalars;
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
@@ -60,7 +61,7 @@ impl ShardState {
             .retain(|update| !(update.change.is_gradient() && self.is_frozen(update.variable)));
         for update in &mut push.updates {
             let variable = update.variable;
-            if let Err(reason) = self.check(variable, &update.change, FiniteCheck::Required) {
+            if let Err(reason) = self.check(update, FiniteCheck::Required) {
                 return rejected(push, reason, variable);
             }
             // A contribution takes its optimizer step when the round ends.
@@ -99,9 +100,7 @@ impl ShardState {
         headroom: u64,
     ) -> Vec<(&'a Update, u64)> {
         let evicting = |update: &Update| self.table(update.variable).filter(|table| table.evicts());
-        let is_valid = |update: &Update| {
-            self.check(update.variable, &update.change, FiniteCheck::Required).is_ok()
-        };
+        let is_valid = |update: &Update| self.check(update, FiniteCheck::Required).is_ok();
         if self.surely_fits(push, headroom)
             || !push.updates.iter().any(|update| evicting(update).is_some())
             || push.rejection.is_some()
@@ -150,12 +149,11 @@ impl ShardState {
             let sum =
                 rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
             sum.keys += rejected.len() as u64;
-            // There is one gradient row per key, because the lengths were checked against the
-            // table's row format.
+            // There is one gradient row per key, because the lengths were checked.
             let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
             *keys = remove_items(keys, KEY_BYTES, &rejected);
             *gradients = remove_items(gradients, row_bytes, &rejected);
-            update.pulled = remove_items(&update.pulled, row_bytes, &rejected);
+            update.projections = remove_items(&update.projections, FLOAT_BYTES, &rejected);
             !keys.is_empty()
         });
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {

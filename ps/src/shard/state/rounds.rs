@@ -2,13 +2,13 @@
 //! ends (docs/internals/protocol.md 7).
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::StepScalars;
-use downpour_core::model::row_format::RowFormat;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::Invalid;
 use downpour_proto::convert::validate::UPDATES_MAX;
-use downpour_proto::tensor::{Keys, widened};
+use downpour_proto::tensor::Keys;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 
 use super::resolve::admission;
@@ -141,6 +141,7 @@ impl ShardState {
             self.check_shape(
                 *variable,
                 change,
+                false,
                 FiniteCheck::Required,
                 UninitializedBlocks::Allowed,
             )
@@ -195,16 +196,11 @@ impl VariableState {
         gradients: impl Iterator<Item = &'a Change>,
         contributors: usize,
     ) -> Option<Change> {
-        let format = self.row_format();
         let mut sum = GradientSum::default();
         for change in gradients {
             match (&self.parameters, change) {
                 (Parameters::Table(_), Change::Rows { keys, gradients }) => {
-                    let keys = Keys::trusted(keys);
-                    match format {
-                        RowFormat::F32 => sum.add_rows(keys, gradients),
-                        RowFormat::Bf16 => sum.add_rows(keys, &widened(gradients)),
-                    }
+                    sum.add_rows(Keys::trusted(keys), gradients);
                 }
                 (Parameters::Dense(dense), Change::Gradients(blocks)) => {
                     sum.add_blocks(blocks, |number| dense.block_bytes(number));
@@ -227,14 +223,14 @@ impl VariableState {
         })
     }
 
-    /// Applies a mean gradient, which is `f32` regardless of the row format.
+    /// Applies a mean gradient.
     fn apply_mean(&mut self, mean: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
         match (&mut self.parameters, mean) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)
+                dense.push(&blocks.numbers, &blocks.floats, Encoding::Exact, scalars, lsn)
             }
             _ => 0,
         }

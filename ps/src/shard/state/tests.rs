@@ -1,8 +1,9 @@
 use downpour_core::id::{PrimaryEpoch, SessionId};
 use downpour_core::model::init::Init;
-use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
+use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Schedule, Sgd};
 use downpour_core::model::spec::{TableSpec, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_proto::tensor::put_values;
 use downpour_proto::v1;
 
 use super::*;
@@ -101,49 +102,43 @@ fn digest_includes_the_clock() {
 }
 
 #[test]
-fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
-    let table = TableSpec { row_format: RowFormat::Bf16, ..TableSpec::new(2, Init::Zeros, "t") };
+fn compressed_gradients_are_checked_and_add_up_exactly() {
+    let table = TableSpec::new(2, Init::Zeros, "t");
     let optimizer = Sgd { learning_rate: -1.0 }.into();
     let spec = VariableSpec { name: "t".into(), optimizer, shape: Shape::Table(table) };
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
     let id = VariableId(1);
     log(&mut state, Body::Define(Box::new(Variable { id, spec, history: Default::default() })));
-    let push = |sequence, gradients: Vec<u8>| {
-        let keys = 5u64.to_le_bytes().to_vec().into();
-        let change = Change::Rows { keys, gradients: gradients.into() };
-        let scalars =
-            StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
-        let update = Update {
-            variable: id,
-            change,
-            pulled: Default::default(),
-            rate: Default::default(),
-            step: 0,
-            scalars,
-        };
-        let session = SessionId(1);
-        Push { session, sequence, clock: 0, rejection: None, updates: vec![update], step: None }
+    let key = 5u64.to_le_bytes();
+    let push = |sequence, gradient: &[f32]| {
+        let mut gradients = BytesMut::new();
+        put_values(&mut gradients, Encoding::RowGradients, gradient, gradient.len());
+        let rows = v1::RowGradients { keys: key.to_vec().into(), gradients: gradients.freeze() };
+        let body = Some(v1::update::Body::Rows(rows));
+        let update = v1::Update { variable: id.0, body, compressed: true, ..Default::default() };
+        let updates = vec![Update::unresolved(update).expect("a body")];
+        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates, step: None }
     };
-    // 1 and 2⁻⁹, whose sum needs more precision than bfloat16 has.
-    for (sequence, bits) in [(1, 0x3F80u16), (2, 0x3B00)] {
-        let gradients = [bits, bits].into_iter().flat_map(u16::to_le_bytes).collect();
-        let (resolved, _) = state.resolve(push(sequence, gradients), u64::MAX);
+    for (sequence, gradient) in [(1, [1.0, 0.0]), (2, [0.0, 1.0 / 512.0])] {
+        let (resolved, _) = state.resolve(push(sequence, &gradient), u64::MAX);
         assert_eq!(resolved.rejection, None);
         log(&mut state, Body::Push(resolved));
     }
-    let mut words = Vec::new();
-    state.encode(&mut |word| words.push(word));
-    assert_eq!(words.last(), Some(&u64::from((1.0f32 + 1.0 / 512.0).to_bits())));
-    let mut rows = BytesMut::new();
-    state.pull_rows(&[(id, Keys::trusted(&5u64.to_le_bytes()))], &mut rows).expect("a table");
-    assert_eq!((&rows[..], state.row_bytes(id)), (&[0x80, 0x3F, 0x80, 0x3F][..], Ok(4)));
+    let pull = |encoding| {
+        let mut row = BytesMut::new();
+        state.pull_rows(&[(id, Keys::trusted(&key), encoding)], &mut row).expect("a table");
+        assert_eq!(state.row_bytes(id, encoding), Ok(row.len()));
+        row.to_vec()
+    };
+    assert_eq!(pull(Encoding::Weights), [0x80, 0x3F, 127, 0]);
+    assert_eq!(pull(Encoding::Exact), [1.0, 1.0 / 512.0].map(f32::to_le_bytes).concat());
 
-    let rejected = |gradients| {
-        let (resolved, _) = state.resolve(push(3, gradients), u64::MAX);
+    let rejected = |gradient| {
+        let (resolved, _) = state.resolve(push(3, gradient), u64::MAX);
         resolved.rejection.map(|rejection| rejection.reason)
     };
-    assert_eq!(rejected(vec![0; 8]), Some(RejectionReason::WrongShape), "f32 rows are rejected");
-    assert_eq!(rejected(vec![0, 0, 0x80, 0x7F]), Some(RejectionReason::NotFinite));
+    assert_eq!(rejected(&[0.0; 6]), Some(RejectionReason::WrongShape));
+    assert_eq!(rejected(&[0.0, f32::NAN]), Some(RejectionReason::NotFinite));
 }
 
 #[test]
@@ -170,7 +165,8 @@ fn key_of_another_shard_is_neither_read_nor_written() {
     log(&mut state, Body::Push(push(1, &[own])));
 
     let mut out = BytesMut::new();
-    let pulled = state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])))], &mut out);
+    let pulled =
+        state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])), Encoding::Exact)], &mut out);
     assert_eq!((pulled, out.len()), (Err(PullError::Mismatch(id)), 0));
 
     let (resolved, _) = state.resolve(push(2, &[own, stray]), u64::MAX);
@@ -193,19 +189,19 @@ fn key_of_another_shard_is_neither_read_nor_written() {
 fn tables_give_the_same_values_batched_or_one_by_one() {
     let normal = |std| Init::Normal { mean: 0.0, std };
     let kinds = [
-        (17, normal(1.0), RowFormat::F32, 64u64),
-        (4, normal(0.1), RowFormat::Bf16, 9),
-        (16, normal(0.5), RowFormat::F32, 65),
-        (2, Init::Zeros, RowFormat::F32, 0),
-        (3, Init::Uniform { low: 0.0, high: 1.0 }, RowFormat::F32, 5),
-        (900, normal(2.0), RowFormat::F32, 40),
-        (900, normal(3.0), RowFormat::F32, 40),
+        (17, normal(1.0), false, 64u64),
+        (4, normal(0.1), true, 9),
+        (16, normal(0.5), false, 65),
+        (2, Init::Zeros, false, 0),
+        (3, Init::Uniform { low: 0.0, high: 1.0 }, false, 5),
+        (900, normal(2.0), false, 40),
+        (900, normal(3.0), false, 40),
     ];
     let values = |together: usize| {
         let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
         let tables: Vec<_> = (1..).map(VariableId).zip(kinds).collect();
-        for &(id, (dim, init, row_format, _)) in &tables {
-            let shape = Shape::Table(TableSpec { row_format, ..TableSpec::new(dim, init, "t") });
+        for &(id, (dim, init, ..)) in &tables {
+            let shape = Shape::Table(TableSpec::new(dim, init, "t"));
             let optimizer = Sgd { learning_rate: 1.0 }.into();
             let spec = VariableSpec { name: format!("t{id}"), optimizer, shape };
             log(
@@ -220,17 +216,28 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
             .into_iter()
             .flat_map(|stride| tables.chunks(together).map(move |part| (stride, part)))
         {
-            let updates = part.iter().map(|&(id, (dim, _, format, count))| {
+            let updates = part.iter().map(|&(id, (dim, _, compressed, count))| {
+                let encoding = Encoding::RowGradients.when(compressed);
                 let keys = (0..count).flat_map(|key| (key * stride).to_le_bytes()).collect();
-                let gradients = vec![0x3F; count as usize * format.row_bytes(dim as usize)].into();
+                let gradients =
+                    vec![0x3F; count as usize * encoding.row_bytes(dim as usize)].into();
                 let body = Some(v1::update::Body::Rows(v1::RowGradients { keys, gradients }));
-                Update::unresolved(v1::Update { variable: id.0, body, ..Default::default() })
-                    .expect("a body")
+                Update::unresolved(v1::Update {
+                    variable: id.0,
+                    body,
+                    compressed,
+                    ..Default::default()
+                })
+                .expect("a body")
             });
             let updates: Vec<Update> = updates.collect();
-            let wanted = updates
-                .iter()
-                .filter_map(|one| Some((one.variable, Keys::trusted(one.change.rows()?.0))));
+            let wanted = updates.iter().filter_map(|one| {
+                Some((
+                    one.variable,
+                    Keys::trusted(one.change.rows()?.0),
+                    Encoding::Weights.when(one.compressed),
+                ))
+            });
             state.pull_rows(&wanted.collect::<Vec<_>>(), &mut out).expect("tables");
             let push = Push {
                 session,

@@ -270,7 +270,7 @@ fn dense_variable_with_adam_takes_one_step_per_round() {
     let floats = |shard: &Shard| {
         let out = shard
             .state()
-            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS)
+            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
             .expect("dense")
             .values
             .into_contiguous();
@@ -424,7 +424,11 @@ fn snapshot_loads_dense_contributions_before_block_values() {
         Record { lsn: previous.next_in(PrimaryEpoch(1)), previous, body: Body::EndRound(end) };
     restored.apply(&record).expect("the record continues the log");
     let floats = |state: &ShardState| {
-        state.pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("dense").values.into_contiguous()
+        state
+            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
+            .expect("dense")
+            .values
+            .into_contiguous()
     };
     assert_eq!(floats(&restored), floats(primary.state()));
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec};
 use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::floats;
@@ -375,8 +376,16 @@ proptest! {
 fn pull(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(keys);
-    shard.state().pull_rows(&[(EMBEDDING, Keys::trusted(&keys))], &mut out).expect("a table");
+    shard
+        .state()
+        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], &mut out)
+        .expect("a table");
     out.freeze()
+}
+
+/// Returns the projections of the current rows for positive gradients.
+fn project(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
+    pull(shard, keys).chunks(12).flat_map(|row| floats(row).sum::<f32>().to_le_bytes()).collect()
 }
 
 #[test]
@@ -395,19 +404,19 @@ fn only_stale_rows_are_damped_with_every_storage() {
             send(shard, vec![rows(EMBEDDING, 3, &Vec::from_iter(0..600), 1.0)], u64::MAX);
         }
         let keys = Vec::from_iter(0..600);
-        let first = pull(&primary, &keys);
+        let first = project(&primary, &keys);
         for keys in [&keys[..9], &keys, &keys] {
             let update = rows(EMBEDDING, 3, keys, 1.0);
             let counts = rows(COUNTS, 1, keys, 1.0);
-            let fresh = Update { pulled: pull(&primary, keys), ..update.clone() };
+            let fresh = Update { projections: project(&primary, keys), ..update.clone() };
             send(&mut primary, vec![counts.clone(), fresh], u64::MAX);
             send(&mut plain, vec![counts, update], u64::MAX);
             assert_eq!(primary.state().digest(), plain.state().digest(), "{kind:?} {storage}");
         }
         // The last key has no row, and either no memory or no admission.
         let update = rows(EMBEDDING, 3, &Vec::from_iter(0..601), 1.0);
-        let pulled = [first, pull(&primary, &[600])].concat().into();
-        let mut stale = Some(Update { pulled, ..update.clone() });
+        let projections = [first, project(&primary, &[600])].concat().into();
+        let mut stale = Some(Update { projections, ..update.clone() });
         let mut loader = Loader::new(primary.state().identity());
         save(&mut primary, &mut loader, |shard| {
             stale.take().map(|stale| send(shard, vec![stale], 0));

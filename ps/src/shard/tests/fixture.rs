@@ -7,6 +7,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{
     Incarnation, JobId, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
 };
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{Adam, LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
@@ -59,7 +60,7 @@ fn variables() -> Vec<Variable> {
     let dense = VariableSpec {
         name: "dense".into(),
         optimizer: adam,
-        shape: Shape::Dense(DenseSpec { shape: vec![3, 7], block_floats: 8 }),
+        shape: Shape::Dense(DenseSpec { shape: vec![3, 7], block_floats: 8, striped: false }),
     };
     let specs = [
         table("counts", 1, Init::Zeros, counting),
@@ -163,7 +164,8 @@ pub(crate) fn update(variable: VariableId, change: Change) -> Update {
     Update {
         variable,
         change,
-        pulled: Default::default(),
+        compressed: false,
+        projections: Default::default(),
         rate: Default::default(),
         step: 0,
         scalars,
@@ -229,7 +231,10 @@ pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(&[key]);
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
-    shard.state().pull_rows(&[(COUNTS, keys)], &mut out).expect("the table is defined");
+    shard
+        .state()
+        .pull_rows(&[(COUNTS, keys, Encoding::Exact)], &mut out)
+        .expect("the table is defined");
     downpour_core::model::tensor_bytes::floats(&out).next().expect("one float")
 }
 

@@ -1,6 +1,7 @@
 //! Changes to optimizers, and learning rate scales (docs/internals/protocol.md 2.9).
 
 use downpour_core::id::{Lsn, SessionId};
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec, PushRate};
 use downpour_core::protocol::clocks::Round;
 use downpour_proto::tensor::Keys;
@@ -17,7 +18,10 @@ fn rule(kind: OptimizerKind) -> impl Fn(OptimizerSpec) -> OptimizerSpec {
 fn weights(shard: &Shard, key: u64) -> Vec<f32> {
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(&[key]);
-    shard.state().pull_rows(&[(EMBEDDING, Keys::trusted(&keys))], &mut out).expect("a table");
+    shard
+        .state()
+        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], &mut out)
+        .expect("a table");
     downpour_core::model::tensor_bytes::floats(&out).collect()
 }
 

@@ -355,7 +355,7 @@ fn incremental_snapshot_of_barely_changed_tensor_is_complete() {
     use downpour_core::model::spec::{DenseSpec, Shape};
     const BLOCKS: u32 = 10_000;
     let many = changed(&view(1, route(1, 1, 1, &[1])), |view| {
-        let dense = DenseSpec { shape: vec![BLOCKS.into()], block_floats: 1 };
+        let dense = DenseSpec { shape: vec![BLOCKS.into()], block_floats: 1, striped: false };
         view.variables[DENSE.0 as usize - 1].spec.shape = Shape::Dense(dense);
     });
     let mut shard = replica(server(1), &many);

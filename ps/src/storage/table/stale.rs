@@ -1,34 +1,22 @@
-//! Applies gradients together with the weights that they were computed from
-//! (docs/internals/protocol.md 2.15).
+//! Applies gradients to rows that may have moved since their pull (docs/internals/protocol.md
+//! 2.15).
 
-use bytes::Bytes;
 use downpour_core::id::Lsn;
+use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::StepScalars;
-use downpour_core::model::row_format::RowFormat;
-use downpour_core::model::tensor_bytes::FLOAT_BYTES;
-use downpour_proto::tensor::{KEY_BYTES, Keys, widened};
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_proto::tensor::{KEY_BYTES, Keys};
 
 use super::{RowHints, Table, apply_encoded, remove_items};
 use crate::storage::arena::Batch;
 use crate::storage::index::{BATCH, NONE};
 
-/// The gradients and the pulled weights of some rows, as f32.
-pub(crate) struct StaleRows {
-    gradients: Bytes,
-    pulled: Bytes,
-    /// The format in which the weights were pulled.
-    format: RowFormat,
-}
-
-impl StaleRows {
-    /// Takes two tensors of the same size in `format`.
-    pub(crate) fn new(gradients: &Bytes, pulled: &Bytes, format: RowFormat) -> Self {
-        let as_f32 = |tensor: &Bytes| match format {
-            RowFormat::F32 => tensor.clone(),
-            RowFormat::Bf16 => widened(tensor).into(),
-        };
-        Self { gradients: as_f32(gradients), pulled: as_f32(pulled), format }
-    }
+/// The gradients of some rows and the projections of their pulled weights, as f32.
+#[derive(Clone, Copy)]
+pub(crate) struct StaleRows<'a> {
+    pub(crate) gradients: &'a [u8],
+    pub(crate) projections: &'a [u8],
+    pub(crate) pulled_as: Encoding,
 }
 
 impl Table {
@@ -37,32 +25,35 @@ impl Table {
         &mut self,
         keys: Keys<'_>,
         hints: &mut RowHints,
-        mut stale: StaleRows,
+        stale: StaleRows<'_>,
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
+        let StaleRows { mut gradients, mut projections, pulled_as } = stale;
         if !self.optimizer.damps_stale_rows() {
-            return self.push(keys, hints, &stale.gradients, scalars, lsn);
+            return self.push(keys, hints, gradients, scalars, lsn);
         }
         self.written = true;
         let row_bytes = self.dim * FLOAT_BYTES;
         let admitted;
         let (keys, mut hinted) = if self.admits {
             let dropped = self.admit(keys, lsn);
-            stale.gradients = remove_items(&stale.gradients, row_bytes, &dropped);
-            stale.pulled = remove_items(&stale.pulled, row_bytes, &dropped);
-            admitted = remove_items(keys.as_bytes(), KEY_BYTES, &dropped);
-            (Keys::trusted(&admitted), None)
+            admitted =
+                [(keys.as_bytes(), KEY_BYTES), (gradients, row_bytes), (projections, FLOAT_BYTES)]
+                    .map(|(items, width)| remove_items(items, width, &dropped));
+            gradients = &admitted[1];
+            projections = &admitted[2];
+            (Keys::trusted(&admitted[0]), None)
         } else {
             (keys, hints.take(keys))
         };
         let update = self.optimizer.update(scalars);
         let seed = self.rounding_seed(lsn);
-        let mut inputs = stale.gradients.chunks(row_bytes).zip(stale.pulled.chunks(row_bytes));
+        let mut inputs = gradients.chunks(row_bytes).zip(floats(projections));
         let mut before = Vec::new();
         let mut apply = |weights: &mut [f32], state: &mut [f32]| {
             let (gradient, pulled) = inputs.next().unwrap_or_default();
-            update.apply_stale((weights, state), gradient, (pulled, stale.format), &mut before)
+            update.apply_stale((weights, state), gradient, (pulled, pulled_as), &mut before)
         };
         let mut numbers = [NONE; BATCH];
         let mut skipped = 0;

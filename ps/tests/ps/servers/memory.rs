@@ -178,7 +178,11 @@ impl Client {
 
     /// Returns the first float of a row.
     async fn pull(&mut self, key: u64) -> f32 {
-        let rows = vec![v1::PullRows { variable: 1, keys: key.to_le_bytes().to_vec().into() }];
+        let rows = vec![v1::PullRows {
+            variable: 1,
+            keys: key.to_le_bytes().to_vec().into(),
+            compressed: false,
+        }];
         let part = v1::PullPart { shard: 0, epoch: 1, rows, dense: Vec::new(), state: None };
         let request = v1::PullRequest {
             job: 1,

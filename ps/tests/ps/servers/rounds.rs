@@ -130,7 +130,7 @@ impl Rounds {
             state: None,
             shard: 1,
             epoch: self.epoch(1),
-            rows: vec![v1::PullRows { variable: 1, keys }],
+            rows: vec![v1::PullRows { variable: 1, keys, compressed: false }],
             dense: Vec::new(),
         };
         let incarnation = self.server_ref(1).incarnation;

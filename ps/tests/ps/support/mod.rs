@@ -88,6 +88,7 @@ impl Script {
                 alive: true,
                 admission: 0,
                 drain_deadline_ms: None,
+                slow: false,
             });
             v1::ServerRef { node, incarnation }
         })

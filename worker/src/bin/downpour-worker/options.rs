@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use clap::{Arg, Args, ValueEnum};
 use downpour::engine::options::{JobOptions, TrainOptions};
-use downpour::{EngineError, Length, RowFormat};
+use downpour::{EngineError, Length};
 use serde::{Deserialize, Serialize};
 
 use crate::optimizers::{LrSchedule, Optimizer};
@@ -59,6 +59,10 @@ pub(crate) struct Options {
     /// Consistency mode of all workers, such as async or sync [default: unchanged]
     #[arg(long, value_name = "MODE", help_heading = "Cluster")]
     pub(crate) consistency: Option<String>,
+    /// Whether training sends weights and gradients with fewer bits: on, off, or auto, which
+    /// compresses unless the cluster is on this machine [default: auto]
+    #[arg(long, value_name = "WHEN", help_heading = "Cluster")]
+    pub(crate) compression: Option<String>,
     /// Seconds to wait for a starting cluster: for its coordinators, and for one server per replica
     /// [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
@@ -125,10 +129,6 @@ pub(crate) struct Options {
     /// deepfm if --ftrl-l1 is positive]
     #[arg(long, value_name = "STD", help_heading = "Model")]
     pub(crate) init_std: Option<f32>,
-    /// Wire format of embedding rows and their gradients. Servers always compute in f32
-    /// [default: f32]
-    #[arg(long, value_name = "FORMAT", help_heading = "Model")]
-    pub(crate) row_format: Option<RowFormatArg>,
 
     /// Optimizer for the embedding tables [default: adagrad]
     #[arg(long, value_name = "NAME", help_heading = "Optimizers")]
@@ -351,25 +351,6 @@ pub(crate) fn hide_unused_by_evaluate(option: Arg) -> Arg {
     option.hide(!listed)
 }
 
-/// The command-line name of a [`RowFormat`].
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum RowFormatArg {
-    /// 32-bit floats
-    F32,
-    /// bfloat16, which halves the bytes sent
-    Bf16,
-}
-
-impl From<RowFormatArg> for RowFormat {
-    fn from(name: RowFormatArg) -> Self {
-        match name {
-            RowFormatArg::F32 => RowFormat::F32,
-            RowFormatArg::Bf16 => RowFormat::Bf16,
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Objective {
@@ -454,7 +435,7 @@ impl Options {
             // `--seed` also shuffles, so it may differ from the seed of an existing job.
             seed: None,
             consistency: self.consistency.clone(),
-            row_format: self.row_format.map(|format| RowFormat::from(format).name().into()),
+            compression: self.compression.clone().unwrap_or(default.compression),
             timeout: self.deadline_s.map_or(default.timeout, |seconds| seconds as f64),
             fresh: self.fresh,
             checkpoints: self.checkpoint_to.clone(),

@@ -10,7 +10,7 @@ use downpour::metrics::Scorer;
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
     BuiltIn, Cluster, EngineError, Error, Features, Init, Job, ModelSpec, Network, OptimizerSpec,
-    Paths, Result, RowFormat, Schema, Source as _, Table, TableHandle, Validation, device,
+    Paths, Result, Schema, Source as _, Table, TableHandle, Validation, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -371,7 +371,7 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
     }
     let optimizer = options.dense_optimizer()?;
     if local.vars.variables().values().any(tch::Tensor::requires_grad) {
-        let shape = Shape::Dense(DenseSpec { shape: Vec::new(), block_floats: 1 });
+        let shape = Shape::Dense(DenseSpec { shape: Vec::new(), block_floats: 1, striped: false });
         let spec = VariableSpec { name: DENSE_PREFIX.into(), optimizer, shape };
         spec.validate().map_err(|wrong| Usage(format!("dense weights: {wrong}")))?;
     }
@@ -404,9 +404,8 @@ fn check_monitor(local: &LocalSetup, validation: Option<&Validation>) -> anyhow:
 /// Returns a function that builds a table definition from its dimension.
 fn table(kind: Kind, options: &Options) -> anyhow::Result<impl Fn(u32) -> Table + use<>> {
     let init = Init::Normal { mean: 0.0, std: options.init_std(kind) };
-    let row_format = options.row_format.map_or(RowFormat::F32, Into::into);
     let optimizer = options.table_optimizer()?;
-    Ok(move |dim| Table::dim(dim).optimizer(optimizer).init(init).row_format(row_format))
+    Ok(move |dim| Table::dim(dim).optimizer(optimizer).init(init))
 }
 
 fn tables(

@@ -22,7 +22,6 @@ impl Options {
             objective: has_labels.then(|| self.objective.map(Into::into).unwrap_or_default()),
             // Widening an `f32` would show 0.01 as 0.00999999977.
             init_std: self.init_std(kind).to_string().parse().unwrap_or_default(),
-            row_format: self.row_format.map(Into::into).unwrap_or_default(),
         }
     }
 
@@ -35,7 +34,6 @@ impl Options {
             options.norm = options.norm.or_else(|| argument(stored.norm?));
             options.objective = options.objective.or_else(|| argument(stored.objective?));
             options.init_std = options.init_std.or(Some(stored.init_std as f32));
-            options.row_format = options.row_format.or_else(|| argument(stored.row_format));
         }
         options
     }

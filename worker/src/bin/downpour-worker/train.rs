@@ -181,7 +181,7 @@ fn finish_training(
     let rolled_back = setup.job.rolled_back();
     let end = steps.position();
     if end.batches > 0 {
-        tracing::info!("{}", steps.timing());
+        tracing::info!("{}", steps.report());
     }
     let stale = steps.staleness();
     tracing::info!(

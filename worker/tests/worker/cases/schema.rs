@@ -67,7 +67,7 @@ fn add_feature_is_refused_and_changes_nothing() {
 #[test]
 fn training_continues_without_model_flags() {
     let case = Case::start("add-feature");
-    case.ok(&format!("{TRAIN} --train day1.csv --init-std 0.02 --row-format bf16"));
+    case.ok(&format!("{TRAIN} --train day1.csv --init-std 0.02 --compression on"));
     let labels = case.cluster().status().labels;
     let day2 = "downpour-worker train --job add-feature --train day2.csv --lr-dense 0.01";
     assert_contains(&case.ok(day2).stderr, "samples=400");

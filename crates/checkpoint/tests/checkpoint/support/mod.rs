@@ -32,7 +32,7 @@ const SLOTS: usize = 2;
 pub fn variables() -> Vec<Variable> {
     let adam = Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 };
     let table = Shape::Table(TableSpec::new(DIM as u32, Init::Zeros, "g"));
-    let dense = Shape::Dense(DenseSpec { shape: vec![3, 7], block_floats: 4 });
+    let dense = Shape::Dense(DenseSpec { shape: vec![3, 7], block_floats: 4, striped: false });
     let variable = |id, name: &str, shape| Variable {
         id: VariableId(id),
         spec: VariableSpec { name: name.into(), optimizer: adam.into(), shape },

@@ -179,6 +179,7 @@ impl Cluster {
                 alive: true,
                 admission: downpour_core::cluster::view::Admission::Open,
                 drain_deadline_ms: None,
+                slow: false,
             };
             state.nodes.insert(node, view);
             server

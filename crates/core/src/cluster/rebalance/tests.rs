@@ -14,7 +14,16 @@ fn open(node: u32) -> Server {
     let server = server(node);
     let zone = String::new();
     let headroom = Headroom::default();
-    Server { server, zone, open: true, draining: false, cores: 0, capacity: 0, headroom }
+    Server {
+        server,
+        zone,
+        open: true,
+        draining: false,
+        slow: false,
+        cores: 0,
+        capacity: 0,
+        headroom,
+    }
 }
 
 /// Returns a shard whose traffic is rows of 16 floats that are pulled and then pushed.
@@ -113,6 +122,20 @@ fn hot_shards_are_spread_in_twelve_moves_and_stay() {
         let automatic = Options { start: 1.15, ..OPTIONS };
         assert_eq!(plan(&servers, &noisy, automatic).steps, [], "{found}");
     }
+}
+
+#[test]
+fn full_link_is_relieved_although_the_work_is_even() {
+    let servers: Vec<_> = (1..=2).map(open).collect();
+    let shards = Vec::from_iter((0..32).map(|number| {
+        let rows = Traffic { rows: 1000.0, bytes: 8000.0 };
+        let dense = Traffic { rows: 0.0, bytes: rows.work() };
+        let pulls = if number < 16 { dense } else { rows };
+        Shard { pulls, ..shard(number, &[1 + number / 16], 0.0, 1 << 20) }
+    }));
+    let shards = applied(&shards, &plan(&servers, &shards, OPTIONS).steps);
+    let stayed = shards[..16].iter().filter(|shard| shard.primary == server(1)).count();
+    assert!((6..=10).contains(&stayed), "{stayed}");
 }
 
 #[test]
@@ -349,4 +372,16 @@ fn work_counts_rows_bytes_pulls_and_pushes() {
     let shards: Vec<Shard> = shards.collect();
     let Plan { before, after, .. } = plan(&[open(1), open(2)], &shards, OPTIONS);
     assert!(before[0] > 1.8 && after[0] < 1.1, "{before:?} {after:?}");
+}
+
+#[test]
+fn slow_server_is_used_if_a_drain_or_a_zone_needs_it() {
+    let slow = Server { draining: true, slow: true, ..open(3) };
+    let drained = Server { open: false, draining: true, ..open(2) };
+    let shards = [shard(0, &[1, 2], 1.0, 1), shard(1, &[1, 3], 1.0, 1)];
+    let plan = evacuate(&[open(1), drained, slow.clone()], &shards, &BTreeMap::new());
+    assert_eq!((plan.steps.len(), plan.stuck), (1, 0));
+    assert_eq!(applied(&shards, &plan.steps)[0].replicas, [server(1), server(3)]);
+    let servers = [open(1), open(2), Server { zone: "other".into(), ..slow }];
+    assert_eq!(evacuate(&servers, &shards, &BTreeMap::new()).steps, []);
 }

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::columns::{self, Column, approximate};
 use super::memory::{self, Estimate};
+use super::network;
 use crate::cli::Exit;
 use crate::output::{self, Format, bytes, count};
 use crate::progress::Progress;
@@ -26,13 +27,14 @@ Examples:
   psctl data inspect train.parquet --label click --write-schema schema.toml
   psctl data inspect day_0.tsv --columns label,I1..I13,C1..C26 --write-schema schema.toml
   psctl data inspect clicks/ --schema schema.toml --model deepfm --replicas 2 --servers 4
+  psctl data inspect clicks/ --schema schema.toml --dense-weights 500000 --workers 16 --step-ms 5
 
 The command needs no cluster, and its memory does not grow with the number of rows. Distinct counts and \
 quantiles are exact up to 2,048 distinct values. Larger counts are marked with ~ and have a standard error of \
 0.8%. The statistics of a list describe its items.
 
 With --schema, it also encodes the data as training does, and estimates the rows of each table and the \
-memory of the servers.
+memory of the servers. With --workers, it estimates how many servers their traffic needs.
 
 Exit status: 0 success, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
@@ -96,6 +98,8 @@ pub(crate) struct Args {
     estimate_only: bool,
     #[command(flatten)]
     job: memory::Options,
+    #[command(flatten)]
+    network: network::Options,
 }
 
 #[derive(Serialize)]
@@ -112,6 +116,8 @@ struct Report {
     warnings: Vec<String>,
     columns: Vec<Column>,
     estimate: Option<Estimate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    network: Option<network::Estimate>,
 }
 
 #[derive(Serialize)]
@@ -169,6 +175,11 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
             output::line(&format!("{head}\n{}", estimate.text()))?;
         }
         report.estimate = Some(estimate);
+        let variables = args.job.variables(&schema, args.network.dense_weights)?;
+        report.network = args.network.estimate(files, &schema, &variables, args.job.replicas)?;
+        if let (Some(network), Format::Table) = (&report.network, format) {
+            output::line(&format!("\n{}", network.text()))?;
+        }
     }
     if let Some(rows) = report.sampled_rows {
         let factor = report.rows as f64 / rows.max(1) as f64;
@@ -302,6 +313,7 @@ impl Report {
             warnings: Vec::new(),
             columns: Vec::new(),
             estimate: None,
+            network: None,
         }
     }
 

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use clap::value_parser;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerOptions, OptimizerSpec};
-use downpour_core::model::spec::{REPLICAS_MAX, SHARDS_MAX, Shape, TableSpec, VariableSpec};
+use downpour_core::model::spec::{
+    BLOCK_FLOATS_DEFAULT, DenseSpec, REPLICAS_MAX, SHARDS_MAX, Shape, TableSpec, VariableSpec,
+};
 use downpour_core::routing::shard_of;
 use downpour_data::Schema;
 use downpour_data::profile::Distinct;
@@ -62,7 +64,7 @@ pub(super) struct Options {
     shards: u32,
     /// Number of replicas per shard
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=REPLICAS_MAX.into()))]
-    replicas: u32,
+    pub(super) replicas: u32,
     /// Number of parameter servers [default: one per replica]
     #[arg(long)]
     servers: Option<u32>,
@@ -127,11 +129,7 @@ impl Options {
         let mut tables = Vec::new();
         let mut has_unknown_savings = false;
         for ((name, dim), keys) in schema.tables()?.into_iter().zip(keys.values()) {
-            let dim = match self.model {
-                Some(Model::Lr) => 1,
-                Some(Model::WideDeep | Model::Deepfm) => dim + 1,
-                Some(Model::MfBpr) | None => dim,
-            };
+            let dim = self.row_dim(dim);
             let shape = Shape::Table(TableSpec::new(dim, Init::Zeros, name));
             let salt = VariableSpec { name: name.into(), optimizer, shape }.routing_salt();
             let state = optimizer.state_width(dim as usize) as u64;
@@ -178,6 +176,33 @@ impl Options {
             server_bytes: resident_bytes(bytes / u64::from(self.shards) * u64::from(hosted)),
             lower_bound,
         })
+    }
+
+    /// Returns the model's tables, and its dense weights as one variable if their number is known.
+    pub(super) fn variables(
+        &self,
+        schema: &Schema,
+        dense_weights: Option<u32>,
+    ) -> anyhow::Result<Vec<VariableSpec>> {
+        let optimizer = self.optimizer(self.optimizer_table)?;
+        let tables = schema.tables()?.into_iter().map(|(name, dim)| {
+            (name, Shape::Table(TableSpec::new(self.row_dim(dim), Init::Zeros, name)))
+        });
+        let built_in = self.model.map(|model| self.dense_floats(model, schema));
+        let dense = built_in.or_else(|| dense_weights.map(u64::from)).map(|floats| {
+            let block_floats = BLOCK_FLOATS_DEFAULT;
+            ("dense", Shape::Dense(DenseSpec { shape: vec![floats], block_floats, striped: true }))
+        });
+        let spec = |(name, shape): (&str, _)| VariableSpec { name: name.into(), optimizer, shape };
+        Ok(tables.chain(dense).map(spec).collect())
+    }
+
+    fn row_dim(&self, dim: u32) -> u32 {
+        match self.model {
+            Some(Model::Lr) => 1,
+            Some(Model::WideDeep | Model::Deepfm) => dim + 1,
+            Some(Model::MfBpr) | None => dim,
+        }
     }
 
     fn optimizer(&self, kind: OptimizerKind) -> Result<OptimizerSpec, Exit> {

@@ -1,0 +1,173 @@
+//! Measures a session's traffic, and how long it waits for each server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use downpour_core::id::ServerRef;
+use downpour_proto::v1;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// What a session has sent and received, without the headers of the network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// The bytes of pushes and of the requests of pulls.
+    pub sent_bytes: u64,
+    /// The bytes that pulls have returned.
+    pub received_bytes: u64,
+    /// The number of pushes.
+    pub pushes: u64,
+    /// The time with a pull in flight.
+    pub pulling: Duration,
+    /// The part of that time in which a response had begun to arrive. 0 over gRPC.
+    pub receiving: Duration,
+}
+
+impl Traffic {
+    /// Returns the traffic after an `earlier` reading.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            sent_bytes: self.sent_bytes.saturating_sub(earlier.sent_bytes),
+            received_bytes: self.received_bytes.saturating_sub(earlier.received_bytes),
+            pushes: self.pushes.saturating_sub(earlier.pushes),
+            pulling: self.pulling.saturating_sub(earlier.pulling),
+            receiving: self.receiving.saturating_sub(earlier.receiving),
+        }
+    }
+
+    /// Returns the mean bytes received and sent for each push.
+    #[must_use]
+    pub fn bytes_per_step(self) -> [u64; 2] {
+        [self.received_bytes, self.sent_bytes].map(|bytes| bytes / self.pushes.max(1))
+    }
+
+    /// Returns true if bandwidth limits the pulls. A long link or a busy server delays the start of
+    /// a response, but a full link stretches it.
+    #[must_use]
+    pub fn is_link_full(self) -> bool {
+        self.receiving > self.pulling / 2
+    }
+}
+
+/// Adds up the time in which at least one operation runs.
+#[derive(Debug, Default)]
+struct Stopwatch {
+    running: usize,
+    since: Option<Instant>,
+    total: Duration,
+}
+
+impl Stopwatch {
+    fn start(&mut self) {
+        self.running += 1;
+        self.since.get_or_insert_with(Instant::now);
+    }
+
+    fn stop(&mut self) {
+        self.running -= 1;
+        if self.running == 0 {
+            self.total = self.elapsed();
+            self.since = None;
+        }
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.total + self.since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    fn take(&mut self) -> Duration {
+        let elapsed = self.elapsed();
+        self.total = Duration::ZERO;
+        self.since = self.since.map(|_| Instant::now());
+        elapsed
+    }
+}
+
+#[derive(Debug, Default)]
+struct Readings {
+    counts: Traffic,
+    pulling: Stopwatch,
+    receiving: Stopwatch,
+    /// The wait for each server and the bytes from it, since the last report.
+    servers: BTreeMap<ServerRef, (Stopwatch, u64)>,
+}
+
+/// The measurements of one session. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Meter(Arc<Mutex<Readings>>);
+
+/// A request to a server, which is in flight until this is dropped.
+pub(crate) struct Pulling<'a> {
+    meter: &'a Meter,
+    server: ServerRef,
+    received_bytes: u64,
+}
+
+/// A response, which is arriving until this is dropped.
+pub(crate) struct Receiving(Meter);
+
+impl Meter {
+    pub(crate) fn traffic(&self) -> Traffic {
+        let Readings { counts, pulling, receiving, .. } = &*self.0.lock();
+        Traffic { pulling: pulling.elapsed(), receiving: receiving.elapsed(), ..*counts }
+    }
+
+    pub(crate) fn count_push(&self, bytes: usize) {
+        let counts = &mut self.0.lock().counts;
+        counts.pushes += 1;
+        counts.sent_bytes += bytes as u64;
+    }
+
+    pub(crate) fn start_pull(&self, server: ServerRef, request_bytes: usize) -> Pulling<'_> {
+        let mut readings = self.0.lock();
+        readings.counts.sent_bytes += request_bytes as u64;
+        readings.pulling.start();
+        readings.servers.entry(server).or_default().0.start();
+        Pulling { meter: self, server, received_bytes: 0 }
+    }
+
+    pub(crate) fn start_receiving(&self) -> Receiving {
+        self.0.lock().receiving.start();
+        Receiving(self.clone())
+    }
+
+    /// Returns the waits in the `interval` since the last call.
+    pub(crate) fn take_waits(&self, interval: Duration) -> Vec<v1::ServerWait> {
+        let mut waits = Vec::new();
+        self.0.lock().servers.retain(|&server, (waiting, bytes)| {
+            waits.push(v1::ServerWait {
+                server: Some(server.into()),
+                share: waiting.take().div_duration_f32(interval),
+                bytes_per_s: std::mem::take(bytes) as f32 / interval.as_secs_f32(),
+            });
+            waiting.running > 0
+        });
+        waits
+    }
+}
+
+impl Pulling<'_> {
+    pub(crate) fn finish(mut self, response_bytes: usize) {
+        self.received_bytes = response_bytes as u64;
+    }
+}
+
+impl Drop for Pulling<'_> {
+    fn drop(&mut self) {
+        let mut readings = self.meter.0.lock();
+        readings.counts.received_bytes += self.received_bytes;
+        readings.pulling.stop();
+        if let Some((waiting, bytes)) = readings.servers.get_mut(&self.server) {
+            waiting.stop();
+            *bytes += self.received_bytes;
+        }
+    }
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        self.0.0.lock().receiving.stop();
+    }
+}
