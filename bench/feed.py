@@ -9,6 +9,7 @@ with IDs from a power law over vocabularies of 10 to 10 million. All options are
 
 samples_s     The throughput without any other computation.
 cpu_ms        The CPU time of worker and cluster per step of 4,096 samples.
+int8_cpu_ms   The same with compression, which is off by default on one machine.
 peer_cpu_ms   The same for one process, in which pyarrow reads and FBGEMM's fused kernel trains.
               It does not shuffle or hash, and its IDs are already row numbers.
 busy_share    The share of the time in which a device that needs 30 ms per step would work. A sleep
@@ -79,7 +80,7 @@ def time_steps(steps):
     return {"step_ms": step_ms, "cpu_ms": cpu_ms}
 
 
-def run_downpour(data, device_ms):
+def run_downpour(data, device_ms, compression):
     import downpour
 
     tables = downpour.nn.EmbeddingBagCollection.from_schema(SCHEMA)
@@ -96,7 +97,7 @@ def run_downpour(data, device_ms):
             yield len(batch)
 
     with downpour.connect() as cluster:
-        return time_steps(steps(cluster.job("feed")))
+        return time_steps(steps(cluster.job("feed", compression=compression)))
 
 
 def run_peer(data):
@@ -133,6 +134,7 @@ def measure(data, peer_python):
     result = {
         "samples_s": 1000 * BATCH_SIZE / alone["step_ms"],
         "cpu_ms": alone["cpu_ms"],
+        "int8_cpu_ms": run(sys.executable, "compressed")["cpu_ms"],
         "peer_cpu_ms": run(peer_python, "peer")["cpu_ms"],
         "busy_share": DEVICE_MS / run(sys.executable, "device")["step_ms"],
     }
@@ -151,7 +153,9 @@ def main():
     if args.work == "peer":
         return print(json.dumps(run_peer(args.data)))
     if args.work:
-        return print(json.dumps(run_downpour(args.data, DEVICE_MS * (args.work == "device"))))
+        device_ms = DEVICE_MS if args.work == "device" else 0
+        compression = "on" if args.work == "compressed" else "auto"
+        return print(json.dumps(run_downpour(args.data, device_ms, compression)))
     os.environ.pop("DOWNPOUR_COORDINATORS", None)
     with tempfile.TemporaryDirectory() as data:
         generate(Path(data), 1 if args.quick else 4)

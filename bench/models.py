@@ -24,10 +24,6 @@ from torch import nn
 import downpour
 from downpour import models
 
-# This import starts a thread that looks online for a newer version.
-with mock.patch("threading.Thread.start"):
-    import deepctr_torch
-
 DIM = 16
 SEQUENCE_DIM = 32
 HIDDEN = [64, 32]
@@ -116,6 +112,10 @@ class DeepCTR(nn.Module):
     init_std = 0.01
 
     def __init__(self, name):
+        # This import starts a thread that looks online for a newer version.
+        with mock.patch("threading.Thread.start"):
+            import deepctr_torch
+
         super().__init__()
         inputs = deepctr_torch.inputs
         library = deepctr_torch.models
@@ -283,8 +283,10 @@ def train_peer(model, frame, batch_size, epochs):
     return lambda frame: model.eval()(tensors(frame))
 
 
-def train_downpour(job, directory, model, frame, batch_size, epochs):
-    job.optimizer(model, downpour.optim.Adagrad(SPARSE_RATE), downpour.optim.Adam(DENSE_RATE))
+def train_downpour(job, directory, model, frame, batch_size, epochs, rule=None):
+    job.optimizer(
+        model, rule or downpour.optim.Adagrad(SPARSE_RATE), downpour.optim.Adam(DENSE_RATE)
+    )
     # The loader shuffles within windows, whereas the other side shuffles all rows.
     frame.sample(frac=1, random_state=torch.initial_seed()).to_parquet(f"{directory}/train.parquet")
     job.fit(
@@ -310,13 +312,17 @@ def score(predict, train, test):
     return {f"auc {label}": auc(scores, test[label].to_numpy()) for label, scores in columns}
 
 
+def samples_of(name, train):
+    if name != "SASRec":
+        return train
+    # These histories cover each rating once.
+    return train[((train.later - 10) % LENGTH == 0) & (train.history.map(len) > 0)]
+
+
 def compare(cluster, directory, name, train, test, seed):
     """Yields the scores of both sides."""
     own, peer, *schedule = CASES[name]
-    samples = train
-    if name == "SASRec":
-        # These histories cover each rating once.
-        samples = train[((train.later - 10) % LENGTH == 0) & (train.history.map(len) > 0)]
+    samples = samples_of(name, train)
     with cluster.job(f"{name}-{seed}", seed=seed, shards=4) as job:
         sides = {
             "downpour": (own, partial(train_downpour, job, directory)),

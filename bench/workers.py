@@ -70,6 +70,7 @@ class Run:
     seed: int = 0
     is_uneven: bool = False
     steps: int | None = None
+    compression: str = "auto"
 
 
 def build_model(run):
@@ -134,7 +135,9 @@ def work(index, address, run):
     """Trains as one of the job's workers, and returns its staleness."""
     torch.manual_seed(run.seed)
     with downpour.connect(address) as cluster:
-        job = cluster.job("clicks", shards=4, seed=run.seed, worker=index)
+        job = cluster.job(
+            "clicks", shards=4, seed=run.seed, worker=index, compression=run.compression
+        )
         model = build_model(run)
         rule = downpour.optim.Adam if run.adam else downpour.optim.Adagrad
         optimizer = job.optimizer(model, sparse=rule(lr=run.rate))
@@ -151,7 +154,7 @@ def work(index, address, run):
 
 
 def scorer(cluster, run):
-    """Returns a function that computes the test AUC of the job as it is at that time."""
+    """Returns a function that computes a test metric of the job as it is at that time."""
     job = cluster.open("clicks")
     model = build_model(run).eval()
     job.attach(model)
@@ -159,9 +162,9 @@ def scorer(cluster, run):
     labels = torch.cat([batch.labels for batch in batches])
 
     @torch.no_grad()
-    def score():
+    def score(metric=downpour.metrics.auc):
         job.refresh()
-        return downpour.metrics.auc(torch.cat([model(batch) for batch in batches]), labels)
+        return metric(torch.cat([model(batch) for batch in batches]), labels)
 
     return score
 

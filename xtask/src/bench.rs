@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 17] = [
+pub(crate) static BENCHMARKS: [Benchmark; 19] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -34,6 +34,16 @@ pub(crate) static BENCHMARKS: [Benchmark; 17] = [
         name: "network",
         description: "what TLS and latency cost in speed",
         prepare: |build| build.with_proxy(build.on_wheel("network.py", &[])?),
+    },
+    Benchmark {
+        name: "cluster",
+        description: "speed against workers, on a scale model of machines and their links",
+        prepare: |build| build.on_wheel("cluster.py", &["matplotlib"]),
+    },
+    Benchmark {
+        name: "compression",
+        description: "what compression costs in AUC, log loss and recall",
+        prepare: |build| build.on_wheel("quantization.py", &["pandas pip"]),
     },
     Benchmark {
         name: "staleness",
