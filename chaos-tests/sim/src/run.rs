@@ -193,8 +193,8 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
                 (injector.is_over() && enough).then_some(Phase::Recovery)
             }
             Phase::Recovery => {
-                // The reader and the zombie do not join before the faults.
-                let quiet = full && shared.quiet.get() == clients + 2;
+                // The reader, the waiter and the zombie do not join before the faults.
+                let quiet = full && shared.quiet.get() == clients + 3;
                 let since = *quiet_since.get_or_insert(now);
                 quiet_since = quiet_since.filter(|_| quiet);
                 (quiet && now - since > IDLE_TIME).then_some(Phase::Verification)

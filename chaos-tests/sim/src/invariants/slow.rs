@@ -13,29 +13,41 @@ use tokio::time::sleep;
 
 use crate::cluster::{self, SERVERS};
 use crate::rng::Rng;
-use crate::shared::{Phase, Shared};
+use crate::shared::{Phase, Shared, increment};
 
 const INVARIANT: &str = "a slow server is relieved";
 /// Enough to outweigh the true reports of the other clients.
 const SESSIONS: usize = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// In a third of the runs, reports that one server is slow until the faults end.
+/// In a quarter of the runs, reports that one server is slow, from the start of the faults.
 pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
     let mut rng = Rng::new(shared.seed, 900);
-    if rng.below(3) > 0 || shared.crash.is_some() {
-        return Ok(());
+    if rng.below(4) == 0 && shared.crash.is_none() {
+        report(&shared, rng.choose(&SERVERS)).await?;
     }
-    let slow = rng.choose(&SERVERS);
+    increment(&shared.quiet);
+    Ok(())
+}
+
+/// A new leader or a restart starts the detection again, so this outlasts the faults.
+async fn report(shared: &Shared, slow: &str) -> turmoil::Result {
     shared.wait_for(Phase::Faults).await;
     let coordinators = cluster::coordinators();
     let job = coordinators.job(cluster::JOB).await?.job;
+    let is_marked = || {
+        let observed = shared.observed.borrow();
+        observed
+            .servers
+            .values()
+            .any(|(server, alive)| *alive && observed.slow.contains_key(server))
+    };
     let mut sessions = Vec::new();
-    for _ in 0..SESSIONS {
-        let opened = coordinators.open_session(job, "waiter", SessionKind::Worker).await?;
-        sessions.push(SessionId(opened.session));
-    }
-    while shared.phase.get() == Phase::Faults {
+    while shared.phase.get() == Phase::Faults || !is_marked() {
+        if sessions.len() < SESSIONS {
+            let opened = coordinators.open_session(job, "waiter", SessionKind::Worker).await;
+            sessions.extend(opened.ok().map(|opened| SessionId(opened.session)));
+        }
         let servers = shared.observed.borrow().servers.clone();
         let waits = servers.into_iter().map(|(name, (server, _))| {
             let (share, bytes_per_s) = if name == slow { (1.0, 1e6) } else { (0.01, 1e7) };
@@ -51,6 +63,7 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
         _ = coordinators.renew_session(job, session, Some(Default::default()), "").await;
         _ = coordinators.close_session(job, session).await;
     }
+    sleep(2 * INTERVAL).await;
     Ok(())
 }
 
