@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod allocator;
 pub(crate) mod arena;
 pub(crate) mod attachments;
+pub(crate) mod averaging;
 pub(crate) mod dense;
 pub(crate) mod index;
 pub(crate) mod memory;

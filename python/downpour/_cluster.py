@@ -165,6 +165,7 @@ class Cluster:
         warm_start_overlap: bool = False,
         consistency: str | None = None,
         compression: Literal["auto", "on", "off"] = "auto",
+        staleness_correction: bool = True,
         replicas: int | None = None,
         min_in_sync: int | None = None,
         shards: int | None = None,
@@ -195,6 +196,8 @@ class Cluster:
             compression: Whether this worker's training steps pull and push with 8 and 4 bits per
                 value (docs/guides/network.md). "auto" compresses unless the cluster is on this
                 machine. The stored model, evaluation and synchronous training stay exact.
+            staleness_correction: Whether the rules for many workers apply to this worker's steps:
+                the ramp, corrected rates and averaged weights (docs/guides/tuning.md).
             replicas: The copies of each shard. A job survives the loss of one server with 2.
                 Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
             min_in_sync: The up-to-date copies that a shard needs to accept a push. With 2, training
@@ -231,6 +234,9 @@ class Cluster:
             "min_in_sync": _check.optional_integer("min_in_sync", min_in_sync, 1),
             "seed": _check.optional_integer("seed", seed, 0, 2**64 - 1),
             "compression": _check.instance("compression", compression, str),
+            "staleness_correction": _check.instance(
+                "staleness_correction", staleness_correction, bool
+            ),
             "timeout": _check.number("timeout", timeout, 0.001, 1e9),
             "fresh": bool(fresh),
             "checkpoints": location,

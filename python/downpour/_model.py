@@ -160,8 +160,8 @@ class AttachedModel:
             remove_copied_hooks(owner)
             if self.trains and buffers:
                 hooks.enter_context(owner.register_forward_pre_hook(_before_forward, prepend=True))
-        if self.trains and self.step.compresses:
-            hooks.enter_context(root.register_forward_pre_hook(_before_evaluation, prepend=True))
+        if self.trains:
+            hooks.enter_context(root.register_forward_pre_hook(_choose_weights, prepend=True))
             hooks.enter_context(root.register_state_dict_pre_hook(_make_exact))
         hooks.enter_context(root.register_load_state_dict_pre_hook(_before_load))
         hooks.enter_context(root.register_load_state_dict_post_hook(_after_load))
@@ -332,9 +332,12 @@ def _begin_forward(module: nn.Module) -> None:
         model.step.begin_forward(is_root=module is model.root)
 
 
-def _before_evaluation(module: nn.Module, _: object) -> None:
+@torch.compiler.disable
+def _choose_weights(module: nn.Module, _: object) -> None:
     if not module.training:
         _make_exact(module)
+    elif torch.is_grad_enabled() and (model := _models.get(id(module))) is not None:
+        model.step.resume_training()
 
 
 @torch.compiler.disable
@@ -345,7 +348,7 @@ def _make_exact(module: nn.Module, *_: object) -> None:
 
 def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
-    hooks = (_before_load, _after_load, _before_forward, _before_evaluation, _make_exact)
+    hooks = (_before_load, _after_load, _before_forward, _choose_weights, _make_exact)
     _torch_private.remove_hooks(module, hooks)
 
 

@@ -25,6 +25,7 @@ _log = logging.getLogger("downpour")
 
 #: The interval in steps of the comparisons that are too slow for every step.
 _COMPARE_ALL_STEPS = 100
+_LASTING_FREEZE_STEPS = 20
 
 
 class State(Enum):
@@ -125,10 +126,13 @@ class Step:
         self._is_first_of_loop = False
         #: The variables that a step has reported as frozen since the last loop started.
         self._reported_frozen: set[str] = set()
-        self.compresses = session.native.compresses()
-        #: Whether the parameters come from a compressed pull.
-        self._is_rounded = False
-        self._is_batch_rounded = False
+        #: For how many steps in a row each variable has been frozen.
+        self._frozen_steps: Counter[str] = Counter()
+        #: Whether the parameters differ from the job's model, through compression or averaging.
+        self._is_inexact = False
+        self._is_batch_inexact = False
+        #: The inexact dense values that came for the next step, by name.
+        self._step_values: dict[str, Floats] = {}
 
     @property
     def is_attached(self) -> bool:
@@ -186,7 +190,8 @@ class Step:
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""
         self._mirror.overwrite(values)
-        self._is_rounded = False
+        self._step_values = {}
+        self._is_inexact = False
         self._mirror.load_exact_buffers(self.require_job().read_dense)
         for rows in self._tables.values():
             rows.mark_as_unchanged()
@@ -243,7 +248,7 @@ class Step:
                 self._load(arrays["dense"], upload, is_of_step=trains)
             upload.send()
             self._batch_rows = rows
-            self._is_batch_rounded = trains and self.compresses
+            self._is_batch_inexact = trains and self._session.native.steps_differ_from_model()
         if trains:
             self._backlog.add()
 
@@ -259,6 +264,7 @@ class Step:
 
     def end_loop(self, loop: Loop, has_best_model: bool = False) -> None:
         """Loads the final dense weights of a training loop."""
+        self._step_values = {}
         if has_best_model:
             self._backlog.limit(loop.native.look_ahead())
             self._backlog.make_void(self.has_gradients)
@@ -291,10 +297,13 @@ class Step:
         """Takes the rows from those of the batch, or else from the engine in one round trip."""
         native = self.require_job()
         if trains:
+            self.resume_training()
             self.begin_forward(is_root=False)
         with record_function("downpour::lookup"):
-            is_rounded = self.compresses if self._batch_rows is None else self._is_batch_rounded
-            exact = evaluates and is_rounded
+            if self._batch_rows is None:
+                exact = evaluates and native.steps_differ_from_model()
+            else:
+                exact = evaluates and self._is_batch_inexact
             rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
@@ -380,6 +389,7 @@ class Step:
 
     def _end(self, state: State) -> None:
         self._state = state
+        self._step_values = {}
         self._batch_rows = None
         self._has_forward_begun = False
         self._samples.clear()
@@ -391,10 +401,13 @@ class Step:
     def _report_newly_frozen(self, native: _native.Job) -> None:
         """Tells the job what is frozen. A push unfreezes the variables that have a gradient.
 
-        Each variable is reported once, because a program may freeze parts in turn at every step.
+        A program may freeze parts in turn at every step, so a variable is reported again only once
+        it has stayed frozen.
         """
         frozen = {name for name, is_frozen in self.frozen().items() if is_frozen}
-        if new := frozen - self._reported_frozen:
+        self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
+        lasting = {name for name in frozen if self._frozen_steps[name] == _LASTING_FREEZE_STEPS}
+        if new := (frozen - self._reported_frozen) | lasting:
             native.declare_frozen(dict.fromkeys(new, True))
             self._reported_frozen |= new
 
@@ -420,6 +433,7 @@ class Step:
 
     def forget_rows(self) -> None:
         """Makes the next lookup pull its rows again."""
+        self._step_values = {}
         self.drop_batch_rows()
         self.require_job().forget_rows()
 
@@ -436,10 +450,18 @@ class Step:
         self.make_exact()
 
     def make_exact(self) -> None:
-        """Replaces the parameters that compression has rounded, even in the middle of a step."""
-        if self.is_live and self._is_rounded:
+        """Gives the parameters the values of the job's model, even in the middle of a step."""
+        if self.is_live and self._is_inexact:
             self._mirror.reload_parameters(self.require_job().read_dense)
-            self._is_rounded = False
+            self._is_inexact = False
+
+    def resume_training(self) -> None:
+        """Undoes `make_exact`. Gradients of the average would be several times as stale."""
+        if self.is_live and self._step_values and not self._is_inexact:
+            self._mirror.reload_parameters(
+                lambda names: [self._step_values[name] for name in names]
+            )
+            self._is_inexact = True
 
     def refresh(self, keep_buffers: bool = False) -> None:
         """Waits for this worker's pushes, and loads the job's dense values."""
@@ -478,7 +500,10 @@ class Step:
         if assigned:
             values = list(map(assigned.get, self._mirror.variables, values))
         self._mirror.write(values, upload, keep_buffers)
-        self._is_rounded = is_of_step and self.compresses
+        self._is_inexact = is_of_step and self._session.native.steps_differ_from_model()
+        if self._is_inexact:
+            names = (variable.name for variable in self._mirror.variables)
+            self._step_values = dict(zip(names, values, strict=True))
         if self._is_behind:
             self._state = State.OPEN if has_gradients else State.READY
             self._has_forward_begun = has_gradients

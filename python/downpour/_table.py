@@ -51,7 +51,9 @@ class Table:
         keys = self._keys(ids)
         request = [(self.name, keys.ravel(), None)]
         native = self._session.native
-        [(_, _, rows, positions)] = native.lookup([request], False, native.compresses())
+        [(_, _, rows, positions)] = native.lookup(
+            [request], False, native.steps_differ_from_model()
+        )
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 
     def write(self, ids: Ids, rows: Any) -> None:

@@ -263,8 +263,8 @@ impl Job {
         Ok(self.0.get(py)?.job.job_name())
     }
 
-    fn compresses(&self, py: Python<'_>) -> PyResult<bool> {
-        self.with_job(py, |job| Ok(job.compresses()))
+    fn steps_differ_from_model(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.0.get(py)?.job.steps_differ_from_model())
     }
 
     fn variables(&self, py: Python<'_>) -> PyResult<Vec<String>> {

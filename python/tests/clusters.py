@@ -234,12 +234,14 @@ def _post(url: str, body: bytes | None) -> Any:
 class Counter(torch.nn.Module):
     """A model whose score for a key is the number of times that the key was trained."""
 
-    def __init__(self, job: downpour.Job, dim: int = 2) -> None:
+    def __init__(
+        self, job: downpour.Job, dim: int = 2, rule: downpour.optim.Rule | None = None
+    ) -> None:
         super().__init__()
         self.table = downpour.nn.Embedding("t", dim, init=downpour.init.Constant(0.0))
         # A step needs a gradient even while the table is frozen.
         self.unused = torch.nn.Parameter(torch.zeros(1))
-        self.optimizer = job.optimizer(self, sparse=downpour.optim.SGD(lr=1.0))
+        self.optimizer = job.optimizer(self, sparse=rule or downpour.optim.SGD(lr=1.0))
 
     def forward(self, key: torch.Tensor) -> torch.Tensor:
         return self.table(key).mean(1)
@@ -249,6 +251,15 @@ class Counter(torch.nn.Module):
             self.optimizer.zero_grad()
             (self.unused.sum() - self.table(torch.as_tensor(keys)).sum()).backward()
             self.optimizer.step()
+
+
+def push_late(slow: Counter, fast: Counter, times: int = 4, missed: int = 3) -> None:
+    """Takes steps with `slow`, each of which misses some of `fast`."""
+    for _ in range(times):
+        slow.optimizer.zero_grad()
+        (slow.unused.sum() - slow.table(torch.as_tensor(KEYS)).sum()).backward()
+        fast.push(times=missed)
+        slow.optimizer.step()
 
 
 @contextmanager

@@ -7,11 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pandas as pd
 import pytest
 import torch
-from clusters import JOB, Cluster, Counter, counts
+from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, push_late, wait_until
 
 import downpour
 
 SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+#: With a constant gradient, each plain step of this rule is 1.
+SIGN = downpour.optim.Adam(lr=1.0, betas=(0.0, 0.0))
 
 
 class Gauge:
@@ -113,11 +115,10 @@ def test_ramp_survives_a_failover(tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp(100)"])
-def test_stale_rows_take_shorter_steps_and_the_worker_warns(cluster, job, mode):
+def test_stale_rows_take_shorter_steps_and_the_job_warns(cluster, job, mode):
     def attach(own):
         table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant(0.0))
-        # With a constant gradient, each plain step of this rule is 1.
-        return table, own.optimizer(table, sparse=downpour.optim.Adam(lr=1.0, betas=(0.0, 0.0)))
+        return table, own.optimizer(table, sparse=SIGN)
 
     job.consistency = mode
     key = torch.tensor([7])
@@ -125,12 +126,79 @@ def test_stale_rows_take_shorter_steps_and_the_worker_warns(cluster, job, mode):
         slow_table, slow = attach(job)
         fast_table, fast = attach(other)
         for _ in range(8):
-            (-slow_table(key)).sum().backward()
+            before = slow_table(key)
+            (-before).sum().backward()
             for _ in range(13):
                 (-fast_table(key)).sum().backward()
                 fast.step()
-            [before] = counts(other, key)
             slow.step()
-        assert counts(job, key) == pytest.approx([before + 1 / 14], abs=1e-4)
+        # Every sample uses the row, and it has gone 13 since the pull.
+        rate = 14**0.5 / (1 + 2 * 13)
+        expected = before.item() + 13 + rate / (1 + 13 / rate)
+        assert slow_table(key).item() == pytest.approx(expected, abs=1e-4)
         assert (job.staleness, other.staleness) == (13, 0)
         assert ["staleness is high" in text for text in job.warnings + other.warnings] == [True]
+
+
+def test_job_warns_of_staleness_once(cluster, job):
+    fast = Counter(job)
+    warnings = []
+    for worker in (1, 2):
+        with cluster.job(job.name, worker=worker, staleness_correction=False) as own:
+            push_late(Counter(own), fast, times=8, missed=5)
+            warnings.append(sum("staleness is high" in text for text in own.warnings))
+    assert warnings == [1, 0]
+
+
+def test_one_switch_turns_the_correction_off(cluster, job):
+    with cluster.job(job.name, worker=1, staleness_correction=False) as own:
+        push_late(Counter(own, rule=SIGN), Counter(job, rule=SIGN))
+    assert counts(job) == pytest.approx([16] * len(KEYS))
+
+
+def test_own_assignments_are_not_steps_of_others(cluster, job):
+    with cluster.job(f"{job.name}-alone", shards=1) as own:
+        counter = Counter(own, rule=SIGN)
+        for _ in range(6):
+            (-counter(torch.as_tensor(KEYS))).sum().backward()
+            for key in range(1000, 1003):
+                own.table("t").write([key], [[0.0, 0.0]])
+            counter.optimizer.step()
+        assert counts(own) == pytest.approx([6] * len(KEYS))
+
+
+def test_every_reader_gets_the_same_average(tmp_path):
+    keys = torch.as_tensor(KEYS)
+    saved = tmp_path / "saved"
+    with Cluster(tmp_path, servers=2) as cluster:
+        job = cluster.job(saved, replicas=2)
+        model = Counter(job, rule=SIGN)
+        with cluster.connection.job(JOB, worker=1) as other:
+            push_late(model, Counter(other, rule=SIGN))
+        latest_weight = model.unused.item()
+        latest = model(keys).tolist()
+        average = counts(job)
+        assert all(mean < last for mean, last in zip(average, latest, strict=True))
+        assert model.eval()(keys).tolist() == average
+        assert model.unused.item() > latest_weight
+        model.train()(keys)
+        assert model.unused.item() == latest_weight
+        model.eval()
+
+        export(job, tmp_path / "model")
+        scores = downpour.load(tmp_path / "model").predict(pd.DataFrame({"key": KEYS}))
+        assert scores.iloc[:, 0].tolist() == average
+        follower = Follower(tmp_path, saved)
+        try:
+            wait_until(follower.counts)
+            assert follower.counts() == pytest.approx(average)
+        finally:
+            follower.kill()
+        with cluster.connection.job("warm", warm_start=saved / JOB, replicas=1) as warm:
+            assert Counter(warm, rule=SIGN).unused.item() == model.unused.item()
+            assert counts(warm) == average
+
+        cluster.servers[0].kill()
+        job.refresh()
+        assert counts(job) == average
+        assert model.train()(keys).tolist() == latest

@@ -93,6 +93,11 @@ def test_only_large_trained_variables_are_rounded(compressed):
         descend(optimizer, 0 * model(KEYS).sum())
     assert model.table(KEYS).equal(rows(compressed))
     assert model.layer.weight.equal(before.layer.weight)
+    for is_trained, steps in ((True, 1), (False, 21)):
+        model.layer.weight.requires_grad_(is_trained)
+        for _ in range(steps):
+            descend(optimizer, 0 * model(KEYS).sum())
+        assert model.layer.weight.equal(before.layer.weight) != is_trained
 
 
 def test_trained_model_and_its_export_are_exact(cluster, compressed, tmp_path):

@@ -25,6 +25,7 @@ from clusters import (
     current,
     doomed,
     export,
+    push_late,
     run_psctl,
     wait_until,
 )
@@ -167,6 +168,20 @@ class Lifecycle(RuleBasedStateMachine):
         if not self.is_frozen:
             self.change({key: self.live.rows.get(key, 0) + 4 for key in keys})
         self.record("own", self.job.save())
+
+    @rule()
+    def average_stale_steps(self):
+        rule = downpour.optim.Adagrad(1.0)
+        with self.cluster.connection.job(JOB, worker=1) as other:
+            push_late(Counter(self.job, DIM, rule), Counter(other, DIM, rule))
+        name = self.job.save()
+        with self.cluster.connection.open(JOB, checkpoint=self.own) as restored:
+            assert counts(restored) == counts(self.job), name
+        # The oracle cannot predict an average. Nothing of it may outlast an assignment.
+        self.write_rows(list(KEYS), 3)
+        self.join()
+        self.forget_checkpoints_of_this_life()
+        self.train_and_save("own", full=False)
 
     def arrive(self, keys, **options):
         """Adds a file to the stream, and returns the stream."""

@@ -93,6 +93,7 @@ forward!(JobBuilder {
         fn seed(seed: u64);
         fn seed_if_new(seed: u64);
         fn compression(compresses: bool);
+        fn staleness_correction(corrects: bool);
         fn existing();
         fn worker_name(name: impl Into<String>);
         fn deadline(deadline: Duration);

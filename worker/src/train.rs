@@ -98,7 +98,7 @@ impl TrainBuilder {
             inner,
             context: Context::new(&self.job, self.device, true),
             job: self.job,
-            is_rounded: false,
+            is_inexact: false,
         })
     }
 }
@@ -108,8 +108,8 @@ pub struct Steps {
     inner: engine::Steps,
     context: Context,
     job: Job,
-    /// Whether the `VarStore` has the weights of a compressed pull.
-    is_rounded: bool,
+    /// Whether the `VarStore` has the weights of a step, and those differ from the model's.
+    is_inexact: bool,
 }
 
 forward!(Steps {
@@ -129,7 +129,8 @@ impl Steps {
     ///
     /// Returns `None` at the end of the data, or after SIGTERM or Ctrl-C (see
     /// [`Cluster::stopping`](crate::Cluster::stopping)). It writes the pulled dense weights into
-    /// the `VarStore`. With compression, those are rounded, except at a validation and at the end.
+    /// the `VarStore`. With compression or many workers, those differ slightly from the job's
+    /// model, except at a validation and at the end.
     ///
     /// # Errors
     /// Fails if reading or pulling fails, if an earlier push failed, or if too many steps are still
@@ -146,13 +147,13 @@ impl Steps {
     }
 
     fn begin(&mut self, step: engine::Step) -> Result<Step> {
-        self.is_rounded = self.job.inner.compresses();
+        self.is_inexact = self.job.inner.steps_differ_from_model();
         Step::new(step, &self.context)
     }
 
     fn make_exact(&mut self) -> Result<()> {
         // After a stop signal, the worker must not wait for the servers.
-        if std::mem::take(&mut self.is_rounded) && !self.job.inner.stopping() {
+        if std::mem::take(&mut self.is_inexact) && !self.job.inner.stopping() {
             let variables = self.job.dense_variables();
             let ids = Vec::from_iter(variables.iter().map(|variable| variable.id));
             for (variable, (_, values)) in variables.iter().zip(self.job.inner.dense_values(&ids)?)

@@ -34,6 +34,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("forget-admission-counts", 1),
     ("local-rounding", 2),
     ("damp-only-on-primary", 1),
+    ("forget-leads", 1),
     ("forget-ramp", 1),
     ("keep-task-offset", 1),
     ("accept-other-cluster", 1),

@@ -101,10 +101,10 @@ pub fn gradient(variable: &Variable, keys: &Bytes) -> v1::Update {
     // The first table stays exact, and the other variables are compressed for an even key count.
     let rows = keys.len() / 8;
     let compressed = variable.id.0 > 1 && rows.is_multiple_of(2);
-    let mut projections = Bytes::new();
+    let mut summaries = Bytes::new();
     let body = match &variable.spec.shape {
         Shape::Table(table) => {
-            projections = raw_values(if compressed { 4 * rows } else { 0 });
+            summaries = raw_values(if compressed { 4 * rows } else { 0 });
             let encoding = Encoding::RowGradients.when(compressed);
             let gradients = raw_values(rows * encoding.row_bytes(table.dim as usize));
             Body::Rows(v1::RowGradients { keys: keys.clone(), gradients })
@@ -119,7 +119,8 @@ pub fn gradient(variable: &Variable, keys: &Bytes) -> v1::Update {
         variable: variable.id.0,
         body: Some(body),
         compressed,
-        projections,
+        summaries,
+        missed_steps: if compressed { 3 } else { 0 },
         ..Default::default()
     }
 }

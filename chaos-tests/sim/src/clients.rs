@@ -203,12 +203,19 @@ pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
             rows.push(RowGradients { variable: fitted, keys, gradients });
         }
         let dense = vec![DenseTensor { variable: tensor, floats: (&[-1.0; 7]).into() }];
-        // Every other push claims that its rows were pulled long ago, which shortens their steps.
+        // Every other push claims that its rows were pulled long ago, so that they are averaged.
         let stale = (clock % 2 == 0).then_some((evicted, &noise[..moving.len()]));
-        let projections = BTreeMap::from_iter(stale);
+        let summaries = BTreeMap::from_iter(stale);
         let compresses = clock % 3 > 0;
-        let batch =
-            PushBatch { clock, rows, dense, compresses, projections, ..PushBatch::default() };
+        let batch = PushBatch {
+            clock,
+            rows,
+            dense,
+            compresses,
+            summaries,
+            missed_steps: 4,
+            ..PushBatch::default()
+        };
         // A push that is rejected immediately was never sent, so it is not counted.
         if let Ok(ticket) = session.push(&batch).await {
             if ticket.await.is_ok() {

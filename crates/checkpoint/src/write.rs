@@ -72,8 +72,8 @@ impl ShardWriter {
             }
             // Contributions are not stored. Their round is over by the time the file is loaded:
             // either all sessions have ended, or the shard has missed the end of the round.
-            // Attachments have files of their own.
-            (Chunk::Contribution(_) | Chunk::Attachment(_), Some(_)) => {}
+            // Attachments have files of their own. Without leads, a job resumes from its average.
+            (Chunk::Contribution(_) | Chunk::Attachment(_) | Chunk::Leads(_), Some(_)) => {}
             (piece, Some(head)) => {
                 let body = self.body.get_or_insert_with(|| Body::new(head, &self.sizes, out));
                 match piece {

@@ -47,6 +47,9 @@ pub struct PullOptions<'a> {
     /// Whether large, trained variables are rounded to 8 bits. A dense variable that comes with its
     /// optimizer slots is exact.
     pub compresses: bool,
+    /// Whether to read the weights that stale gradients are applied to, instead of their average
+    /// (docs/internals/protocol.md 2.18).
+    pub latest: bool,
     /// The optimizer state to read.
     pub state: Option<&'a mut OptimizerState>,
     /// The W3C `traceparent` under which the servers record their spans, unless it is empty.
@@ -87,13 +90,15 @@ impl Puller {
     ) -> Result<PullPosition, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
-        let PullOptions { compresses, state: mut optimizer_state, traceparent } = options;
+        let PullOptions { compresses, latest, state: mut optimizer_state, traceparent } = options;
         let job = self.watched.current();
         for tensor in dense.iter_mut().flat_map(|cache| &mut cache.tensors) {
             let id = tensor.layout.variable;
             let has_slots = optimizer_state.as_ref().is_some_and(|state| state.wants_slots(id));
             let is_compressed = compresses && !has_slots && job.view.is_compressible(id);
-            tensor.set_encoding(Encoding::Weights.when(is_compressed));
+            // A variable loses its leads when it is frozen, without a change of its blocks.
+            let is_frozen = job.view.variable(id).is_some_and(|known| known.spec.optimizer.frozen);
+            tensor.prepare(Encoding::Weights.when(is_compressed), latest && !is_frozen);
         }
         let (plan, mut work) = Plan::new(
             &job.view,
@@ -123,6 +128,7 @@ impl Puller {
             {
                 let mut request = plan.request(self.job, &message, tables, dense.as_deref());
                 request.traceparent = traceparent.clone();
+                request.parts.iter_mut().for_each(|part| part.latest = latest);
                 if let Some(wanted) = &optimizer_state {
                     for (wire, part) in request.parts.iter_mut().zip(&message.parts) {
                         let marks = plan.marks(part, dense.as_deref(), wanted).into();

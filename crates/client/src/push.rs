@@ -87,12 +87,12 @@ pub struct PushBatch<'a> {
     /// Whether the gradients of large, trained variables are compressed. Those of a round never
     /// are. Default: false.
     pub compresses: bool,
-    /// For some tables, the [projection](downpour_core::model::optimizer::projection) of each row
-    /// that the gradients were computed from, or NaN. The servers shorten the steps of rows that
-    /// others have moved since. With `compresses`, the rows must come from a compressed pull.
-    pub projections: BTreeMap<VariableId, &'a [f32]>,
-    /// The number of other workers' steps that the dense gradients are expected to miss, which
-    /// lowers Adam's momentum. Default: 0.
+    /// For some tables, the [summary](downpour_core::model::optimizer::summary) of each row that
+    /// the gradients were computed from, or NaN. The servers correct the steps of rows that others
+    /// have updated since. With `compresses`, the rows must come from a compressed pull.
+    pub summaries: BTreeMap<VariableId, &'a [f32]>,
+    /// The number of other steps that the gradients are expected to miss, for which the servers
+    /// correct the dense ones and those with `summaries`. Default: 0.
     pub missed_steps: u32,
     /// Multipliers of the variables' learning rates, for this push only. Each must be finite and at
     /// least 0. Default: 1.

@@ -49,8 +49,10 @@ pub enum Bug {
     KeepTaskOffset,
     /// Stochastic rounding depends on state that is not replicated.
     LocalRounding,
-    /// A record lacks the projections with which the primary has shortened its steps.
+    /// A record lacks the summaries with which the primary has shortened its steps.
     DampOnlyOnPrimary,
+    /// A snapshot lacks the leads of the latest weights over their average.
+    ForgetLeads,
     /// A new primary starts the ramp from the beginning.
     ForgetRamp,
     /// A coordinator answers the servers of another cluster, which then drop their shards.
@@ -83,7 +85,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 36] = [
+    pub const ALL: [(&'static str, Bug); 37] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -106,6 +108,7 @@ impl Bug {
         ("keep-task-offset", Bug::KeepTaskOffset),
         ("local-rounding", Bug::LocalRounding),
         ("damp-only-on-primary", Bug::DampOnlyOnPrimary),
+        ("forget-leads", Bug::ForgetLeads),
         ("forget-ramp", Bug::ForgetRamp),
         ("accept-other-cluster", Bug::AcceptOtherCluster),
         ("keep-writing-after-takeover", Bug::KeepWritingAfterTakeover),

@@ -36,6 +36,8 @@ pub struct JobOptions {
     pub consistency: Option<String>,
     /// `on`, `off`, or `auto`, which compresses unless the cluster is on this machine.
     pub compression: String,
+    /// Whether the rules for many workers apply.
+    pub staleness_correction: bool,
     /// The seconds that a pull or a push may take.
     pub timeout: f64,
     /// Whether to discard an existing job.
@@ -64,6 +66,7 @@ impl Default for JobOptions {
             seed: None,
             consistency: None,
             compression: "auto".into(),
+            staleness_correction: true,
             timeout: JobBuilder::DEADLINE_DEFAULT.as_secs_f64(),
             fresh: false,
             checkpoints: None,
@@ -111,6 +114,7 @@ impl JobBuilder {
     pub fn options(mut self, options: &JobOptions) -> Result<Self> {
         let deadline = Duration::try_from_secs_f64(options.timeout);
         self = self.deadline(deadline.map_err(|error| invalid("timeout", error))?);
+        self = self.staleness_correction(options.staleness_correction);
         self = set(self, Self::worker, options.worker);
         self = set(self, Self::shards, options.shards);
         self = set(self, Self::replicas, options.replicas);

@@ -491,7 +491,7 @@ impl Steps {
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
-            takes_slots: context.trains && !job.asynchrony().lock().is_lockstep,
+            takes_slots: context.trains && job.asynchrony().lock().takes_slots(),
             depth: depth_rx,
             own_pushes: predicts.then(|| job.in_flight().clone()),
             keys_in_flight: predictor.map(|predictor| predictor.lock().keys_in_flight()),
@@ -609,6 +609,7 @@ impl Steps {
             self.context.metrics.lock().set_start_clock(loaded.clock);
         }
         self.context.metrics.lock().acknowledged(&loaded.finished);
+        self.job.warn_of_staleness();
         if let Some(overlap) = &mut self.overlap {
             for push in &loaded.finished {
                 let own = push.predicted.unwrap_or(0.0) + push.unpredicted;

@@ -41,6 +41,8 @@ pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
 pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
+/// The session that has warned of high staleness, for all workers.
+pub static STALENESS_WARNER: Label<u64> = Label::plain("staleness-warner");
 /// The ID of the job's MLflow run.
 pub static MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
 /// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the

@@ -68,8 +68,8 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
         Some(v1::update::Body::Rows(rows)) => rows.keys.len() / KEY_BYTES,
         _ => 0,
     };
-    if !update.projections.is_empty() && update.projections.len() != rows * FLOAT_BYTES {
-        return Err(Invalid::new("updates.projections", "must have one float per row"));
+    if !update.summaries.is_empty() && update.summaries.len() != rows * FLOAT_BYTES {
+        return Err(Invalid::new("updates.summaries", "must have one float per row"));
     }
     let value_bytes = if update.compressed { 1 } else { FLOAT_BYTES };
     match &update.body {

@@ -240,6 +240,7 @@ impl Gather for v1::PullPart {
         self.rows.iter().for_each(|rows| out.message(3, rows));
         self.dense.iter().for_each(|dense| out.small(4, dense));
         out.optional(5, self.state.as_ref());
+        out.uint(6, self.latest);
     }
 }
 
@@ -334,7 +335,7 @@ impl Gather for v1::Update {
             None => {}
         }
         out.uint(5, self.compressed);
-        out.bytes(6, &self.projections);
+        out.bytes(6, &self.summaries);
         if let Some(scale) = self.lr_scale {
             prost::encoding::float::encode(120, &scale, &mut out.open);
         }
@@ -565,7 +566,8 @@ mod tests {
                 body,
                 lr_scale: (shard % 2 == 0).then_some(0.0),
                 epoch: (shard % 3) as f32,
-                compressed: !traceparent.is_empty(), projections: traceparent.clone(),
+                compressed: !traceparent.is_empty(),
+                summaries: traceparent.clone(),
                 missed_steps: shard,
             });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
@@ -574,10 +576,17 @@ mod tests {
                 request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
                 step: Some(v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }),
             })?;
-            let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys, compressed: false });
-            let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard, compressed: false }; 2];
+            let compressed = shard % 2 == 0;
+            let rows = tensors.into_iter();
+            let rows = rows.map(|(variable, keys)| v1::PullRows { variable, keys, compressed });
+            let dense = v1::PullDense {
+                variable: shard, have_lsn: clock, first_block: 1, end_block: shard, compressed,
+            };
             let state = Some(v1::PullState { session, marks: traceparent.clone() });
-            let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense, state };
+            let part = v1::PullPart {
+                shard, epoch: clock, rows: rows.collect(), dense: vec![dense; 2], state,
+                latest: shard % 3 == 0,
+            };
             let parts = vec![part, v1::PullPart::default()];
             assert_same_encoding(&v1::PullRequest { job, incarnation, parts, traceparent })?;
         }

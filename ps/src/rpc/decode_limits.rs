@@ -311,6 +311,7 @@ mod tests {
     fn pull(parts: usize, items: usize) -> Vec<u8> {
         let part = v1::PullPart {
             state: None,
+            latest: false,
             rows: vec![v1::PullRows::default(); items],
             dense: vec![v1::PullDense::default(); items],
             ..Default::default()

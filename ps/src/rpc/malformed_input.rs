@@ -72,6 +72,7 @@ fn a_pull() -> v1::PullRequest {
         incarnation: server(1).incarnation.0,
         parts: vec![v1::PullPart {
             state: None,
+            latest: false,
             shard: 0,
             epoch: 1,
             rows: vec![v1::PullRows { variable: COUNTS.0, keys, compressed: false }],

@@ -20,7 +20,7 @@ use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::rpc::reply::pull_not_served;
 use crate::rpc::service::is_addressed_to;
-use crate::shard::state::{PullError, ShardState};
+use crate::shard::state::{PullError, ShardState, Version};
 use crate::shard::{NotServed, Redirect};
 use crate::throttle::Throttle;
 
@@ -158,7 +158,8 @@ async fn pull_part(
         read(shard.read(PrimaryEpoch(part.epoch), host.lease.contact())?)
     };
     let mut pulled = v1::PulledPart::default();
-    let mut rows = Rows::new(&part.rows);
+    let version = if part.latest { Version::Latest } else { Version::Stored };
+    let mut rows = Rows::new(&part.rows, version);
     let remaining_before = *remaining;
     let mut sequence = None;
     let pull_some = |state: &ShardState,
@@ -180,7 +181,7 @@ async fn pull_part(
         pulled.changed_lsn = state.changed.0;
         sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
         for wanted in &part.dense {
-            pulled.dense.push(pull_dense(state, wanted, remaining)?);
+            pulled.dense.push(pull_dense(state, wanted, version, remaining)?);
         }
         rows.reserve(state, out, remaining)?;
         pull_some(state, &mut rows, &mut pulled, out, *remaining)
@@ -201,6 +202,7 @@ async fn pull_part(
 fn pull_dense(
     state: &ShardState,
     wanted: &v1::PullDense,
+    version: Version,
     remaining: &mut usize,
 ) -> Result<v1::PulledDense, PartError> {
     let id = VariableId(wanted.variable);
@@ -209,12 +211,13 @@ fn pull_dense(
     let encoding = Encoding::Weights.when(wanted.compressed);
     let (bytes, blocks) = state.dense_size(id, have, &among, encoding)?;
     take_capacity("parts.dense", remaining, bytes + blocks * NUMBER_BYTES_MAX)?;
-    Ok(state.pull_dense(id, have, &among, encoding)?)
+    Ok(state.pull_dense(id, have, &among, encoding, version)?)
 }
 
 /// Reads the rows of one part into a single buffer, incrementally.
 struct Rows<'a> {
     wanted: &'a [v1::PullRows],
+    version: Version,
     /// Index of the next entry of `wanted`, and the byte offset reached in its keys.
     next: usize,
     offset: usize,
@@ -223,9 +226,9 @@ struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    fn new(wanted: &'a [v1::PullRows]) -> Self {
+    fn new(wanted: &'a [v1::PullRows], version: Version) -> Self {
         let ends = Vec::with_capacity(wanted.len());
-        Rows { wanted, next: 0, offset: 0, ends }
+        Rows { wanted, version, next: 0, offset: 0, ends }
     }
 
     /// Reserves space for all rows in `out`, which must be empty.
@@ -262,7 +265,7 @@ impl<'a> Rows<'a> {
                 (self.next, self.offset) = (self.next + 1, 0);
             }
         }
-        state.pull_rows(&now, out)?;
+        state.pull_rows(&now, self.version, out)?;
         Ok(self.next == self.wanted.len())
     }
 
@@ -312,7 +315,7 @@ mod tests {
                 (0u64..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
             let rows =
                 vec![v1::PullRows { variable: COUNTS.0, keys: keys.into(), compressed: false }];
-            v1::PullPart { shard, epoch: 1, rows, dense: Vec::new(), state: None }
+            v1::PullPart { shard, epoch: 1, rows, ..Default::default() }
         };
         let request = v1::PullRequest {
             job: 2,

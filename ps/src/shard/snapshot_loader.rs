@@ -64,6 +64,7 @@ impl Loader {
                     return Err(Invalid::new("attachment.index", "is out of order"));
                 }
             }
+            (Chunk::Leads(leads), Stage::Sessions) => self.state.restore_leads(&leads)?,
             (Chunk::Keys(keys), Stage::Sessions | Stage::Parameters) => {
                 self.stage = Stage::Parameters;
                 self.state.restore_keys(&keys)?;

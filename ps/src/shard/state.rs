@@ -4,6 +4,7 @@
 //! primary and the backups [apply](ShardState::apply) it.
 
 mod assignment;
+mod averaging;
 mod digest;
 mod eviction;
 mod optimizer_state;
@@ -22,6 +23,7 @@ use downpour_core::hash::salt;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::spec::{Shape, TableSpec, Variable};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
@@ -35,13 +37,15 @@ use thiserror::Error;
 
 pub use self::resolve::Staleness;
 use crate::storage::attachments::Attachments;
+use crate::storage::averaging::Averaging;
+pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
     self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
 };
-use crate::storage::table::{self, Access, RowHints, StaleRows, Table, TableConfig};
+use crate::storage::table::{self, Access, RowHints, Table, TableConfig};
 
 /// The immutable properties of a shard, which are not stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +79,7 @@ pub struct ShardState {
     contributions: Contributions,
     /// The job's attachments on shard 0.
     pub(crate) attachments: Attachments,
+    averaging: Averaging,
     /// See [`ShardState::reserved_bytes`].
     reserved_bytes: u64,
     snapshots: Snapshots,
@@ -170,6 +175,7 @@ impl ShardState {
             clock_table: ClockTable::default(),
             contributions: Contributions::default(),
             attachments: Attachments::default(),
+            averaging: Averaging::default(),
             reserved_bytes: 0,
             snapshots: Snapshots::default(),
         }
@@ -223,14 +229,15 @@ impl ShardState {
         self.tables().map(|(_, table)| table.rows()).sum()
     }
 
-    /// Returns the memory used by all rows, blocks and attachments, in bytes.
+    /// Returns the memory used by all rows, blocks, leads and attachments, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let bytes = |variable: &VariableState| match &variable.parameters {
             Parameters::Table(table) => table.bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        self.variables.iter().map(bytes).sum::<u64>() + self.attachments.bytes()
+        let others = self.averaging.bytes() + self.attachments.bytes();
+        self.variables.iter().map(bytes).sum::<u64>() + others
     }
 
     /// Returns the approximate size of a full snapshot, in bytes.
@@ -240,7 +247,8 @@ impl ShardState {
             Parameters::Table(table) => table.snapshot_bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        self.variables.iter().map(bytes).sum::<u64>() + self.attachments.bytes()
+        let others = self.averaging.bytes() + self.attachments.bytes();
+        self.variables.iter().map(bytes).sum::<u64>() + others
     }
 
     /// Applies the next record of the log.
@@ -335,6 +343,7 @@ impl ShardState {
             clock_table: &self.clock_table,
             contributions: &self.contributions,
             attachments: &self.attachments,
+            leads: self.averaging.snapshot(),
         };
         let range = self.snapshots.open(newer_than, metadata);
         for variable in &mut self.variables {
@@ -449,6 +458,7 @@ impl ShardState {
         (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
         (self.contributions, self.reserved_bytes) = Default::default();
         self.attachments = Attachments::default();
+        self.averaging = Averaging::default();
         true
     }
 
@@ -468,18 +478,25 @@ impl ShardState {
     pub fn pull_rows(
         &self,
         wanted: &[(VariableId, Keys<'_>, Encoding)],
+        version: Version,
         out: &mut BytesMut,
     ) -> Result<(), PullError> {
         let lists = wanted.iter().map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
+        for &(id, keys, _) in wanted {
+            self.averaging.prefetch(id, keys, version);
+        }
         let mut hints = RowHints::compute(lists, Access::Pull);
         let mut floats = BytesMut::new();
-        wanted.iter().try_for_each(|&table| self.pull_table(table, &mut floats, &mut hints, out))
+        wanted
+            .iter()
+            .try_for_each(|&table| self.pull_table(table, version, &mut floats, &mut hints, out))
     }
 
     /// `floats` is a buffer for rows that are compressed.
     fn pull_table(
         &self,
         (id, keys, encoding): (VariableId, Keys<'_>, Encoding),
+        version: Version,
         floats: &mut BytesMut,
         hints: &mut RowHints,
         out: &mut BytesMut,
@@ -489,14 +506,21 @@ impl ShardState {
             return Err(PullError::Mismatch(id));
         };
         let before = out.len();
-        let all_have_rows = if encoding.is_compressed() {
-            floats.clear();
-            let all = table.pull(keys, hints, floats);
+        floats.clear();
+        let exact = if encoding.is_compressed() { &mut *floats } else { &mut *out };
+        let start = exact.len();
+        let all_have_rows = table.pull(keys, hints, exact);
+        if let Some(leads) = self.averaging.leads(id, version) {
+            for (key, row) in keys.iter().zip(exact[start..].chunks_mut(table.dim() * FLOAT_BYTES))
+            {
+                if let Some(lead) = leads.get(key) {
+                    lead.add_to_bytes(row);
+                }
+            }
+        }
+        if encoding.is_compressed() {
             put_encoded(out, encoding, floats, table.dim());
-            all
-        } else {
-            table.pull(keys, hints, out)
-        };
+        }
         // Only this shard's keys ever get rows, so routing needs checking only if a row is missing.
         if !all_have_rows && !variable.partition.contains_all(keys) {
             out.truncate(before);
@@ -516,9 +540,10 @@ impl ShardState {
         have: Lsn,
         range: &Range<u32>,
         encoding: Encoding,
+        version: Version,
     ) -> Result<v1::PulledDense, PullError> {
         let (dense, have) = self.dense(id, have)?;
-        Ok(dense.pull(have, range, encoding))
+        Ok(dense.pull(have, range, encoding, self.averaging.leads(id, version)))
     }
 
     /// Returns the number of bytes that [`ShardState::pull_rows`] appends per key.
@@ -645,8 +670,14 @@ impl ShardState {
             Change::Rows { keys, .. } => Some((self.table(update.variable)?, Keys::trusted(keys))),
             _ => None,
         });
+        for update in push.updates.iter().filter(|update| !update.summaries.is_empty()) {
+            if let Change::Rows { keys, .. } = &update.change {
+                self.averaging.prefetch(update.variable, Keys::trusted(keys), Version::Latest);
+            }
+        }
         let mut hints = RowHints::compute(lists, Access::Push);
         let mut buffer = Vec::new();
+        let mut has_gradients = false;
         let mut applied = ApplyStats::default();
         for update in &push.updates {
             if let Change::Contribution { round, gradients } = &update.change {
@@ -654,15 +685,17 @@ impl ShardState {
                 self.contributions.set_rate(push.session, *round, update.variable, update.rate);
                 continue;
             }
-            let Some(variable) = self.variable_mut(update.variable) else { continue };
-            match &update.change {
-                Change::Assignment(assignment) => variable.assign(assignment, lsn),
-                _ => {
-                    applied.skipped_elements +=
-                        variable.apply(update, &mut hints, &mut buffer, lsn);
-                }
+            has_gradients |= update.change.is_gradient();
+            applied.skipped_elements += self.apply_update(update, &mut hints, &mut buffer, lsn);
+            let variable = &mut self.variables[update.variable.0 as usize - 1];
+            if let Change::Assignment(assignment) = &update.change {
+                variable.assign(assignment, lsn);
+                self.averaging.forget_keys(update.variable, Keys::trusted(&assignment.keys));
             }
             variable.report(&mut applied);
+        }
+        if has_gradients {
+            self.settle_idle_leads(lsn);
         }
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
@@ -805,41 +838,5 @@ impl VariableState {
             Parameters::Table(table) => table.saved_bytes(snapshot),
             Parameters::Dense(dense) => dense.saved_bytes(snapshot),
         }
-    }
-
-    /// Applies a validated update. `buffer` receives decoded gradients.
-    fn apply(
-        &mut self,
-        update: &Update,
-        hints: &mut RowHints,
-        buffer: &mut Vec<u8>,
-        lsn: Lsn,
-    ) -> u64 {
-        let Update { scalars, projections, compressed, .. } = update;
-        let skipped = match (&mut self.parameters, &update.change) {
-            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let keys = Keys::trusted(keys);
-                let encoding = Encoding::RowGradients.when(*compressed);
-                let gradients = encoding.decoded(gradients, table.dim(), buffer);
-                if projections.is_empty() {
-                    table.push(keys, hints, gradients, scalars, lsn)
-                } else {
-                    let pulled_as = Encoding::Weights.when(*compressed);
-                    let rows = StaleRows { gradients, projections, pulled_as };
-                    table.push_stale(keys, hints, rows, scalars, lsn)
-                }
-            }
-            (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                let encoding = Encoding::DenseGradients.when(*compressed);
-                dense.push(&blocks.numbers, &blocks.floats, encoding, scalars, lsn)
-            }
-            (Parameters::Dense(dense), Change::Values(blocks)) => {
-                dense.put(&blocks.numbers, &blocks.floats, lsn);
-                return 0;
-            }
-            _ => return 0,
-        };
-        self.steps = update.step;
-        skipped
     }
 }

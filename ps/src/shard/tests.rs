@@ -2,6 +2,7 @@
 
 mod assignment;
 mod attachments;
+mod averaging;
 mod clocks;
 mod eviction;
 pub(crate) mod fixture;
@@ -21,7 +22,7 @@ use downpour_proto::v1::RetryReason;
 use fixture::*;
 
 use super::*;
-use crate::shard::state::ApplyError;
+use crate::shard::state::{ApplyError, Version};
 use crate::storage::dense::ALL_BLOCKS;
 use crate::storage::record::Change;
 
@@ -160,7 +161,7 @@ fn blocks_reject_gradients_until_initialized_once() {
     push(&mut primary, values(3, 5.0));
     let pulled = primary
         .state()
-        .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
+        .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact, Version::Stored)
         .expect("defined");
     assert_eq!((pulled.blocks, pulled.uninitialized), (vec![0, 1, 2], 0));
     assert!(
@@ -180,7 +181,10 @@ fn pull_from_a_lost_lsn_returns_all_blocks() {
     push(&mut old, counting(2, &[5]));
     new.on_view(view(2, route(2, 1, 2, &[2])));
     let newer_than = |have| {
-        new.state().pull_dense(DENSE, have, &ALL_BLOCKS, Encoding::Exact).expect("defined").blocks
+        new.state()
+            .pull_dense(DENSE, have, &ALL_BLOCKS, Encoding::Exact, Version::Stored)
+            .expect("defined")
+            .blocks
     };
     assert_eq!(newer_than(old.last()), [0, 1, 2]);
     assert_eq!(newer_than(new.last()), [0; 0]);

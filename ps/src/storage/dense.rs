@@ -16,6 +16,7 @@ use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{Keys, put_floats, put_values};
 use downpour_proto::v1;
 
+use crate::storage::averaging::{Averager, Lead, Leads};
 use crate::storage::snapshot::{SnapshotId, SnapshotRange};
 
 /// Maximum number of blocks that one snapshot read scans.
@@ -258,9 +259,10 @@ impl Dense {
         mut gradients: &[u8],
         encoding: Encoding,
         scalars: &StepScalars,
+        mut averager: Option<Averager<'_>>,
         lsn: Lsn,
     ) -> u64 {
-        let update = self.optimizer.update(scalars);
+        let update = self.optimizer.dense_update(scalars);
         let mut skipped = 0;
         let mut buffer = Vec::new();
         for number in numbers {
@@ -271,10 +273,23 @@ impl Dense {
             let Some(block) = self.blocks.get_mut(number) else { continue };
             self.snapshots.iter_mut().for_each(|snapshot| snapshot.before_write(*number, block));
             let weights: &mut Vec<f32> = Arc::make_mut(&mut block.weights.0);
-            skipped += u64::from(update.apply(weights, &mut block.slots, gradient));
+            let mut step = |weights: &mut [f32]| update.apply(weights, &mut block.slots, gradient);
+            skipped += u64::from(match &mut averager {
+                Some(averager) => averager.apply((*number).into(), weights, u64::MAX, step),
+                None => step(weights),
+            });
             block.lsn = lsn;
         }
         skipped
+    }
+
+    /// Stores the latest weights of a block that is no longer averaged.
+    pub(crate) fn settle(&mut self, number: u32, lead: &Lead, lsn: Lsn) {
+        if let Some(block) = self.blocks.get_mut(&number) {
+            self.snapshots.iter_mut().for_each(|snapshot| snapshot.before_write(number, block));
+            lead.add_to(Arc::make_mut(&mut block.weights.0).as_mut_slice());
+            block.lsn = lsn;
+        }
     }
 
     /// Returns the total weight bytes and the number of blocks in `range` that are newer than
@@ -290,22 +305,30 @@ impl Dense {
         })
     }
 
-    /// Returns the current weights of the blocks in `range` that are newer than `have`. Large
-    /// blocks are shared instead of copied.
+    /// Returns the weights of the blocks in `range` that are newer than `have`, plus their `leads`.
+    /// Large blocks are shared instead of copied.
     pub(crate) fn pull(
         &self,
         have: Lsn,
         range: &Range<u32>,
         encoding: Encoding,
+        leads: Option<&Leads>,
     ) -> v1::PulledDense {
         let newer = || self.newer(have, range);
-        let is_as_stored = cfg!(target_endian = "little") && !encoding.is_compressed();
+        let is_as_stored =
+            cfg!(target_endian = "little") && !encoding.is_compressed() && leads.is_none();
         let values = if is_as_stored && self.block_bytes(0) >= OWN_BUFFER_BYTES {
             newer().map(|(_, block)| Bytes::from_owner(block.weights.clone())).collect()
         } else {
             let mut out = BytesMut::with_capacity(self.newer_size(have, range, encoding).0);
-            for (_, Block { weights, .. }) in newer() {
-                put_values(&mut out, encoding, &weights.0, weights.0.len());
+            let mut latest = Vec::new();
+            for (number, block) in newer() {
+                let mut weights = &block.weights.0[..];
+                if let Some(lead) = leads.and_then(|leads| leads.get(number.into())) {
+                    lead.write_latest(weights, &mut latest);
+                    weights = &latest;
+                }
+                put_values(&mut out, encoding, weights, weights.len());
             }
             out.freeze().into()
         };
@@ -453,7 +476,8 @@ mod tests {
     }
 
     fn pulled(dense: &Dense, have: u64, range: Range<u32>) -> (Vec<u32>, Vec<f32>) {
-        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &range, Encoding::Exact);
+        let v1::PulledDense { blocks, values, .. } =
+            dense.pull(Lsn(have), &range, Encoding::Exact, None);
         let out = values.into_contiguous();
         assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &range, Encoding::Exact));
         (blocks, floats(&out).collect())
@@ -490,7 +514,7 @@ mod tests {
         dense.put(&[0, 1, 2], &raw(1.0, 21), Lsn(1));
         let scalars =
             StepScalars { learning_rate: 1.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
-        assert_eq!(dense.push(&[2], &raw(0.25, 5), Encoding::Exact, &scalars, Lsn(2)), 0);
+        assert_eq!(dense.push(&[2], &raw(0.25, 5), Encoding::Exact, &scalars, None, Lsn(2)), 0);
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![2], vec![0.75; 5]));
         assert_eq!(pulled(&dense, 2, ALL_BLOCKS), (vec![], vec![]));
         assert_eq!(pulled(&dense, 1, 0..2), (vec![], vec![]));
@@ -504,10 +528,17 @@ mod tests {
         let optimizer = OptimizerSpec::Adagrad(adagrad);
         let mut dense = Dense::new(spec, optimizer, dense().partition);
         dense.put(&[0, 1], &raw(3.0, 1500), Lsn(1));
-        let response = dense.pull(Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact).values;
+        let response = dense.pull(Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact, None).values;
         let blocks = dense.blocks.values().map(|block| block.weights.as_ref().as_ptr());
         assert!(response.pieces().map(|chunk| chunk.as_ptr()).eq(blocks));
-        dense.push(&[0, 1], &raw(1.0, 1500), Encoding::Exact, &optimizer.scalars(1, 1), Lsn(2));
+        dense.push(
+            &[0, 1],
+            &raw(1.0, 1500),
+            Encoding::Exact,
+            &optimizer.scalars(1, 1),
+            None,
+            Lsn(2),
+        );
         assert_eq!(response.into_contiguous(), raw(3.0, 1500));
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![0, 1], vec![2.0; 1500]));
     }

@@ -124,7 +124,7 @@ pub struct Update {
     /// Whether the gradients are compressed. The log keeps them so, and every replica decodes them.
     pub compressed: bool,
     /// Empty, or one f32 per row that describes the weights that its gradient was computed from.
-    pub projections: Bytes,
+    pub summaries: Bytes,
     /// The worker's inputs to the learning rate. Only a contribution needs them after it is
     /// resolved, because its round ends later.
     pub rate: PushRate,
@@ -226,7 +226,7 @@ impl Record {
         if let Body::Push(push) = &mut record.body {
             for update in &mut push.updates {
                 update.change = update.change.detached();
-                update.projections = Bytes::copy_from_slice(&update.projections);
+                update.summaries = Bytes::copy_from_slice(&update.summaries);
             }
         }
         record
@@ -253,13 +253,13 @@ impl Update {
             change: required("updates.body", update.body)?.try_into()?,
             step: 0,
             compressed: update.compressed,
-            projections: update.projections,
+            summaries: update.summaries,
             scalars: StepScalars { missed_steps: update.missed_steps, ..scalars(0.0, 0.0, 0.0)? },
         })
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Update>() + self.change.bytes() + self.projections.len()
+        size_of::<Update>() + self.change.bytes() + self.summaries.len()
     }
 }
 
@@ -520,10 +520,10 @@ impl From<&Update> for v1::ResolvedUpdate {
         v1::ResolvedUpdate {
             update: Some(v1::Update {
                 compressed: update.compressed,
-                projections: if planted(Bug::DampOnlyOnPrimary) {
+                summaries: if planted(Bug::DampOnlyOnPrimary) {
                     Bytes::new()
                 } else {
-                    update.projections.clone()
+                    update.summaries.clone()
                 },
                 missed_steps: update.scalars.missed_steps,
                 ..update.change.to_proto(update.variable, update.rate)
@@ -617,7 +617,7 @@ impl TryFrom<v1::ResolvedUpdate> for Update {
             change: required("record.update.body", update.body)?.try_into()?,
             step: resolved.step,
             compressed: update.compressed,
-            projections: update.projections,
+            summaries: update.summaries,
             scalars: StepScalars {
                 missed_steps: update.missed_steps,
                 ..scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?
@@ -661,7 +661,7 @@ mod tests {
             variable: VariableId(3),
             change,
             compressed: false,
-            projections: Bytes::new(),
+            summaries: Bytes::new(),
             rate: PushRate { scale: 0.5, epoch: 1.5 },
             step: 9,
             scalars,
@@ -695,7 +695,7 @@ mod tests {
         let contributed = [rows(3), Change::Contribution { round: 3, gradients }];
         let update = |(variable, change)| Update {
             compressed: false,
-            projections: Bytes::new(),
+            summaries: Bytes::new(),
             variable,
             change,
             rate: Default::default(),

@@ -28,6 +28,7 @@ use thiserror::Error;
 
 use crate::storage::arena::{Arena, HEADER_WORDS, stamp_of};
 use crate::storage::attachments::Attachments;
+use crate::storage::averaging::LeadsSnapshot;
 use crate::storage::rounds::{self, Contributions};
 
 /// Maximum number of session states per chunk. Each has at most
@@ -274,6 +275,7 @@ struct OpenSnapshot {
     last_contributor: SessionId,
     /// The chunks of attachments that have not been returned yet.
     attachments: VecDeque<AttachmentChunk>,
+    leads: LeadsSnapshot,
     /// The removed keys and admission counts that have not been returned yet.
     keys: VecDeque<v1::SnapshotKeys>,
     /// The number of variables in the snapshot, and how many of them have been read completely.
@@ -295,6 +297,7 @@ pub(crate) struct MetadataSource<'a> {
     pub(crate) clock_table: &'a ClockTable,
     pub(crate) contributions: &'a Contributions,
     pub(crate) attachments: &'a Attachments,
+    pub(crate) leads: LeadsSnapshot,
 }
 
 /// The interface through which a snapshot reads a shard's parameters.
@@ -333,6 +336,7 @@ impl Snapshots {
             clock_table,
             contributions,
             attachments,
+            leads,
         } = state;
         let range = SnapshotRange { id: SnapshotId(self.last_id), at: lineage.last(), newer_than };
         let epoch = |&(epoch, previous): &(PrimaryEpoch, Lsn)| v1::SnapshotEpoch {
@@ -360,6 +364,7 @@ impl Snapshots {
             contributions: contributions.clone(),
             last_contributor: SessionId(0),
             attachments: attachments.chunks().collect(),
+            leads,
             keys: keys.into(),
             read: 0,
             rows: 0,
@@ -394,6 +399,9 @@ impl Snapshots {
         }
         if let Some(chunk) = snapshot.attachments.pop_front() {
             return Ok(Chunk::Attachment(chunk.into()));
+        }
+        if let Some(leads) = snapshot.leads.read(bytes_max).filter(|_| !planted(Bug::ForgetLeads)) {
+            return Ok(Chunk::Leads(leads));
         }
         if let Some(rest) = snapshot.keys.front_mut() {
             let bytes = bytes_max.max(1).next_multiple_of(KEY_BYTES);

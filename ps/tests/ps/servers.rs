@@ -154,6 +154,7 @@ impl Client<'_> {
     async fn pull(&self) -> Result<Vec<PullResult>, tonic::Status> {
         let part = |shard| v1::PullPart {
             state: None,
+            latest: false,
             shard,
             epoch: self.epoch(),
             rows: vec![v1::PullRows {

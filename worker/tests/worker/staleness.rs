@@ -50,3 +50,24 @@ fn prefetched_steps_see_the_same_parameters_as_at_depth_1() {
     assert!(staleness.steps > Staleness::HIGH_STEPS && staleness.depth == 8.0, "{staleness:?}");
     assert!(error(&stale) > 0.1, "{}", error(&stale));
 }
+
+#[test]
+fn compressed_loop_ends_with_the_exact_weights() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n2,1\n3,1\n");
+    let job = cluster.cluster.job("compressed").compression(true).open().unwrap();
+    let table = job.table("t", Table::dim(4).optimizer(Adagrad::lr(0.1))).unwrap();
+    let vars = VarStore::new(Device::Cpu);
+    let weights = vars.root().randn_standard("weights", &[1 << 15]);
+    let exact = floats(&weights.detach());
+    job.dense("net", &vars, Adam::lr(0.02)).unwrap();
+    let features = Features::new().one("a", &table).raw().label("y");
+    let mut steps = job.train(Paths::new([data]), features).pipeline_depth(1).start().unwrap();
+    while let Some(step) = steps.next().unwrap() {
+        assert_ne!(floats(&weights.detach()), exact);
+        let loss = step.embedding("a").sum(Kind::Float) + weights.sum(Kind::Float) * 0.0;
+        step.backward(&loss).unwrap().push().unwrap();
+    }
+    assert_eq!(floats(&weights.detach()), exact);
+    job.finish().unwrap();
+}

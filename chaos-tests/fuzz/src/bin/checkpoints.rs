@@ -21,7 +21,7 @@ use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_ps::shard::Shard;
 use downpour_ps::shard::snapshot_loader::Loader;
-use downpour_ps::shard::state::{self, ShardState};
+use downpour_ps::shard::state::{self, ShardState, Version};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use serde_json::{Map, Value};
 
@@ -79,9 +79,9 @@ fn train(header: &ShardHeader, state: ShardState) {
     for variable in header.variables() {
         _ = shard.state().pull_rows(
             &[(variable.id, Keys::trusted(&keys), Encoding::Exact)],
-            &mut BytesMut::new(),
+            Version::Stored, &mut BytesMut::new(),
         );
-        _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX), Encoding::Exact);
+        _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX), Encoding::Exact, Version::Stored);
     }
     let saved = write(&header.owner, job::snapshot(&mut shard));
     load(saved).expect("a restored shard can be saved and restored again");

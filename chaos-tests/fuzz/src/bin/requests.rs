@@ -209,7 +209,7 @@ fn pull(job: u64, epoch: u64, keys: Bytes) -> Bytes {
         .map(|variable| v1::PullRows { variable, keys: keys.clone(), compressed: variable == 2 })
         .into();
     let dense = vec![v1::PullDense { variable: 3, ..Default::default() }];
-    let parts = vec![v1::PullPart { epoch, rows, dense, ..Default::default() }];
+    let parts = vec![v1::PullPart { epoch, rows, dense, latest: true, ..Default::default() }];
     let incarnation = job::server(1).incarnation.0;
     encoded(&v1::PullRequest { job, incarnation, parts, ..Default::default() })
 }

@@ -126,6 +126,8 @@ pub(crate) struct CachedTensor {
     pub(crate) values: Vec<f32>,
     /// The encoding of the current or latest pull.
     pub(crate) encoding: Encoding,
+    /// Whether that pull asked for the latest weights.
+    is_latest: bool,
     pub(crate) pieces: Vec<Piece>,
 }
 
@@ -151,6 +153,7 @@ impl DenseCache {
         let tensors = layouts.into_iter().map(|layout| CachedTensor {
             values: vec![0.0; layout.floats],
             encoding: Encoding::Exact,
+            is_latest: false,
             pieces: layout.pieces(message_bytes),
             layout,
         });
@@ -184,9 +187,11 @@ impl DenseCache {
 }
 
 impl CachedTensor {
-    /// Prepares a pull in `encoding`. An exact pull must not keep blocks that were rounded.
-    pub(crate) fn set_encoding(&mut self, encoding: Encoding) {
-        if std::mem::replace(&mut self.encoding, encoding) != encoding {
+    /// Prepares a pull, which must not keep the blocks of another kind of pull.
+    pub(crate) fn prepare(&mut self, encoding: Encoding, is_latest: bool) {
+        if (self.encoding, self.is_latest) != (encoding, is_latest) {
+            self.encoding = encoding;
+            self.is_latest = is_latest;
             self.pieces.iter_mut().for_each(|piece| piece.have = Lsn::ZERO);
         }
     }

@@ -42,8 +42,8 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
     let dense = dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES);
     let assigned =
         batch.assignments.iter().map(|one| size_of_val(one.keys) + size_of_val(one.values));
-    let projections = batch.projections.values().map(|projections| size_of_val(*projections));
-    rows.chain(dense).chain(assigned).chain(projections).sum()
+    let summaries = batch.summaries.values().map(|summaries| size_of_val(*summaries));
+    rows.chain(dense).chain(assigned).chain(summaries).sum()
 }
 
 /// A batch that has been validated against the job's variables. Parts are encoded incrementally, so
@@ -75,8 +75,9 @@ struct Source<'a> {
 enum Payload<'a> {
     Rows {
         rows: RowGradients<'a>,
-        /// See [`PushBatch::projections`].
-        projections: Option<&'a [f32]>,
+        /// See [`PushBatch::summaries`].
+        summaries: Option<&'a [f32]>,
+        missed_steps: u32,
         columns: TableLayout,
         encoding: Encoding,
         partition: Partition,
@@ -136,13 +137,20 @@ impl<'a> Encoder<'a> {
             let encoding = Encoding::RowGradients.when(compresses(rows.variable));
             let wire_compatible = partition.arranged() && !encoding.is_compressed();
             let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
-            let projections = batch.projections.get(&rows.variable).copied();
-            let projections = projections.filter(|_| may_be_stale(rows.variable));
-            if let Some(projections) = projections {
-                check_floats("projections", projections.len(), rows.keys.len())?;
+            let summaries = batch.summaries.get(&rows.variable).copied();
+            let summaries = summaries.filter(|_| may_be_stale(rows.variable));
+            if let Some(summaries) = summaries {
+                check_floats("summaries", summaries.len(), rows.keys.len())?;
             }
-            let payload =
-                Payload::Rows { rows, projections, columns, encoding, partition, zero_copy };
+            let payload = Payload::Rows {
+                rows,
+                summaries,
+                missed_steps: batch.missed_steps,
+                columns,
+                encoding,
+                partition,
+                zero_copy,
+            };
             sources.push(Source {
                 variable: rows.variable,
                 rate: batch.rate(rows.variable),
@@ -233,7 +241,7 @@ impl Source<'_> {
     /// Returns true if the floats must be copied into a buffer before sending.
     fn is_copied(&self) -> bool {
         match &self.payload {
-            Payload::Rows { projections: Some(_), .. } => true,
+            Payload::Rows { summaries: Some(_), .. } => true,
             Payload::Rows { zero_copy, .. }
             | Payload::Gradients(Tensor { zero_copy, .. })
             | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
@@ -244,9 +252,9 @@ impl Source<'_> {
     /// Returns the size in bytes of this variable's tensors for `shard`.
     fn bytes(&self, shard: ShardId) -> usize {
         match &self.payload {
-            Payload::Rows { columns, encoding, partition, projections, .. } => {
-                let projection_bytes = projections.map_or(0, |_| FLOAT_BYTES);
-                let row_bytes = KEY_BYTES + encoding.row_bytes(columns.dim) + projection_bytes;
+            Payload::Rows { columns, encoding, partition, summaries, .. } => {
+                let summary_bytes = summaries.map_or(0, |_| FLOAT_BYTES);
+                let row_bytes = KEY_BYTES + encoding.row_bytes(columns.dim) + summary_bytes;
                 partition.on(shard).len() * row_bytes
             }
             Payload::Gradients(tensor) | Payload::Values(tensor) => {
@@ -262,7 +270,15 @@ impl Source<'_> {
     fn update(&self, shard: ShardId, out: &mut BytesMut) -> Option<v1::Update> {
         let mut update = v1::Update { variable: self.variable.0, ..Default::default() };
         let body = match &self.payload {
-            Payload::Rows { rows, projections, columns, encoding, partition, zero_copy } => {
+            Payload::Rows {
+                rows,
+                summaries,
+                missed_steps,
+                columns,
+                encoding,
+                partition,
+                zero_copy,
+            } => {
                 let positions = partition.on(shard);
                 if positions.is_empty() {
                     return None;
@@ -278,9 +294,10 @@ impl Source<'_> {
                         out.split().freeze()
                     }
                 };
-                if let Some(projections) = projections {
-                    put_rows(out, Encoding::Exact, projections, 1, &positions);
-                    update.projections = out.split().freeze();
+                if let Some(summaries) = summaries {
+                    put_rows(out, Encoding::Exact, summaries, 1, &positions);
+                    update.summaries = out.split().freeze();
+                    update.missed_steps = *missed_steps;
                 }
                 update.compressed = encoding.is_compressed();
                 Body::Rows(v1::RowGradients { keys, gradients })

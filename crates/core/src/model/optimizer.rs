@@ -50,7 +50,7 @@ pub use adagrad::Adagrad;
 pub use adam::Adam;
 pub use adam_w::AdamW;
 pub use average::Average;
-pub use damping::projection;
+pub use damping::{StaleRow, summary};
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};
@@ -180,7 +180,7 @@ pub struct StepScalars {
     pub beta1_power: f64,
     /// `beta2^step`; 0 for optimizers without betas.
     pub beta2_power: f64,
-    /// The number of other workers' steps that a dense gradient has missed. See [`Adam`].
+    /// The number of other workers' steps that the gradient has missed. See [`Adam`].
     pub missed_steps: u32,
 }
 

@@ -3,6 +3,8 @@
 
 use std::time::Instant;
 
+use downpour_model::labels::STALENESS_WARNER;
+
 use super::Job;
 use crate::metrics::Mean;
 
@@ -17,9 +19,11 @@ const RECENT_STEPS: u32 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Asynchrony {
     /// See [`Job::set_lockstep`].
-    pub(crate) is_lockstep: bool,
+    is_lockstep: bool,
     /// When this worker last overwrote values, which makes its earlier pulls outdated.
     pub(crate) assigned: Option<Instant>,
+    /// The assignments since the last push, whose records are not steps of other workers.
+    assignments: u32,
     /// The steps that each gradient missed.
     missed: Mean,
     /// A moving average of the steps of other workers among these.
@@ -28,39 +32,57 @@ pub(crate) struct Asynchrony {
     recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,
+    /// See [`JobBuilder::staleness_correction`](super::JobBuilder::staleness_correction).
+    corrects: bool,
+    has_corrected: bool,
+    /// Whether the last push has found the staleness high.
+    is_high: bool,
+    has_warned: bool,
 }
 
 impl Asynchrony {
     /// The mean staleness above which uncorrected gradients often cost quality.
     pub(crate) const HIGH_STEPS: f64 = 4.0;
 
+    pub(super) fn new(corrects: bool) -> Self {
+        Self { corrects, ..Self::default() }
+    }
+
+    pub(super) fn note_assignment(&mut self) {
+        self.assigned = Some(Instant::now());
+        self.assignments = self.assignments.saturating_add(1);
+    }
+
+    /// Returns true if the job's ramp limits this worker's steps.
+    pub(crate) fn takes_slots(&self) -> bool {
+        self.corrects && !self.is_lockstep
+    }
+
     /// Records a push that missed `steps` steps, of which at least `of_others` were not this
-    /// worker's. Returns a warning while the staleness is high.
-    pub(crate) fn observe(
-        &mut self,
-        steps: f64,
-        of_others: f64,
-        unpredicted: f64,
-    ) -> Option<String> {
+    /// worker's.
+    pub(crate) fn observe(&mut self, steps: f64, of_others: f64, unpredicted: f64) {
+        let assignments = f64::from(std::mem::take(&mut self.assignments));
+        let of_others = of_others - assignments.min(of_others.max(0.0));
         self.missed.add(steps, 1.0);
         self.steps = RECENT_STEPS.min(self.steps + 1);
         self.recent += (of_others - self.recent) / f64::from(self.steps);
         self.recent_own += (unpredicted - self.recent_own) / f64::from(self.steps);
-        let mean = self.missed.value()?;
-        let is_own = steps - of_others - unpredicted > Self::HIGH_STEPS && mean > Self::HIGH_STEPS;
-        (self.steps == RECENT_STEPS && (is_own || mean > HIGH_CORRECTED_STEPS)).then(|| {
-            format!(
-                "staleness is high: gradients have missed the updates of {mean:.0} steps on \
-                 average, which can lower model quality; use fewer workers or a lower pipeline \
-                 depth, or train for more epochs, and compare the results"
-            )
-        })
+        self.has_corrected |= self.missed_steps() > 0;
+        let mean = self.missed.value().unwrap_or_default();
+        let is_uncorrected = !self.corrects || steps - of_others - unpredicted > Self::HIGH_STEPS;
+        let limit = if is_uncorrected { Self::HIGH_STEPS } else { HIGH_CORRECTED_STEPS };
+        self.is_high = self.steps == RECENT_STEPS && mean > limit;
+    }
+
+    /// Returns true once, when the staleness has become high.
+    fn take_warning(&mut self) -> bool {
+        self.is_high && !std::mem::replace(&mut self.has_warned, true)
     }
 
     /// Returns the steps that the next gradient will miss, or 0 if it needs no correction.
     pub(crate) fn missed_steps(&self) -> u32 {
         let missed = self.recent + self.recent_own;
-        if missed < CORRECTED_STEPS_MIN { 0 } else { missed.round() as u32 }
+        if missed < CORRECTED_STEPS_MIN || !self.corrects { 0 } else { missed.round() as u32 }
     }
 
     /// Returns true if most recent steps have missed no update of another worker.
@@ -77,6 +99,35 @@ impl Job {
         self.asynchrony().lock().missed.value().unwrap_or_default().max(0.0)
     }
 
+    /// Returns true if this worker's training steps may have had other weights than the job's
+    /// model: rounded ones, or the latest ones instead of their average.
+    #[must_use]
+    pub fn steps_differ_from_model(&self) -> bool {
+        self.compresses() || self.asynchrony().lock().has_corrected
+    }
+
+    /// Warns of high staleness, unless a worker of the job has done so.
+    pub(crate) fn warn_of_staleness(&self) {
+        if !self.asynchrony().lock().take_warning() {
+            return;
+        }
+        let own = self.session().id().0;
+        let warner = self.labels().update(STALENESS_WARNER, |warner| {
+            warner.get_or_insert(own);
+            Ok(())
+        });
+        // Training does not need the coordinators, so a failure only repeats the warning.
+        if warner.ok().flatten().is_none_or(|warner| warner == own) {
+            let message = format!(
+                "staleness is high: gradients have missed the updates of {:.0} steps on average, \
+                 which can lower model quality; use fewer workers or a lower pipeline depth, or \
+                 train for more epochs, and compare the results",
+                self.staleness()
+            );
+            self.warning_log().warn("staleness", &message);
+        }
+    }
+
     /// Declares that the workers wait for each other in every step, as in an all-reduce. Loops that
     /// start afterward then ignore the limit on the job's steps in flight. Default: false.
     pub fn set_lockstep(&self, is_lockstep: bool) {
@@ -91,10 +142,9 @@ mod tests {
     #[test]
     fn only_steps_of_others_are_corrected() {
         let after = |steps, of_others| {
-            let mut asynchrony = Asynchrony::default();
-            let warnings =
-                (0..20).filter_map(|_| asynchrony.observe(steps, of_others, 0.0)).count();
-            (asynchrony.missed_steps(), warnings > 0)
+            let mut asynchrony = Asynchrony::new(true);
+            (0..20).for_each(|_| asynchrony.observe(steps, of_others, 0.0));
+            (asynchrony.missed_steps(), asynchrony.take_warning())
         };
         assert_eq!(after(1.0, 1.0), (0, false));
         assert_eq!(after(7.0, 7.0), (7, false));

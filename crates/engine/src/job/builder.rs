@@ -31,6 +31,7 @@ pub struct JobBuilder {
     pub(super) seed_if_new: u64,
     pub(super) consistency: Option<Consistency>,
     pub(super) compression: Option<bool>,
+    pub(super) staleness_correction: bool,
     pub(super) must_exist: bool,
     pub(super) checkpoints: Option<Checkpoints>,
     pub(super) start_over: bool,
@@ -56,6 +57,7 @@ impl JobBuilder {
             seed_if_new: 0,
             consistency: None,
             compression: None,
+            staleness_correction: true,
             must_exist: false,
             checkpoints: None,
             start_over: false,
@@ -106,6 +108,13 @@ impl JobBuilder {
     /// (docs/guides/network.md). Default: true, unless the cluster is on this machine.
     pub fn compression(mut self, compresses: bool) -> Self {
         self.compression = Some(compresses);
+        self
+    }
+
+    /// Sets whether the rules for many workers apply to this worker's steps: the ramp, corrected
+    /// rates and averaged weights (docs/guides/tuning.md). Default: true.
+    pub fn staleness_correction(mut self, corrects: bool) -> Self {
+        self.staleness_correction = corrects;
         self
     }
 
@@ -249,7 +258,7 @@ impl JobBuilder {
             progress: Mutex::default(),
             request_seq: Arc::default(),
             warnings: Warnings::default(),
-            asynchrony: Arc::default(),
+            asynchrony: Arc::new(super::Asynchrony::new(self.staleness_correction).into()),
         };
         let job = Job { inner: Arc::new(inner) };
         if let Some(warm_start) = &job.inner.warm_start {

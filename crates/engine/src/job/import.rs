@@ -171,7 +171,7 @@ impl Job {
     /// Overwrites values, and makes the steps that were pulled ahead see them.
     async fn assign_in_turn(&self, assignment: Assignment<'_>) -> Result<()> {
         let assigned = self.session().assign(assignment).await;
-        self.asynchrony().lock().assigned = Some(std::time::Instant::now());
+        self.asynchrony().lock().note_assignment();
         Ok(assigned?)
     }
 }

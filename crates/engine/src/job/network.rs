@@ -37,8 +37,7 @@ impl Job {
 
     /// Returns true if this worker's training steps get rounded weights, unless they are
     /// synchronous. See [`JobBuilder::compression`](super::JobBuilder::compression).
-    #[must_use]
-    pub fn compresses(&self) -> bool {
+    pub(crate) fn compresses(&self) -> bool {
         self.inner.network.compression.unwrap_or_else(|| self.is_remote())
     }
 

@@ -24,7 +24,7 @@ use crate::spec::TableHandle;
 /// round with backup workers, a contribution that arrives late is dropped.
 pub struct ManualLoop {
     job: Job,
-    context: Context,
+    pub(super) context: Context,
     clocks: Clock,
     /// The permission for the current step. `None` while other workers do not wait for this one.
     grant: Option<StepInfo>,
@@ -65,7 +65,7 @@ impl Job {
     /// Fails if the cluster is unreachable.
     pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
         let (metrics, clock) = self.start_own_loop()?;
-        let takes_slots = !self.asynchrony().lock().is_lockstep;
+        let takes_slots = self.asynchrony().lock().takes_slots();
         let ramp = async { takes_slots.then(|| Ramp::new(self.session(), 1)) };
         let ramp = self.cluster().block_on(ramp)?;
         Ok(ManualLoop { ramp, ..ManualLoop::new(self, metrics, on_nonfinite, clock)? })
@@ -213,6 +213,7 @@ impl ManualLoop {
         self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
         let stats = PushStats::new(&outcome, Some(0), grant.ahead, round.is_some());
         self.context.metrics.lock().acknowledged(&[stats]);
+        self.job.warn_of_staleness();
         Ok(())
     }
 

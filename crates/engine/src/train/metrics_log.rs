@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::pipeline::PushStats;
-use crate::job::{Asynchrony, Every, Job, LrScales, Optimizers, Tracker, Warnings};
+use crate::job::{Asynchrony, Every, Job, LrScales, Optimizers, Tracker};
 use crate::metrics::Mean;
 use crate::{Error, NonFinite, Result};
 
@@ -143,7 +143,6 @@ pub(crate) struct MetricsLogger {
     /// The pipeline depth in effect at each step.
     depth: Mean,
     asynchrony: Arc<Mutex<Asynchrony>>,
-    warnings: Warnings,
 }
 
 /// Maximum number of non-finite batches to dump. The first few suffice for debugging, and more
@@ -254,7 +253,6 @@ impl MetricsLogger {
             optimizers: job.optimizers().clone(),
             tracker: job.tracker().clone(),
             asynchrony: job.asynchrony().clone(),
-            warnings: job.warning_log().clone(),
             planned_samples,
             window: Window::new(clock),
             clock,
@@ -288,7 +286,6 @@ impl MetricsLogger {
             predicted: Mean::default(),
             depth: Mean::default(),
             asynchrony: Arc::default(),
-            warnings: Warnings::default(),
             staleness: StalenessMeans::default(),
         }
     }
@@ -394,10 +391,7 @@ impl MetricsLogger {
         // Hybrid mode has rounds too, and its tables still need the correction.
         let of_others = push.staleness - own - push.unpredicted;
         let steps = if push.in_round { 0.0 } else { push.staleness - predicted.unwrap_or(0.0) };
-        let warning = self.asynchrony.lock().observe(steps, of_others, push.unpredicted);
-        if let Some(warning) = warning {
-            self.warnings.warn("staleness", &warning);
-        }
+        self.asynchrony.lock().observe(steps, of_others, push.unpredicted);
     }
 
     /// Returns the staleness over all steps so far.

@@ -135,8 +135,8 @@ pub(crate) struct Push {
     pub(crate) clock: u64,
     pub(crate) rows: Vec<(VariableId, UniqueKeys, SharedFloats)>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
-    /// See [`PushBatch::projections`].
-    pub(crate) projections: BTreeMap<VariableId, Vec<f32>>,
+    /// See [`PushBatch::summaries`].
+    pub(crate) summaries: BTreeMap<VariableId, Vec<f32>>,
     pub(crate) compresses: bool,
     pub(crate) missed_steps: u32,
     pub(crate) step: Option<TaskStep>,
@@ -321,7 +321,7 @@ impl TrainPipeline {
                 let ramp = ramp.as_ref().filter(|_| round.is_none());
                 let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
                 let permission = (grant.ahead, round, slot);
-                let wanted = (cache, basis, self.compresses);
+                let wanted = (cache, basis, self.pull_options(span.traceparent()));
                 pulls.push_back(load(session, work, read_delay, permission, wanted, span));
                 continue;
             }
@@ -384,7 +384,7 @@ impl TrainPipeline {
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
                         let session = self.session.clone();
                         let own_pushes = self.own_pushes.clone();
-                        let options = PullOptions { compresses: self.compresses, state: None, traceparent };
+                        let options = self.pull_options(traceparent);
                         lookups.push(async move {
                             if let Some(own_pushes) = own_pushes {
                                 own_pushes.wait_idle().await;
@@ -407,6 +407,11 @@ impl TrainPipeline {
                 Some(()) = lookups.next() => {}
             }
         }
+    }
+
+    fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
+        let latest = !self.dense_once && self.asynchrony.lock().missed_steps() > 0;
+        PullOptions { compresses: self.compresses, latest, state: None, traceparent }
     }
 
     /// Records that a step is complete and its push has taken effect.
@@ -474,7 +479,7 @@ impl Push {
             step: step.filter(|_| round.is_none()),
             sequences: Some(self.receipt.sequences.clone()),
             compresses: self.compresses,
-            projections: self.projections.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
+            summaries: self.summaries.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
             missed_steps: self.missed_steps,
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
@@ -517,7 +522,7 @@ async fn load(
     PendingBatch { number, prepared, retry }: PendingBatch,
     read_delay: Duration,
     (ahead, round, slot): (u64, Option<StepRound>, Option<Slot>),
-    (mut dense, mut basis, compresses): (Option<DenseCache>, Option<Basis>, bool),
+    (mut dense, mut basis, options): (Option<DenseCache>, Option<Basis>, PullOptions<'static>),
     span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
     if let Some(slot) = &slot {
@@ -535,7 +540,7 @@ async fn load(
     let traceparent = span.traceparent();
     let state = basis.as_mut().map(|basis| &mut basis.state);
     let is_predicted = state.as_ref().is_some_and(|state| !state.variables.is_empty());
-    let options = PullOptions { compresses, state, traceparent: traceparent.clone() };
+    let options = PullOptions { state, ..options };
     let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), options).await)?;
     let pulled = Arc::new(pulled);
     let since = Instant::now();

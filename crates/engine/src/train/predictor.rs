@@ -309,11 +309,17 @@ impl Missed<'_> {
     }
 
     /// Returns the update that the piece's shard makes of this push, which is its latest step.
-    fn update(&self, variable: &Variable, piece: &StatePiece, missed_steps: u32) -> Update {
+    fn update(&self, variable: &Variable, piece: &StatePiece) -> Update {
         let scale = self.push.lr_scales.get(&variable.id).copied().unwrap_or(1.0);
         let rate = PushRate { scale, epoch: self.push.epoch };
         let scalars = variable.scalars(piece.steps, piece.clock.max(self.push.clock), rate);
-        variable.spec.optimizer.update(&StepScalars { missed_steps, ..scalars })
+        match variable.spec.shape {
+            Shape::Table(_) => variable.spec.optimizer.update(&scalars),
+            Shape::Dense(_) => {
+                let missed_steps = self.push.missed_steps;
+                variable.spec.optimizer.dense_update(&StepScalars { missed_steps, ..scalars })
+            }
+        }
     }
 
     fn apply_to_rows(
@@ -346,7 +352,7 @@ impl Missed<'_> {
                 continue;
             }
             piece.steps += 1;
-            let update = self.update(variable, piece, 0);
+            let update = self.update(variable, piece);
             let first = common.len() - rest.len() - count;
             let mut later = common.iter().skip(first + PREFETCH_ROWS);
             for &(position, index) in own {
@@ -381,7 +387,7 @@ impl Missed<'_> {
                 continue;
             }
             piece.steps += 1;
-            let update = self.update(variable, piece, self.push.missed_steps);
+            let update = self.update(variable, piece);
             for block in piece.entries.clone() {
                 let start = block * shape.block_floats as usize;
                 let range = start..start + shape.block_len(block as u32);

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
-use downpour_core::model::optimizer::projection;
+use downpour_core::model::optimizer::summary;
 use foldhash::HashMap;
 
 use super::pipeline::Push;
+use crate::batch::PreparedBatch;
 
 /// The most pulls of a table that are kept for one push, which bounds a loop that never pushes.
 const PULLS_MAX: usize = 32;
@@ -18,36 +19,74 @@ struct Pull {
     values: Vec<f32>,
 }
 
+#[derive(Debug, Default)]
+struct Table {
+    pulls: Vec<Pull>,
+    uses: HashMap<u64, u32>,
+}
+
 /// The rows that the model has read since the last push.
 #[derive(Debug, Default)]
-pub(super) struct PulledRows(BTreeMap<VariableId, Vec<Pull>>);
+pub(super) struct PulledRows {
+    tables: BTreeMap<VariableId, Table>,
+    /// The samples of all batches whose gradients have accumulated.
+    samples: u64,
+}
 
 impl PulledRows {
     pub(super) fn add(&mut self, view: &JobView, table: VariableId, keys: &[u64], values: &[f32]) {
         let optimizer = view.variable(table).map(|variable| variable.spec.optimizer);
-        if keys.is_empty() || !optimizer.is_some_and(|rule| rule.damps_stale_rows() && !rule.frozen)
+        if keys.is_empty()
+            || !optimizer.is_some_and(|rule| rule.corrects_staleness() && !rule.frozen)
         {
             return;
         }
-        let pulls = self.0.entry(table).or_default();
+        let pulls = &mut self.tables.entry(table).or_default().pulls;
         if pulls.len() < PULLS_MAX {
             pulls.push(Pull { keys: keys.to_vec(), values: values.to_vec() });
         }
     }
 
-    /// Returns, for each table of `push`, the projections of the first pulled values of its keys.
-    pub(super) fn take_for(&mut self, push: &Push) -> BTreeMap<VariableId, Vec<f32>> {
-        let mut tables = std::mem::take(&mut self.0);
+    /// Like [`PulledRows::count`], for all keys of a batch.
+    pub(super) fn count_batch(&mut self, PreparedBatch { layout, encoded, .. }: &PreparedBatch) {
+        if self.tables.values().any(|table| table.pulls.len() < PULLS_MAX) {
+            self.samples += encoded.rows() as u64;
+            for (feature, keys) in layout.features.iter().zip(&encoded.features) {
+                self.count(layout.tables[feature.table].id(), &keys.keys);
+            }
+        }
+    }
+
+    /// Counts the uses of rows, if their table has been [added](PulledRows::add).
+    pub(super) fn count<'a>(&mut self, table: VariableId, keys: impl IntoIterator<Item = &'a u64>) {
+        if let Some(table) =
+            self.tables.get_mut(&table).filter(|table| table.pulls.len() < PULLS_MAX)
+        {
+            table.uses.reserve(table.pulls[0].keys.len().saturating_sub(table.uses.len()));
+            for &key in keys {
+                let uses = table.uses.entry(key).or_default();
+                *uses = uses.saturating_add(1);
+            }
+        }
+    }
+
+    /// Returns, for each table of `push`, the summaries of the first pulled values of its keys.
+    pub(super) fn take_for(&mut self, push: &Push, samples: u64) -> BTreeMap<VariableId, Vec<f32>> {
+        let mut tables = std::mem::take(&mut self.tables);
+        let samples = std::mem::take(&mut self.samples).max(samples).max(1);
         let rows = push.rows.iter().filter(|(_, keys, _)| !keys.is_empty());
-        let projections = rows.filter_map(|(id, keys, gradients)| {
-            let values = arrange(tables.remove(id)?, keys);
+        let summaries = rows.filter_map(|(id, keys, gradients)| {
+            let Table { pulls, uses } = tables.remove(id)?;
+            let values = arrange(pulls, keys);
             let dim = values.len() / keys.len();
-            let pairs = values.chunks(dim).zip(gradients.chunks(dim));
-            let sums = pairs
-                .map(|(row, gradient)| projection(row.iter().copied(), gradient.iter().copied()));
-            Some((*id, sums.collect()))
+            let rows = keys.iter().zip(values.chunks(dim).zip(gradients.chunks(dim)));
+            let summaries = rows.map(|(key, (row, gradient))| {
+                let uses = uses.get(key).copied().unwrap_or_default();
+                summary(row, gradient, uses as f32 / samples as f32)
+            });
+            Some((*id, summaries.collect()))
         });
-        projections.collect()
+        summaries.collect()
     }
 }
 

@@ -135,7 +135,8 @@ impl Context {
     }
 
     pub(super) fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
-        PullOptions { compresses: self.compresses, state: None, traceparent }
+        let latest = self.trains && self.asynchrony.lock().missed_steps() > 0;
+        PullOptions { compresses: self.compresses, latest, state: None, traceparent }
     }
 
     /// Remembers rows that the model reads, if their gradients will be stale.
@@ -185,7 +186,7 @@ impl Context {
             push.rows.push((table.id(), keys, gradient.into()));
         }
         push.compresses = self.compresses;
-        push.projections = self.pulled_rows.lock().take_for(&push);
+        push.summaries = self.pulled_rows.lock().take_for(&push, source.samples);
         push.missed_steps = self.asynchrony.lock().missed_steps();
         for (id, gradient) in dense_gradients {
             let variable = self.dense.iter().find(|variable| variable.id == id);
@@ -239,6 +240,7 @@ impl Step {
         context.open.fetch_add(1, Ordering::Relaxed);
         let span = Span::internal(&loaded.traceparent, "compute");
         context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
+        context.pulled_rows.lock().count_batch(&loaded.prepared);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
         let PreparedBatch {
             layout,
@@ -335,7 +337,8 @@ impl Step {
     /// # Errors
     /// Fails if the pull fails or the loop has ended.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
-        Rows::fetch(table, keys, |keys| {
+        let used = keys;
+        Rows::fetch(table, used, |keys| {
             let started = Instant::now();
             let (reply, response) = oneshot::channel();
             let tables = [(table, keys)];
@@ -347,6 +350,7 @@ impl Step {
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
             let rows = response.blocking_recv().map_err(|_| loop_ended())??;
             self.guard.context.keep_pulled(&tables, std::slice::from_ref(&rows));
+            self.guard.context.pulled_rows.lock().count(table.id(), used);
             *self.guard.context.lookup_time.lock() += started.elapsed();
             Ok(rows)
         })
@@ -359,6 +363,10 @@ impl Step {
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
         self.guard.span.check(self.guard.context.check_loss(self.source(), loss))
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.guard.context
     }
 
     fn source(&self) -> GradientSource<'_> {

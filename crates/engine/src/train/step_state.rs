@@ -365,6 +365,16 @@ impl StepState {
             Some(step) if trains => self.job.pull_during(step, &wanted)?,
             _ => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
         };
+        let manual = self.manual.as_ref().map(|manual| &manual.context);
+        if let Some(context) = self.step.as_ref().map(Step::context).or(manual).filter(|_| trains) {
+            for (lookup, (table, (positions, _))) in groups.iter().flatten().zip(&located) {
+                // A loader's step has counted the keys of its batch.
+                let cached = self.rows[&lookup.table].rows().keys.len();
+                let counted = if self.step.is_some() { cached as u32 } else { 0 };
+                let new = lookup.keys.iter().zip(positions).filter(|(_, at)| **at >= counted);
+                context.pulled_rows.lock().count(table.id(), new.map(|(key, _)| key));
+            }
+        }
         let mut results = located.into_iter().zip(pulled);
         let select = |group: &Vec<Lookup>| {
             let mut found = Found::default();
@@ -394,8 +404,8 @@ impl StepState {
         Ok(groups.iter().map(select).collect())
     }
 
-    /// Like [`StepState::lookup`] for an evaluation, but ignores the step's rows, which compression
-    /// may have rounded.
+    /// Like [`StepState::lookup`] for an evaluation, but ignores the step's rows, which may
+    /// [differ from the model's](Job::steps_differ_from_model).
     ///
     /// # Errors
     /// Fails as [`StepState::lookup`] does.

@@ -414,7 +414,7 @@ fn read(
         }
         let started = Instant::now();
         let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
-        if matches!(chunk, Chunk::Attachment(_)) {
+        if matches!(chunk, Chunk::Attachment(_) | Chunk::Leads(_)) {
             // The file leaves it out, so it must not count toward the pace.
             continue;
         }

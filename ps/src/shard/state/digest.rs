@@ -23,6 +23,7 @@ impl ShardState {
         sink(metadata.len() as u64);
         metadata.bytes().for_each(|byte| sink(byte.into()));
         self.contributions.encode(sink);
+        self.averaging.encode(sink);
         for chunk in self.attachments.chunks() {
             chunk.name.sha256.iter().chain(&chunk.data).for_each(|&byte| sink(byte.into()));
         }
@@ -92,6 +93,7 @@ impl ShardState {
         contributors.iter().for_each(|contributor| sink(contributor.0));
         self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
         self.contributions.sample(&mut sink);
+        self.averaging.sample(&mut sink);
         self.attachments.names().for_each(|name| sink(self.attachments.get(name).len() as u64));
         let seed = mix64(self.last().0);
         // Sample the same fraction of every table.

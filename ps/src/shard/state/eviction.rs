@@ -47,6 +47,7 @@ impl ShardState {
         if !table.is_some_and(|(table, _)| table.evict(Keys::trusted(&evict.keys), lsn)) {
             return Err(ApplyError::Mismatch(lsn));
         }
+        self.averaging.forget_keys(VariableId(evict.variable), Keys::trusted(&evict.keys));
         // The open round may create the rows again.
         self.recount_reserved_bytes();
         Ok(ApplyStats::default())

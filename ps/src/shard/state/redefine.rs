@@ -60,6 +60,9 @@ impl ShardState {
         if resets {
             state.steps = 0;
         }
+        if resets || optimizer.frozen {
+            self.averaging.forget(variable.id);
+        }
         if rewritten {
             // An open snapshot has announced the previous layout. Its reader starts again.
             self.close_snapshots();

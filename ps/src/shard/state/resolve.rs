@@ -153,7 +153,7 @@ impl ShardState {
             let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
             *keys = remove_items(keys, KEY_BYTES, &rejected);
             *gradients = remove_items(gradients, row_bytes, &rejected);
-            update.projections = remove_items(&update.projections, FLOAT_BYTES, &rejected);
+            update.summaries = remove_items(&update.summaries, FLOAT_BYTES, &rejected);
             !keys.is_empty()
         });
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {

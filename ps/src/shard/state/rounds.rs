@@ -174,6 +174,7 @@ impl ShardState {
         let mut applied = ApplyStats::default();
         let contributions = std::mem::take(&mut self.contributions);
         for RoundStep { variable: id, step, scalars } in steps {
+            self.averaging.forget(*id);
             let gradients = contributions.gradients(round, *id);
             let Some(variable) = self.variable_mut(*id) else { continue };
             let Some(change) = variable.mean(gradients, round.contributors.len()) else { continue };
@@ -230,7 +231,7 @@ impl VariableState {
                 table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                dense.push(&blocks.numbers, &blocks.floats, Encoding::Exact, scalars, lsn)
+                dense.push(&blocks.numbers, &blocks.floats, Encoding::Exact, scalars, None, lsn)
             }
             _ => 0,
         }

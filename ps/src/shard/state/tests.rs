@@ -126,7 +126,9 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
     }
     let pull = |encoding| {
         let mut row = BytesMut::new();
-        state.pull_rows(&[(id, Keys::trusted(&key), encoding)], &mut row).expect("a table");
+        state
+            .pull_rows(&[(id, Keys::trusted(&key), encoding)], Version::Stored, &mut row)
+            .expect("a table");
         assert_eq!(state.row_bytes(id, encoding), Ok(row.len()));
         row.to_vec()
     };
@@ -165,8 +167,11 @@ fn key_of_another_shard_is_neither_read_nor_written() {
     log(&mut state, Body::Push(push(1, &[own])));
 
     let mut out = BytesMut::new();
-    let pulled =
-        state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])), Encoding::Exact)], &mut out);
+    let pulled = state.pull_rows(
+        &[(id, Keys::trusted(&raw(&[own, stray])), Encoding::Exact)],
+        Version::Stored,
+        &mut out,
+    );
     assert_eq!((pulled, out.len()), (Err(PullError::Mismatch(id)), 0));
 
     let (resolved, _) = state.resolve(push(2, &[own, stray]), u64::MAX);
@@ -238,7 +243,9 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                     Encoding::Weights.when(one.compressed),
                 ))
             });
-            state.pull_rows(&wanted.collect::<Vec<_>>(), &mut out).expect("tables");
+            state
+                .pull_rows(&wanted.collect::<Vec<_>>(), Version::Stored, &mut out)
+                .expect("tables");
             let push = Push {
                 session,
                 sequence: state.dedup_table.next(session),

@@ -12,6 +12,7 @@ use super::fixture::*;
 use super::rollback::snapshot_state;
 use super::*;
 use crate::shard::snapshot_loader::Loader;
+use crate::shard::state::Version;
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus};
 use crate::storage::record::{Change, Update};
 use downpour_proto::v1;
@@ -270,7 +271,7 @@ fn dense_variable_with_adam_takes_one_step_per_round() {
     let floats = |shard: &Shard| {
         let out = shard
             .state()
-            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
+            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact, Version::Stored)
             .expect("dense")
             .values
             .into_contiguous();
@@ -425,7 +426,7 @@ fn snapshot_loads_dense_contributions_before_block_values() {
     restored.apply(&record).expect("the record continues the log");
     let floats = |state: &ShardState| {
         state
-            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact)
+            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, Encoding::Exact, Version::Stored)
             .expect("dense")
             .values
             .into_contiguous()

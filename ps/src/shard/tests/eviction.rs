@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::encoding::Encoding;
-use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec};
+use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec, summary};
 use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
@@ -15,10 +15,11 @@ use proptest::prelude::*;
 
 use super::fixture::*;
 use crate::shard::snapshot_loader::Loader;
+use crate::shard::state::Version;
 use crate::shard::{Contact, Shard};
 use crate::storage::record::{Body, Change, Update};
 
-fn revise(shard: &mut Shard, id: VariableId, change: impl FnOnce(&mut Variable)) {
+pub(super) fn revise(shard: &mut Shard, id: VariableId, change: impl FnOnce(&mut Variable)) {
     shard.on_view(changed(&shard.view, |view| {
         view.version += 1;
         let variable = &mut view.variables[id.0 as usize - 1];
@@ -29,14 +30,14 @@ fn revise(shard: &mut Shard, id: VariableId, change: impl FnOnce(&mut Variable))
 }
 
 /// Applies settings of the form `name=value name=value`.
-fn set(shard: &mut Shard, id: VariableId, settings: &str) {
+pub(super) fn set(shard: &mut Shard, id: VariableId, settings: &str) {
     revise(shard, id, |variable| {
         let pairs = settings.split(' ').filter_map(|setting| setting.split_once('='));
         variable.set_storage(variable.spec.storage().with(pairs).expect("valid settings"));
     });
 }
 
-fn send(shard: &mut Shard, updates: Vec<Update>, headroom: u64) -> Option<Rejection> {
+pub(super) fn send(shard: &mut Shard, updates: Vec<Update>, headroom: u64) -> Option<Rejection> {
     let push = push_of(SESSION, shard.state().dedup_table().next(SESSION), updates);
     ticket(shard.push(context(shard.epoch(), 1), push, Contact::Leased, headroom)).rejection
 }
@@ -49,12 +50,16 @@ fn present(shard: &Shard, keys: Range<u64>) -> usize {
     keys.filter(|&key| count(shard, key) > 0.0).count()
 }
 
-fn settle(shard: &mut Shard, seconds: u64) {
+pub(super) fn settle(shard: &mut Shard, seconds: u64) {
     while shard.evict_pending(seconds) {}
 }
 
 /// Loads the changes since the loader's last snapshot. Returns false if it got a full one instead.
-fn save(shard: &mut Shard, loader: &mut Loader, mut meanwhile: impl FnMut(&mut Shard)) -> bool {
+pub(super) fn save(
+    shard: &mut Shard,
+    loader: &mut Loader,
+    mut meanwhile: impl FnMut(&mut Shard),
+) -> bool {
     let snapshot = shard.open_snapshot(loader.at()).expect("the shard is serving");
     let expected = shard.state().digest();
     let mut is_incremental = true;
@@ -378,14 +383,17 @@ fn pull(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
     let keys = raw_keys(keys);
     shard
         .state()
-        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], &mut out)
+        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], Version::Stored, &mut out)
         .expect("a table");
     out.freeze()
 }
 
-/// Returns the projections of the current rows for positive gradients.
-fn project(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
-    pull(shard, keys).chunks(12).flat_map(|row| floats(row).sum::<f32>().to_le_bytes()).collect()
+/// Returns the summaries of the current rows for positive gradients.
+fn summarize(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
+    pull(shard, keys)
+        .chunks(12)
+        .flat_map(|row| summary(&Vec::from_iter(floats(row)), &[1.0; 3], 0.0).to_le_bytes())
+        .collect()
 }
 
 #[test]
@@ -404,19 +412,19 @@ fn only_stale_rows_are_damped_with_every_storage() {
             send(shard, vec![rows(EMBEDDING, 3, &Vec::from_iter(0..600), 1.0)], u64::MAX);
         }
         let keys = Vec::from_iter(0..600);
-        let first = project(&primary, &keys);
+        let first = summarize(&primary, &keys);
         for keys in [&keys[..9], &keys, &keys] {
             let update = rows(EMBEDDING, 3, keys, 1.0);
             let counts = rows(COUNTS, 1, keys, 1.0);
-            let fresh = Update { projections: project(&primary, keys), ..update.clone() };
+            let fresh = Update { summaries: summarize(&primary, keys), ..update.clone() };
             send(&mut primary, vec![counts.clone(), fresh], u64::MAX);
             send(&mut plain, vec![counts, update], u64::MAX);
             assert_eq!(primary.state().digest(), plain.state().digest(), "{kind:?} {storage}");
         }
         // The last key has no row, and either no memory or no admission.
         let update = rows(EMBEDDING, 3, &Vec::from_iter(0..601), 1.0);
-        let projections = [first, project(&primary, &[600])].concat().into();
-        let mut stale = Some(Update { projections, ..update.clone() });
+        let summaries = [first, summarize(&primary, &[600])].concat().into();
+        let mut stale = Some(Update { summaries, ..update.clone() });
         let mut loader = Loader::new(primary.state().identity());
         save(&mut primary, &mut loader, |shard| {
             stale.take().map(|stale| send(shard, vec![stale], 0));

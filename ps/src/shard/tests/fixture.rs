@@ -14,6 +14,7 @@ use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable,
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
 
+use crate::shard::state::Version;
 use crate::shard::{
     Batch, BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role,
     Shard, Ticket,
@@ -165,7 +166,7 @@ pub(crate) fn update(variable: VariableId, change: Change) -> Update {
         variable,
         change,
         compressed: false,
-        projections: Default::default(),
+        summaries: Default::default(),
         rate: Default::default(),
         step: 0,
         scalars,
@@ -190,6 +191,15 @@ pub(crate) fn assignment(
     let assignment =
         downpour_proto::v1::Assignment { keys, values, first_column, steps, imported: false };
     update(variable, Change::Assignment(assignment))
+}
+
+/// Makes an update one that has missed some steps, and whose rows take no shorter steps.
+pub(crate) fn stale(mut update: Update, missed_steps: u32) -> Update {
+    if let Change::Rows { keys, .. } = &update.change {
+        update.summaries = raw_floats(vec![f32::NAN; keys.len() / size_of::<u64>()]);
+    }
+    update.scalars.missed_steps = missed_steps;
+    update
 }
 
 pub(crate) fn blocks(numbers: &[u32], len: usize, value: f32) -> Blocks {
@@ -233,7 +243,7 @@ pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
     shard
         .state()
-        .pull_rows(&[(COUNTS, keys, Encoding::Exact)], &mut out)
+        .pull_rows(&[(COUNTS, keys, Encoding::Exact)], Version::Stored, &mut out)
         .expect("the table is defined");
     downpour_core::model::tensor_bytes::floats(&out).next().expect("one float")
 }

@@ -9,6 +9,7 @@ use downpour_proto::tensor::Keys;
 use super::fixture::*;
 use crate::shard::Shard;
 use crate::shard::snapshot_loader::Loader;
+use crate::shard::state::Version;
 use crate::storage::record::{Change, Update};
 
 fn rule(kind: OptimizerKind) -> impl Fn(OptimizerSpec) -> OptimizerSpec {
@@ -20,7 +21,7 @@ fn weights(shard: &Shard, key: u64) -> Vec<f32> {
     let keys = raw_keys(&[key]);
     shard
         .state()
-        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], &mut out)
+        .pull_rows(&[(EMBEDDING, Keys::trusted(&keys), Encoding::Exact)], Version::Stored, &mut out)
         .expect("a table");
     downpour_core::model::tensor_bytes::floats(&out).collect()
 }

@@ -48,7 +48,7 @@ impl BusyShard {
         let keys: BTreeSet<u64> = (0..1 + self.draw(20)).map(|_| self.draw(120)).collect();
         let keys: Vec<u64> = keys.into_iter().collect();
         let value = if self.draw(12) == 0 { f32::NAN } else { self.draw(9) as f32 - 4.0 };
-        let updates = match self.draw(11) {
+        let mut updates = match self.draw(11) {
             8 => vec![assignment(DENSE, &[0, 2], &[value; 13], (0, None))],
             9 => vec![assignment(EMBEDDING, &keys, &vec![value; keys.len()], (1, None))],
             10 => {
@@ -61,6 +61,9 @@ impl BusyShard {
             5 => vec![rows(EMBEDDING, 3, &keys, value)],
             _ => vec![rows(COUNTS, 1, &keys, value)],
         };
+        if self.draw(2) == 0 {
+            updates = updates.into_iter().map(|update| stale(update, 4)).collect();
+        }
         let number = SessionId(session as u64 + 1);
         let pushed = push(&mut self.shard, push_of(number, self.sequences[session], updates));
         match pushed {

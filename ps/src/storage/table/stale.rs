@@ -1,26 +1,29 @@
 //! Applies gradients to rows that may have moved since their pull (docs/internals/protocol.md
 //! 2.15).
 
-use downpour_core::id::Lsn;
+use downpour_core::id::{Lsn, RowStamp};
 use downpour_core::model::encoding::Encoding;
-use downpour_core::model::optimizer::StepScalars;
+use downpour_core::model::optimizer::{StaleRow, StepScalars};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
-use super::{RowHints, Table, apply_encoded, remove_items};
+use super::{RowHints, Table, apply_encoded, overwrite, remove_items};
 use crate::storage::arena::Batch;
+use crate::storage::averaging::{Averager, Lead};
 use crate::storage::index::{BATCH, NONE};
+use crate::storage::snapshot::row_lsn;
 
-/// The gradients of some rows and the projections of their pulled weights, as f32.
-#[derive(Clone, Copy)]
+/// The gradients of some rows and the summaries of their pulled weights, as f32.
 pub(crate) struct StaleRows<'a> {
     pub(crate) gradients: &'a [u8],
-    pub(crate) projections: &'a [u8],
+    pub(crate) summaries: &'a [u8],
     pub(crate) pulled_as: Encoding,
+    pub(crate) averager: Averager<'a>,
+    pub(crate) lead_bytes_max: u64,
 }
 
 impl Table {
-    /// Like [`Table::push`], but shortens the steps of the rows that have moved since their pull.
+    /// Like [`Table::push`], but corrects and averages the rows that other steps have updated.
     pub(crate) fn push_stale(
         &mut self,
         keys: Keys<'_>,
@@ -29,37 +32,44 @@ impl Table {
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
-        let StaleRows { mut gradients, mut projections, pulled_as } = stale;
-        if !self.optimizer.damps_stale_rows() {
-            return self.push(keys, hints, gradients, scalars, lsn);
-        }
+        let StaleRows { mut gradients, mut summaries, pulled_as, mut averager, lead_bytes_max } =
+            stale;
         self.written = true;
         let row_bytes = self.dim * FLOAT_BYTES;
         let admitted;
         let (keys, mut hinted) = if self.admits {
             let dropped = self.admit(keys, lsn);
             admitted =
-                [(keys.as_bytes(), KEY_BYTES), (gradients, row_bytes), (projections, FLOAT_BYTES)]
+                [(keys.as_bytes(), KEY_BYTES), (gradients, row_bytes), (summaries, FLOAT_BYTES)]
                     .map(|(items, width)| remove_items(items, width, &dropped));
             gradients = &admitted[1];
-            projections = &admitted[2];
+            summaries = &admitted[2];
             (Keys::trusted(&admitted[0]), None)
         } else {
             (keys, hints.take(keys))
         };
-        let update = self.optimizer.update(scalars);
+        // Most rows miss far fewer updates than the table, so they keep their momentum.
+        let update = self.optimizer.update(&StepScalars { missed_steps: 0, ..*scalars });
         let seed = self.rounding_seed(lsn);
-        let mut inputs = gradients.chunks(row_bytes).zip(floats(projections));
+        let missed_steps = scalars.missed_steps;
+        let mut inputs = keys.iter().zip(gradients.chunks(row_bytes).zip(floats(summaries)));
         let mut before = Vec::new();
-        let mut apply = |weights: &mut [f32], state: &mut [f32]| {
-            let (gradient, pulled) = inputs.next().unwrap_or_default();
-            update.apply_stale((weights, state), gradient, (pulled, pulled_as), &mut before)
+        let mut apply = |stored: &mut [f32], state: &mut [f32], missed_updates| {
+            let (key, (gradient, summary)) = inputs.next().unwrap_or_default();
+            let row = StaleRow { summary, pulled_as, missed_steps, missed_updates };
+            let bytes_max = if missed_updates > 0 { lead_bytes_max } else { 0 };
+            averager.apply(key, stored, bytes_max, |weights| {
+                update.apply_stale((weights, state), gradient, row, &mut before)
+            })
         };
+        let mut missed = Vec::new();
         let mut numbers = [NONE; BATCH];
         let mut skipped = 0;
         for keys in keys.chunks(BATCH) {
             let numbers = &mut numbers[..keys.len()];
             self.look_up(keys, numbers, self.arena.width());
+            missed.extend(numbers.iter().map(|&row| self.missed_updates(row, missed_steps, lsn)));
+            let mut missed = missed.drain(..);
             if let Some((_, samples)) = &mut hinted {
                 self.prepare(keys, numbers, samples);
             } else {
@@ -69,9 +79,29 @@ impl Table {
             let mut batch = Batch::<_, BATCH>::new(&mut self.arena);
             batch.locate(numbers);
             skipped += batch.change(lsn, |rows| {
-                apply_encoded((self.dim, self.layout), (keys, rows), seed, &mut apply)
+                apply_encoded((self.dim, self.layout), (keys, rows), seed, |stored, state| {
+                    apply(stored, state, missed.next().unwrap_or_default())
+                })
             });
         }
         skipped
+    }
+
+    /// Estimates how many of the missed steps have updated a row, from the age of its last update.
+    fn missed_updates(&self, row: u32, missed_steps: u32, lsn: Lsn) -> u32 {
+        if row == NONE {
+            return 0;
+        }
+        let age = lsn.0.saturating_sub(row_lsn(self.arena.header(row)).0);
+        u32::try_from(age).map_or(0, |age| missed_steps / age.max(1))
+    }
+
+    /// Stores the latest weights of a row that is no longer averaged.
+    pub(crate) fn settle(&mut self, key: u64, lead: &Lead, lsn: Lsn) {
+        if let Some(row) = self.finder().find(&self.arena, key) {
+            self.snapshots.before_write(&self.arena, row);
+            let stamp = RowStamp::new(lsn, self.is_imported(row));
+            overwrite(self.layout, self.restamp(row, stamp), |values| lead.add_to(values));
+        }
     }
 }

@@ -183,7 +183,7 @@ impl Client {
             keys: key.to_le_bytes().to_vec().into(),
             compressed: false,
         }];
-        let part = v1::PullPart { shard: 0, epoch: 1, rows, dense: Vec::new(), state: None };
+        let part = v1::PullPart { shard: 0, epoch: 1, rows, ..Default::default() };
         let request = v1::PullRequest {
             job: 1,
             incarnation: self.incarnation,

@@ -128,6 +128,7 @@ impl Rounds {
         let keys = key_of(1).to_le_bytes().to_vec().into();
         let part = v1::PullPart {
             state: None,
+            latest: false,
             shard: 1,
             epoch: self.epoch(1),
             rows: vec![v1::PullRows { variable: 1, keys, compressed: false }],

@@ -63,6 +63,10 @@ pub(crate) struct Options {
     /// compresses unless the cluster is on this machine [default: auto]
     #[arg(long, value_name = "WHEN", help_heading = "Cluster")]
     pub(crate) compression: Option<String>,
+    /// Apply the rules for many workers: the ramp, corrected rates and averaged weights
+    /// [default: true]
+    #[arg(long, value_name = "BOOL", help_heading = "Cluster")]
+    pub(crate) staleness_correction: Option<bool>,
     /// Seconds to wait for a starting cluster: for its coordinators, and for one server per replica
     /// [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
@@ -436,6 +440,7 @@ impl Options {
             seed: None,
             consistency: self.consistency.clone(),
             compression: self.compression.clone().unwrap_or(default.compression),
+            staleness_correction: self.staleness_correction.unwrap_or(default.staleness_correction),
             timeout: self.deadline_s.map_or(default.timeout, |seconds| seconds as f64),
             fresh: self.fresh,
             checkpoints: self.checkpoint_to.clone(),

@@ -170,6 +170,7 @@ pub fn normalize(pieces: &[Chunk]) -> (String, Vec<v1::SnapshotSession>, Entries
             Chunk::Metadata(one) => metadata = format!("{one:?}"),
             Chunk::Sessions(some) => sessions.extend(some.sessions.iter().cloned()),
             Chunk::Keys(_) => panic!("these tables have the default storage"),
+            Chunk::Leads(_) => panic!("shard files contain no leads"),
             Chunk::Attachment(_) => panic!("shard files contain no attachments"),
             Chunk::Contribution(_) => panic!("shard files contain no contributions"),
             Chunk::Rows(rows) => {

@@ -15,7 +15,7 @@ use crate::output::{bytes, plural};
 /// The share of a link that the estimate uses. The rest is for headers, bursts and repairs.
 const LINK_SHARE: f64 = 0.7;
 /// The number that describes the pulled weights of a row.
-const PROJECTION_BYTES: usize = 4;
+const SUMMARY_BYTES: usize = 4;
 
 /// The workers and links of a planned cluster.
 #[derive(Debug, clap::Args)]
@@ -106,7 +106,7 @@ fn demand(
                 let rows = rows(&spec.name);
                 requested += rows * KEY_BYTES;
                 pulled += rows * size(Encoding::Weights, dim);
-                pushed += rows * (KEY_BYTES + size(Encoding::RowGradients, dim) + PROJECTION_BYTES);
+                pushed += rows * (KEY_BYTES + size(Encoding::RowGradients, dim) + SUMMARY_BYTES);
             }
             Shape::Dense(dense) => {
                 pulled += size(Encoding::Weights, dense.floats() as usize);
