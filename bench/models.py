@@ -235,11 +235,12 @@ TASKS = {**SCHEMA, "label": [{"column": "liked"}, {"column": "loved"}]}
 HISTORIES = {**SCHEMA, "key": [{"columns": KEYS}, HISTORY]}
 PAIRS = {"dim": DIM, "key": [{"columns": KEYS}]}
 SEQUENCES = {"dim": SEQUENCE_DIM, "key": [{"column": "item"}, HISTORY]}
+PLAIN_MLP = {"hidden": HIDDEN, "batch_norm": False}
 TOWERS = {"hidden": HIDDEN[:1], "output_dim": HIDDEN[1], "temperature": TEMPERATURE}
 #: Downpour's model, the other library's, the batch size and the number of epochs.
 CASES = {
-    "DeepFM": (partial(models.DeepFM, SCHEMA, hidden=HIDDEN), partial(DeepCTR, "DeepFM"), 512, 2),
-    "DCNv2": (partial(models.DCNv2, SCHEMA, hidden=HIDDEN), partial(DeepCTR, "DCNv2"), 512, 2),
+    "DeepFM": (partial(models.DeepFM, SCHEMA, **PLAIN_MLP), partial(DeepCTR, "DeepFM"), 512, 2),
+    "DCNv2": (partial(models.DCNv2, SCHEMA, **PLAIN_MLP), partial(DeepCTR, "DCNv2"), 512, 2),
     "DLRM": (partial(models.DLRM, SCHEMA, hidden=HIDDEN), TorchRecDLRM, 512, 2),
     "DIN": (partial(models.DIN, HISTORIES, hidden=HIDDEN), partial(DeepCTR, "DIN"), 512, 2),
     "MMoE": (partial(models.MMoE, TASKS), partial(DeepCTR, "MMoE"), 512, 2),

@@ -4,6 +4,7 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -12,17 +13,41 @@ from torch import Tensor
 from downpour import _check, _outputs, _retrieval, metrics
 from downpour._model import AttachedModel
 from downpour._outputs import Outputs, Reading
+from downpour._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._loader import ScoredLoader
+from downpour.data._loader import Loader, ScoredLoader
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
+BATCH_SIZE = 4096
 _CUTOFF_DEFAULT = 10
 
 
-@torch.no_grad()
 def evaluate(
+    worker: Worker,
+    plain: Loader,
+    retrieval: _retrieval.Options,
+    predict: Callable[[Batch], Any] | None = None,
+    outputs: Outputs = None,
+    k: int | Sequence[int] | None = None,
+    sampled: bool = False,
+) -> dict[str, Any]:
+    """Returns the report for the data of a loader, with the model in evaluation mode."""
+    model = worker.require_model()
+    options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
+    loader = ScoredLoader(worker, plain.source, plain.schema, options)
+    modes = [(module, module.training) for module in model.module.modules()]
+    model.module.eval()
+    try:
+        return _report(model, loader, predict, outputs, k, retrieval)
+    finally:
+        for module, mode in modes:
+            module.training = mode
+
+
+@torch.no_grad()
+def _report(
     model: AttachedModel,
     loader: ScoredLoader,
     predict: Callable[[Batch], Any] | None,
@@ -30,7 +55,6 @@ def evaluate(
     k: int | Sequence[int] | None,
     options: _retrieval.Options,
 ) -> dict[str, Any]:
-    """Returns the report. The caller has put the model into evaluation mode."""
     reading = Reading(model.native, model.module, loader.schema, outputs, predict is None)
     given = () if k is None else k if isinstance(k, Sequence) else [k]
     cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
@@ -47,7 +71,7 @@ def evaluate(
                 retrieval = _retrieval.Retrieval(model, loader.schema, function, options, size)
             if retrieval is not None:
                 retrieval.add(batch, results)
-            elif any(option is not None for option in options):
+            elif options.needs_retriever:
                 raise ValueError(
                     "items, exclude and item_feature need a retrieval model, whose result is a "
                     "dictionary with the vectors `user` and `item`"

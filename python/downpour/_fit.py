@@ -1,6 +1,7 @@
 """The training loop of `Job.fit`, and the loss that a schema defines."""
 
 import dataclasses
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
@@ -13,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _export, _outputs, _signature, _torch_private
+from downpour import _evaluate, _export, _outputs, _retrieval, _signature, _torch_private
 from downpour._model import AttachedModel
 from downpour._signature import Output, Signature
 from downpour._step import Step
@@ -29,6 +30,12 @@ from downpour.optim._optimizer import Optimizer
 
 if TYPE_CHECKING:
     from downpour._job import Job
+
+_log = logging.getLogger("downpour")
+
+#: Without `epochs`, training ends after this many epochs without a better score.
+_PATIENCE = 2
+_EPOCHS_MAX = 100
 
 
 def fit(
@@ -63,11 +70,17 @@ def fit(
     optimizer = _optimizer(job, worker.model, module)
     model = worker.require_model()
     run = Run(model.step)
+    is_open_ended = False
     if validation is not None:
+        has_no_end = "epochs" not in options and not isinstance(data, Stream)
         if not isinstance(validation, Validation):
             every = "10m" if isinstance(data, Stream) else "1epoch"
-            validation = Validation(partial(job.evaluate, validation, schema), every)
+            evaluate = partial(_validate, job, worker, validation, schema, data)
+            validation = Validation(evaluate, every, patience=_PATIENCE if has_no_end else None)
+        is_open_ended = has_no_end and validation.patience is not None
         validation = run.recording(validation)
+    if is_open_ended:
+        options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
     loader = job.loader(data, schema, train=True, validation=validation, **options)
     # On a stream, a model keeps the items that it has scanned before.
@@ -80,11 +93,25 @@ def fit(
     with closing(iter(loader)) as read:
         batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
         history = run.train(loader, batches, optimizer, loss)
+    if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
+        _log.warning(
+            "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",
+            job.name,
+            _EPOCHS_MAX,
+        )
     if model.batch is None and not isinstance(data, Stream):
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         for batch in islice(Dataset(data, loader.schema, shard=False), 1):
             model.batch = batch
     return history
+
+
+def _validate(
+    job: "Job", worker: Worker, data: Data, schema: SchemaSource | None, trained: Data | Stream
+) -> dict[str, Any]:
+    loader = job.loader(data, schema, _evaluate.BATCH_SIZE, train=False)
+    seen = None if isinstance(trained, Stream) else trained
+    return _evaluate.evaluate(worker, loader, _retrieval.Options(seen=seen))
 
 
 def _optimizer(job: "Job", model: AttachedModel | None, module: torch.nn.Module) -> Optimizer:
@@ -110,6 +137,10 @@ class Run:
         self._epoch = 0
         self._epochs: dict[int, dict[str, float]] = {}
         self._validations: list[dict[str, Any]] = []
+
+    @property
+    def validated_epochs(self) -> int:
+        return max((entry["epoch"] for entry in self._validations), default=0)
 
     def recording(self, validation: Validation) -> Validation:
         """Returns a validation like the given one, whose results are recorded."""

@@ -3,7 +3,6 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Literal, SupportsFloat
 
 import torch
@@ -18,7 +17,7 @@ from downpour._table import Table
 from downpour._trainer import TrainerSupport
 from downpour._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._loader import Loader, LoaderOptions, ScoredLoader, Validation, ValidationOptions
+from downpour.data._loader import Loader, LoaderOptions, Validation, ValidationOptions
 from downpour.data._prefetch import OwnBatch, Prefetched, Unfinished
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._source import Data, Source
@@ -203,7 +202,9 @@ class Job:
                 method `scan_items`, that is called with `data` before training.
             data: The training data, as for `loader`.
             schema: Default: the model's attribute `schema`, or else the job's own.
-            validation: Data to `evaluate` after each epoch, or a `Validation`.
+            validation: Data to `evaluate` after each epoch, or a `Validation`. With data and no
+                `epochs`, training stops after 2 epochs without a better score, or after 100, and
+                keeps the best model. A retriever does not rank the items that a user has seen.
             loss: Returns the mean loss of a batch. Default: the model's method `training_loss`, or
                 else the loss that the schema's labels define (docs/reference/schema.md#label).
             outputs: For the schema's loss, what the model's results are, as for `evaluate`.
@@ -412,7 +413,7 @@ class Job:
         items: Data | None = None,
         exclude: Data | None = None,
         item_feature: str | None = None,
-        batch_size: int = 4096,
+        batch_size: int = _evaluate.BATCH_SIZE,
         progress: bool | None = None,
     ) -> dict[str, Any]:
         """Scores the model on all of `data`, in evaluation mode and without creating rows.
@@ -447,21 +448,12 @@ class Job:
             labels, `labels` has the metrics of each. If the data or the loss has problems,
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """
-        model = self._worker.require_model()
-        module = model.module
-        plain = self.loader(data, schema, batch_size, train=False, progress=progress)
-        options = replace(
-            plain.options, device=model.device, has_metrics=True, sampled=bool(sampled)
-        )
-        loader = ScoredLoader(self._worker, plain.source, plain.schema, options)
+        self._worker.require_model()
+        loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         retrieval = _retrieval.Options(items, exclude, item_feature)
-        modes = [(one, one.training) for one in module.modules()]
-        module.eval()
-        try:
-            return _evaluate.evaluate(model, loader, predict, outputs, k, retrieval)
-        finally:
-            for one, mode in modes:
-                one.training = mode
+        return _evaluate.evaluate(
+            self._worker, loader, retrieval, predict, outputs, k, bool(sampled)
+        )
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
         """Adds points to curves of the job's MLflow run, without waiting for the server.

@@ -39,7 +39,7 @@ class Variable:
         self._versioned: Tensor | None = None
         #: A copy of that tensor, since a write through `data` leaves its version as it is.
         self._snapshot: Tensor | None = None
-        self.is_norm_statistic = attribute in ("running_mean", "running_var")
+        self.is_norm_statistic = attribute in ("running_mean", "running_var", "running_weight")
 
     @property
     def tensor(self) -> Tensor:
@@ -239,6 +239,18 @@ class Mirror:
         names = Counter(variable.name for variable in variables)
         for name in (name for name, count in names.items() if count > 1):
             raise ValueError(f"model has two tensors that would be stored as {name!r}; rename one")
+        if names.keys() - stored:
+            self._check_layers(stored - names.keys())
+
+    def _check_layers(self, unused: set[str]) -> None:
+        """Fails if a model with new layers would get half of a trained one."""
+        for variable in self.parameters:
+            if variable.name.removesuffix("weight") + "bias" in unused:
+                raise UsageError(
+                    f"the job has trained {variable.path} together with a bias, which this model "
+                    "lacks; build the model as before (DeepFM and DCNv2 of version 0.1 have "
+                    "batch_norm=False), or start over with fresh=True"
+                )
 
     def define(
         self, rule_of: Callable[[Variable], Definition] | None
@@ -286,7 +298,7 @@ class Mirror:
             buffer.load(torch.from_numpy(array))
 
     def reload_parameters(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
-        """Loads the job's parameters through `data`, so that a pending backward pass still runs."""
+        """Loads the parameters through `data`, so that a pending backward pass still runs."""
         self.check_unchanged({variable: floats(variable.tensor) for variable in self.parameters})
         values = read([variable.name for variable in self.parameters])
         for variable, array in zip(self.parameters, values, strict=True):

@@ -22,14 +22,22 @@ _log = logging.getLogger("downpour")
 
 #: The number of scores that are computed at a time.
 _SCORES_MAX = 1 << 24
+#: If users have seen more than this share of their relevant items, the task is to predict repeats.
+_REPEATS_MAX = 0.5
 
 
 class Options(NamedTuple):
     """The arguments of `Job.evaluate` that apply only to a retrieval model."""
 
-    items: Data | None
-    exclude: Data | None
-    item_feature: str | None
+    items: Data | None = None
+    exclude: Data | None = None
+    item_feature: str | None = None
+    #: The training data of `Job.fit`, which is excluded as far as that makes sense.
+    seen: Data | None = None
+
+    @property
+    def needs_retriever(self) -> bool:
+        return any(option is not None for option in (self.items, self.exclude, self.item_feature))
 
 
 class Retrieval:
@@ -51,6 +59,10 @@ class Retrieval:
         self._options = options
         self._batch_size = batch_size
         self._item = _item_feature(schema, model, options.item_feature)
+        self._excluded_data = options.seen if options.exclude is None else options.exclude
+        self._user = _user_feature(schema, model)
+        #: The keys in the histories of each evaluated row, if they are excluded.
+        self._own_histories: list[list[int]] = []
         self._rows: dict[str, list[Tensor]] = defaultdict(list)
         #: The vector of each candidate, by its key.
         self._catalog: dict[int, Any] = {}
@@ -71,6 +83,13 @@ class Retrieval:
         if batch.users is not None:
             self._rows["users"].append(batch.users.cpu())
         self._note_histories(batch)
+        if (owners := self._owners(batch)) is not None:
+            self._rows["owners"].append(owners.clone())
+        histories: list[list[int]] = [[] for _ in range(len(batch))]
+        for keys, lengths in () if self._excluded_data is None else self._histories(batch):
+            for history, own in zip(histories, keys.split(lengths.tolist()), strict=True):
+                history += own.tolist()
+        self._own_histories += histories
 
     def report(self, cutoffs: Sequence[int], warnings: Sequence[str]) -> dict[str, Any]:
         """Returns the report, which starts with the `warnings` about the data."""
@@ -87,14 +106,24 @@ class Retrieval:
         relevant = defaultdict(set)
         for query, key in torch.stack([queries, rows["keys"]], 1)[rows["is_positive"]].tolist():
             relevant[query].add(index_of[key])
-        excluded = self._excluded(set(users.tolist()), index_of)
+        excluded = self._exclusions(rows.get("owners"), index_of)
+        repeats = sum(len(own & excluded(query)) for query, own in relevant.items())
+        has_repeats = repeats > _REPEATS_MAX * sum(map(len, relevant.values()))
+        ranks_seen = has_repeats and self._options.exclude is None
+        if ranks_seen:
+            self._warn(
+                "users have seen most of their validation items before, so seen items are ranked "
+                "too; to choose, pass a downpour.Validation that calls job.evaluate with or "
+                "without `exclude`"
+            )
         items = torch.from_numpy(np.stack(list(self._catalog.values())))
         ranking = _native.Ranking(cutoffs)
         for chunk in queries.unique().split(max(1, _SCORES_MAX // len(items))):
             with torch.autocast("cpu", enabled=False):
                 scores = (rows["user"][chunk] @ items.T).numpy()
-            for query, user, own in zip(chunk.tolist(), users[chunk].tolist(), scores, strict=True):
-                ranking.add(own, sorted(relevant[query]), excluded.get(user, ()))
+            for query, own in zip(chunk.tolist(), scores, strict=True):
+                left_out = [] if ranks_seen else sorted(excluded(query))
+                ranking.add(own, sorted(relevant[query]), left_out)
         report = metrics.ranking_report(ranking, "users" if is_per_user else "rows")
         if warnings or self._warnings:
             report["warnings"] = [*warnings, *self._warnings]
@@ -185,20 +214,47 @@ class Retrieval:
         for chunk in keys.split(count):
             self._add_items(chunk, vectors_of(chunk)[: len(chunk)])
 
-    def _excluded(self, wanted: set[int], index_of: Mapping[int, int]) -> dict[int, list[int]]:
-        """Returns the ascending indices of the items that each `wanted` user has in `exclude`."""
-        excluded = defaultdict(set)
-        data = self._options.exclude
-        for batch in () if data is None else self._read("exclude", data):
-            assert batch.users is not None
+    def _owners(self, batch: Batch) -> Tensor | None:
+        """Returns the user of each row, if the schema or the signature names their column."""
+        if batch.users is not None:
+            return batch.users.cpu()
+        if self._user is None or self._excluded_data is None:
+            return None
+        _, span, lengths = batch.locate(self._user)
+        owners = torch.full([len(batch)], _native.PADDING)
+        # A list, such as a history, does not identify a user.
+        if (lengths <= 1).all():
+            owners[lengths.cpu() == 1] = batch.sparse.values()[span].cpu()
+        return owners
+
+    def _exclusions(
+        self, owners: Tensor | None, index_of: Mapping[int, int]
+    ) -> Callable[[int], set[int]]:
+        """Returns a function that gives the indices of the items that a row's user has seen."""
+        users = [] if owners is None else owners.tolist()
+        by_user = self._seen_by(set(users) - {_native.PADDING}, index_of)
+
+        def excluded(row: int) -> set[int]:
+            own = {index_of[key] for key in self._own_histories[row] if key in index_of}
+            return own | by_user[users[row]] if users else own
+
+        return excluded
+
+    def _seen_by(self, wanted: set[int], index_of: Mapping[int, int]) -> dict[int, set[int]]:
+        """Returns the indices of the items that each `wanted` user has in the excluded data."""
+        seen = defaultdict(set)
+        data = self._excluded_data
+        for batch in self._read("exclude", data) if wanted and data is not None else ():
+            owners = self._owners(batch)
+            assert owners is not None
             is_positive = self._is_positive(batch)
             own = (self._keys(batch)[is_positive], is_positive.long())
             for keys, lengths in (own, *self._histories(batch)):
-                users = batch.users.repeat_interleave(lengths)
+                users = owners.repeat_interleave(lengths)
                 for user, key in zip(users.tolist(), keys.tolist(), strict=True):
                     if user in wanted and key in index_of:
-                        excluded[user].add(index_of[key])
-        return {user: sorted(indices) for user, indices in excluded.items()}
+                        seen[user].add(index_of[key])
+        return seen
 
     def _agree(self, vectors: Tensor, others: Tensor) -> bool:
         """Compares vectors up to rounding, which depends on a row's place in its batch."""
@@ -207,6 +263,13 @@ class Retrieval:
     def _warn(self, message: str) -> None:
         self._warnings.append(message)
         _log.warning("%s", message)
+
+
+def _user_feature(schema: Schema, model: AttachedModel) -> str | None:
+    """Returns the feature with the user's ID in the job's signature, or else the feature "user"."""
+    column = _signature.read(model.native).ids.get("user", "user")
+    names = (feature.name for feature in schema.features if feature.pooling == "sum")
+    return column if column in names else None
 
 
 def _item_feature(schema: Schema, model: AttachedModel, given: str | None) -> str:

@@ -118,6 +118,38 @@ def test_fit_stops_early_and_keeps_the_best_model(job, clicks, tmp_path):
     assert job.evaluate(clicks)["logloss"] == history["validation"][0]["logloss"]
 
 
+def test_fit_without_epochs_ends_with_the_best_model(job):
+    random = np.random.default_rng(0)
+    train, valid = ({"id": np.arange(200), "y": random.integers(2, size=200)} for _ in range(2))
+    schema = {"dim": 4, "key": [{"column": "id"}], "label": [{"column": "y"}]}
+    model = downpour.models.DeepFM(schema, hidden=[8])
+    history = job.fit(model, train, validation=valid)
+    scores = [entry["auc"] for entry in history["validation"]]
+    assert history["stopped_early"]
+    assert job.evaluate(valid)["auc"] == max(scores) == scores[-3]
+    assert job.fit(model, train, validation=valid, seed=1)["best"]["value"] >= max(scores)
+
+
+@pytest.mark.parametrize("user", ["user", None])
+def test_retriever_validates_without_the_seen_items(job, user):
+    chosen = np.random.default_rng(0).random((20, 40)).argsort(1)
+    train = {"user": np.arange(20).repeat(15), "item": chosen[:, :15].ravel()}
+    valid = {"user": np.arange(20), "item": chosen[:, 15]}
+    schema = {"dim": 8, "user": user, "key": [{"columns": ["user", "item"], "raw": True}]}
+    model = downpour.models.TwoTower(schema, "item")
+    history = job.fit(model, train, epochs=3, validation=valid)
+    items = job.table("item").read(np.arange(40))
+    scores = job.table("user").read(np.arange(20)) @ (items.T / np.linalg.norm(items, axis=1))
+    unseen = np.take_along_axis(scores, chosen[:, 15:], 1)
+    ranks = (unseen > unseen[:, :1]).sum(1)
+    expected = ((ranks < 10) / np.log2(ranks + 2)).mean()
+    assert history["validation"][-1]["ndcg@10"] == pytest.approx(expected)
+
+    repeated = job.fit(model, train, epochs=1, seed=1, validation=train)["validation"][-1]
+    assert repeated["ndcg@10"] > 0
+    assert "seen items are ranked" in repeated["warnings"][-1]
+
+
 def test_two_workers_share_the_samples_and_validations(cluster, job, clicks):
     def work(job, barrier):
         barrier.wait()

@@ -145,7 +145,7 @@ def test_a_finished_job_without_numbers_exports(cluster, job, data, tmp_path, ki
 @pytest.mark.device
 @pytest.mark.parametrize("name", MODELS)
 def test_model_trains_and_validates_on_its_device(job, data, name):
-    history = job.fit(MODELS[name]().to(DEVICE), data, validation=data)
+    history = job.fit(MODELS[name]().to(DEVICE), data, epochs=1, validation=data)
     assert history["best"]["value"] > 0
 
 
@@ -263,3 +263,51 @@ def test_dice_normalizes_like_batch_norm():
     torch.testing.assert_close(norm(inputs), reference(inputs))
     torch.testing.assert_close(norm(inputs[:1]), reference.eval()(inputs[:1]))
     torch.testing.assert_close(norm.state_dict(), reference.state_dict())
+
+
+@pytest.mark.parametrize("name", ["DeepFM", "DCNv2"])
+def test_normalized_rankers_train_on_a_quiet_stream(job, data, tmp_path, name):
+    pq.write_table(pq.read_table(data).slice(0, 1), tmp_path / "0.parquet")
+    history = job.fit(MODELS[name](), downpour.Stream(tmp_path, follow=False))
+    assert [entry["samples"] for entry in history["train"]] == [1]
+
+
+def test_dcn_learns_interactions_by_default(job):
+    random = np.random.default_rng(0)
+    user, item = random.integers(100, size=(2, 30_000))
+    taste = (random.normal(size=(100, 2))[user] * random.normal(size=(100, 2))[item]).sum(1)
+    rows = {"user": user, "item": item, "click": taste + 2 * random.normal(size=100)[item] > 0}
+    torch.manual_seed(0)
+    job.fit(DCNv2({**PAIRS, "label": SCHEMA["label"]}), rows, epochs=3)
+    assert job.evaluate(rows)["auc"] > 0.97
+
+
+def test_only_a_tower_with_more_than_an_id_has_an_mlp():
+    model = TwoTower(SCHEMA, "item")
+    assert (len(model.item.mlp), model.user.mlp[-1].out_features) == (0, 4)
+    assert len(TwoTower(PAIRS, "item", output_dim=4).item.mlp) == 1
+    assert len(TwoTower(PAIRS, "item", hidden=[8]).item.mlp) > 1
+
+
+def test_towers_without_dense_weights_export(job, data, tmp_path):
+    model = TwoTower(PAIRS, "item")
+    job.fit(model, data)
+    job.export(tmp_path)
+    scores = downpour.load(tmp_path).predict(pq.read_table(data))["score"].to_pylist()
+    assert scores == pytest.approx(predictions(model, data)["score"].tolist(), abs=1e-5)
+
+
+def test_job_without_normalization_refuses_a_model_with_it(job):
+    job.optimizer(DeepFM(SCHEMA, batch_norm=False))
+    with pytest.raises(downpour.UsageError, match="batch_norm=False"):
+        job.optimizer(DeepFM(SCHEMA))
+
+
+@pytest.mark.parametrize("batch_size", [1, 4, 200])
+def test_batch_norm_knows_small_inputs_after_few_samples(batch_size):
+    norm = MODELS["DeepFM"]().deep[1]
+    inputs = 0.3 + 0.03 * torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
+    for batch in inputs.split(batch_size):
+        assert norm(batch).abs().max() < 5
+    expected = (inputs - inputs.mean(0)) / inputs.std(0)
+    torch.testing.assert_close(norm.eval()(inputs), expected, atol=0.05, rtol=0.05)

@@ -27,6 +27,7 @@ class DCNv2(nn.Module):
         stacked: Whether the MLP follows the cross network. By default, they are parallel.
         hidden: The widths of the MLP's hidden layers.
         dropout: The probability of dropping a hidden unit.
+        batch_norm: Whether to normalize each hidden layer of the MLP before its activation.
 
     Shape:
         - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
@@ -48,6 +49,7 @@ class DCNv2(nn.Module):
         stacked: bool = False,
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
+        batch_norm: bool = True,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -61,7 +63,7 @@ class DCNv2(nn.Module):
             else nn.Sequential(nn.Linear(width, rank, bias=False), nn.Linear(rank, width))
             for _ in range(cross_layers)
         )
-        self.deep = mlp(width, hidden, dropout=dropout)
+        self.deep = mlp(width, hidden, dropout=dropout, batch_norm=batch_norm)
         deep_width = hidden[-1] if hidden else width
         self.top = nn.Linear(deep_width if stacked else width + deep_width, label_count(schema))
 

@@ -21,6 +21,7 @@ class DeepFM(nn.Module):
         dim: The width of all embeddings. Default: that of the schema's features.
         hidden: The widths of the MLP's hidden layers.
         dropout: The probability of dropping a hidden unit.
+        batch_norm: Whether to normalize each hidden layer of the MLP before its activation.
 
     Shape:
         - Output: `[batch]`.
@@ -42,6 +43,7 @@ class DeepFM(nn.Module):
         dim: int | None = None,
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
+        batch_norm: bool = True,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -54,7 +56,13 @@ class DeepFM(nn.Module):
         self.dim = common_dim(schema, dim)
         self.tables = pooled_tables(schema, dim=1 + self.dim)
         self.number_weights = nn.Parameter(torch.zeros(len(schema.numbers)))
-        self.deep = mlp(len(schema.features) * self.dim + len(schema.numbers), hidden, 1, dropout)
+        self.deep = mlp(
+            len(schema.features) * self.dim + len(schema.numbers),
+            hidden,
+            1,
+            dropout,
+            batch_norm=batch_norm,
+        )
 
     def forward(self, batch: Batch) -> Tensor:
         dense = numbers(self.schema, batch)

@@ -29,6 +29,7 @@ class DLRM(nn.Module):
         bottom: The widths of the bottom MLP's layers, before a last one of `dim` units.
         hidden: The widths of the top MLP's hidden layers.
         dropout: The probability of dropping a hidden unit of the top MLP.
+        batch_norm: Whether to normalize each hidden layer of the top MLP before its activation.
 
     Shape:
         - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
@@ -51,6 +52,7 @@ class DLRM(nn.Module):
         bottom: Sequence[int] = (64,),
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
+        batch_norm: bool = False,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -64,7 +66,7 @@ class DLRM(nn.Module):
         rows, columns = torch.triu_indices(count, count, offset=1)
         self.register_buffer("pairs", rows * count + columns, persistent=False)
         width = len(self.pairs) + (self.dim if schema.numbers else 0)
-        self.top = mlp(width, hidden, label_count(schema), dropout)
+        self.top = mlp(width, hidden, label_count(schema), dropout, batch_norm=batch_norm)
 
     def forward(self, batch: Batch) -> Tensor:
         dense = [] if self.bottom is None else [self.bottom(numbers(self.schema, batch))]

@@ -4,6 +4,8 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from downpour import Batch, Schema
@@ -69,17 +71,57 @@ def numbers(schema: Schema, batch: Batch) -> Tensor:
     return batch.numbers
 
 
+class BatchNorm(nn.Module):
+    """A batch norm for `[batch, width]` inputs that also suits short runs and quiet streams.
+
+    Rows start so small that the initial variance of `torch.nn.BatchNorm1d` would dominate for about
+    100 steps. So the running statistics start empty here, and are divided by their total weight, as
+    the moments of Adam are. A small batch is normalized with them, and counts less in them.
+    """
+
+    momentum = 0.1
+    eps = 1e-5
+    batch_size_min = 32
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(width))
+        self.bias = nn.Parameter(torch.zeros(width))
+        # An untrained layer has a variance of 1.
+        self.running_weight = nn.Buffer(torch.full([1], 1e-7))
+        self.running_mean = nn.Buffer(torch.zeros(width))
+        self.running_var = nn.Buffer(self.running_weight.repeat(width))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training:
+            momentum = self.momentum * min(1, len(inputs) / self.batch_size_min)
+            self.running_weight.mul_(1 - momentum).add_(momentum)
+            if len(inputs) >= self.batch_size_min:
+                state = (self.running_mean, self.running_var, self.weight, self.bias)
+                return F.batch_norm(inputs, *state, True, momentum, self.eps)
+            values = inputs.detach().to(self.running_mean)
+            self.running_mean.lerp_(values.mean(0), momentum)
+            deviations = values - self.running_mean / self.running_weight
+            self.running_var.lerp_(deviations.square().mean(0), momentum)
+        scale = self.weight * (self.running_var / self.running_weight + self.eps).rsqrt()
+        return (inputs - self.running_mean / self.running_weight) * scale + self.bias
+
+
 def mlp(
     width: int,
     hidden: Sequence[int],
     outputs: int | None = None,
     dropout: float = 0.0,
     activation: Callable[[int], nn.Module] = lambda width: nn.ReLU(),
+    batch_norm: bool = False,
 ) -> nn.Sequential:
     """Returns hidden layers, and after them a linear layer if `outputs` is given."""
     layers: list[nn.Module] = []
     for size in hidden:
-        layers += [nn.Linear(width, size), activation(size), nn.Dropout(dropout)]
+        layers.append(nn.Linear(width, size, bias=not batch_norm))
+        if batch_norm:
+            layers.append(BatchNorm(size))
+        layers += [activation(size), nn.Dropout(dropout)]
         width = size
     if outputs is not None:
         layers.append(nn.Linear(width, outputs))

@@ -28,7 +28,8 @@ class SASRec(nn.Module):
         layers: The number of self-attention blocks.
         heads: The number of attention heads, which must divide the features' `dim`.
         dropout: The probability of dropping a unit.
-        uniform_negatives: The number of items that are drawn for each batch.
+        uniform_negatives: The number of items that are drawn for each batch. If there are no more
+            items than that, each is taken once.
         scanned_samples: The number of samples after which `scan_items` stops.
 
     Shape:
@@ -52,7 +53,7 @@ class SASRec(nn.Module):
         layers: int = 2,
         heads: int = 1,
         dropout: float = 0.2,
-        uniform_negatives: int = 128,
+        uniform_negatives: int = 1024,
         scanned_samples: int = 10_000_000,
     ) -> None:
         super().__init__()
@@ -125,11 +126,13 @@ class SASRec(nn.Module):
         item = batch[self.item_feature]
         shifted = F.pad(history[:, 1:], (0, 1), value=PADDING)
         targets = torch.where(_is_last(history), item.unsqueeze(1), shifted)  # [batch, max_len]
-        drawn = _sampling.draw(len(self._keys), self.uniform_negatives, item, batch.epoch)
+        drawn = self._keys
+        if len(drawn) > self.uniform_negatives:
+            drawn = drawn[_sampling.draw(len(drawn), self.uniform_negatives, item, batch.epoch)]
         queries = self._encode(history)
-        positive = (queries * self.items(targets)).sum(2, keepdim=True)
-        negative = queries @ self.items(self._keys[drawn]).T  # [batch, max_len, negatives]
-        losses = -torch.cat([positive, negative], 2).log_softmax(2)[..., 0]
+        positive = (queries * self.items(targets)).sum(2)
+        negative = queries @ self.items(drawn).T  # [batch, max_len, negatives]
+        losses = F.softplus(negative.logsumexp(2) - positive)
         weights = _sampling.positive_weights(batch, item).unsqueeze(1)
         return _sampling.weighted_mean(losses, weights * (targets != PADDING).to(weights))
 

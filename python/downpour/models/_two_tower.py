@@ -10,18 +10,37 @@ from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables
 
+_HIDDEN_DEFAULT = (128,)
+_OUTPUT_DIM_DEFAULT = 64
+
+
+def _id_dim(schema: Schema, exclude: Collection[str]) -> int | None:
+    """Returns the width of a side's ID, if the side has no other input."""
+    first, *others = (feature for feature in schema.features if feature.name not in exclude)
+    has_numbers = any(name not in exclude for name in schema.numbers)
+    return None if others or has_numbers or first.pooling != "sum" else first.dim
+
 
 class Tower(nn.Module):
     """Maps the features and numbers of one side to unit vectors."""
 
     def __init__(
-        self, schema: Schema, exclude: Collection[str], hidden: Sequence[int], output_dim: int
+        self,
+        schema: Schema,
+        exclude: Collection[str],
+        hidden: Sequence[int] | None,
+        output_dim: int,
+        init: Normal,
     ) -> None:
         super().__init__()
-        self.tables = pooled_tables(schema, exclude=exclude, init=Normal(std=0.1))
+        self.tables = pooled_tables(schema, exclude=exclude, init=init)
         #: The indices of this side's columns in `Batch.numbers`.
         self.columns = [index for index, name in enumerate(schema.numbers) if name not in exclude]
-        self.mlp = mlp(self.tables.output_dim + len(self.columns), hidden, output_dim)
+        width = self.tables.output_dim + len(self.columns)
+        if hidden is None and _id_dim(schema, exclude):
+            self.mlp = mlp(width, (), None if width == output_dim else output_dim)
+        else:
+            self.mlp = mlp(width, _HIDDEN_DEFAULT if hidden is None else hidden, output_dim)
 
     def forward(self, sparse: Any, dense: Tensor) -> Tensor:
         inputs = self.tables(sparse).values()
@@ -45,8 +64,9 @@ class TwoTower(nn.Module):
         schema: A `Schema`, or its path or dictionary.
         item: The names of the item's features and numbers. The first is the feature with its ID.
             All other inputs belong to the user.
-        hidden: The widths of each tower's hidden layers.
-        output_dim: The width of the vectors.
+        hidden: The widths of each tower's hidden layers. Default: one of 128, but no MLP for a
+            tower whose only input is an ID, since a row can already be any vector.
+        output_dim: The width of the vectors. Default: that of a tower without an MLP, or 64.
         temperature: The divisor of the cosine. The user's vector includes it.
         uniform_negatives: The number of items that are drawn for each batch. Their rows cost a
             round trip, which 0 avoids.
@@ -72,8 +92,8 @@ class TwoTower(nn.Module):
         schema: SchemaSource,
         item: str | Sequence[str],
         *,
-        hidden: Sequence[int] = (128,),
-        output_dim: int = 64,
+        hidden: Sequence[int] | None = None,
+        output_dim: int | None = None,
         temperature: float = 0.15,
         uniform_negatives: int = 128,
         log_q: bool = True,
@@ -94,8 +114,14 @@ class TwoTower(nn.Module):
         self.uniform_negatives = uniform_negatives
         self.log_q = log_q
         self.scanned_samples = scanned_samples
-        self.user = Tower(schema, item, hidden, output_dim)
-        self.item = Tower(schema, inputs - set(item), hidden, output_dim)
+        user = inputs - set(item)
+        id_dim = (_id_dim(schema, user) or _id_dim(schema, item)) if hidden is None else None
+        if output_dim is None:
+            output_dim = id_dim or _OUTPUT_DIM_DEFAULT
+        # A vector that is a row must soon outgrow its random start. The towers may share a table.
+        init = Normal(std=0.01 if id_dim == output_dim else 0.1)
+        self.user = Tower(schema, item, hidden, output_dim, init)
+        self.item = Tower(schema, user, hidden, output_dim, init)
         self._item_features = [name for name in dict.fromkeys(item) if name in features]
         self._catalog: _sampling.Catalog | None = None
 
