@@ -5,7 +5,7 @@
 
 One worker trains the ready models on MovieLens 100K, as in the benchmark `models`. `adam` is DeepFM
 with Adam on its rows, and `pretrained` goes on from the tables of an exact run. `workers` is DeepFM
-with 32 workers on 1 million generated clicks. The exit status is 1 if the mean over the seeds
+with 32 workers on Census-Income. The exit status is 1 if the mean over the seeds
 changes by more than 0.001 AUC, 1% of the log loss or 0.005 recall.
 """
 
@@ -17,10 +17,11 @@ from pathlib import Path
 
 import models
 import pandas as pd
+import quality
 import script
+import tasks
 import torch
 import torch.nn.functional as F
-import workers
 
 import downpour
 
@@ -58,15 +59,10 @@ def one_worker(cluster, directory, frame, case, seed, compression):
         return scores
 
 
-def many_workers(cluster, directory, seed, compression):
-    workers.generate(directory, 1_000_000)
-    options = {"workers": 32, "rate": 0.1, "seed": seed, "compression": compression}
-    run = workers.Run(directory, workers.CLICK_SCHEMA, epochs=1, adam=False, **options)
-    with workers.started(workers.work, run.workers, cluster.address, run) as futures:
-        for future in futures:
-            future.result()
-        score = workers.scorer(cluster, run)
-        return {"auc": score(), "log loss": score(log_loss)}
+def many_workers(directory, seed, compression):
+    case = quality.Case("workers", "census", "DeepFM", 3, 256, 32, seed, compression)
+    scores = quality.score_downpour(case, tasks.write(case.task, directory), directory)
+    return {"auc": scores["auc"], "log loss": scores["logloss"]}
 
 
 def tolerance(row):
@@ -88,7 +84,7 @@ def main():
     for case, seed, compression in itertools.product(args.cases, range(args.seeds), ["off", "on"]):
         with tempfile.TemporaryDirectory() as directory, downpour.connect() as cluster:
             if case == "workers":
-                scores = many_workers(cluster, Path(directory), seed, compression)
+                scores = many_workers(Path(directory), seed, compression)
             else:
                 scores = one_worker(cluster, directory, frame, case, seed, compression)
         for metric, value in scores.items():

@@ -1,17 +1,13 @@
 #!/usr/bin/env python3
-"""Measures what many asynchronous workers cost in AUC, and what they gain on uneven machines.
+"""Measures what asynchronous workers gain on uneven machines.
 
     cargo xtask bench workers -o json
 
-Worker processes train DeepFM on 1 million generated clicks. `auc_N` is the test AUC with N workers:
-the mean over the seeds, at the best of the table rates.
-
-For `time_to_auc_ratio`, 16 workers sleep 100 ms in each step, and two of them 400 ms. It is the
-time that DistributedDataParallel takes to reach the AUC of one worker after 80% of the data,
-divided by Downpour's time. The rates of DistributedDataParallel are the best of a grid. If it does
-not reach the AUC in three epochs, the ratio is a lower bound.
-
-Requires the `downpour` package, and matplotlib for --plot.
+Worker processes train DeepFM on 1 million generated clicks. 16 workers sleep 100 ms in each step,
+and two of them 400 ms. `time_to_auc_ratio` is the time that DistributedDataParallel takes to reach
+the AUC of one worker after 80% of the data, divided by Downpour's time. The rates of
+DistributedDataParallel are the best of a grid. If it does not reach the AUC in three epochs, the
+ratio is a lower bound.
 """
 
 import itertools
@@ -49,7 +45,7 @@ CLICK_SCHEMA = {
     "key": [{"columns": COLUMNS, "table": "ids", "raw": True}],
     "label": [{"column": "click"}],
 }
-CENSUS = Path(__file__).resolve().parents[1] / "data/datasets/census-income"
+RATE = 0.1
 #: The time that each of the uneven workers sleeps in a step, in seconds.
 SLEEPS = [0.1] * 14 + [0.4] * 2
 EPOCHS_MAX = 3
@@ -62,25 +58,17 @@ processes.set_forkserver_preload(["torch._dynamo", "downpour.nn", "pyarrow.parqu
 @dataclass(frozen=True)
 class Run:
     data: Path
-    schema: object
-    epochs: int
-    adam: bool
+    epochs: int = 1
     workers: int = 1
-    rate: float = 0.05
     seed: int = 0
     is_uneven: bool = False
     steps: int | None = None
-    compression: str = "auto"
 
 
-def build_model(run):
-    """Returns DeepFM with the baseline's MLP. The schema's `dim` includes the linear weight."""
-    schema = downpour.Schema(run.schema)
-    dim = schema.features[0].dim - 1
-    options = {"numbers": len(schema.numbers), "batch_norm": run.adam}
-    baseline = deepfm.DeepFM(1, len(schema.features), dim, HIDDEN, **options)
-    model = downpour.models.DeepFM(schema, dim=dim)
-    model.deep = baseline.deep
+def build_model():
+    """Returns DeepFM with the baseline's MLP."""
+    model = downpour.models.DeepFM(CLICK_SCHEMA, dim=DIM)
+    model.deep = deepfm.DeepFM(1, len(COLUMNS), DIM, HIDDEN).deep
     model.number_weights.requires_grad_(False)
     return model
 
@@ -135,14 +123,11 @@ def work(index, address, run):
     """Trains as one of the job's workers, and returns its staleness."""
     torch.manual_seed(run.seed)
     with downpour.connect(address) as cluster:
-        job = cluster.job(
-            "clicks", shards=4, seed=run.seed, worker=index, compression=run.compression
-        )
-        model = build_model(run)
-        rule = downpour.optim.Adam if run.adam else downpour.optim.Adagrad
-        optimizer = job.optimizer(model, sparse=rule(lr=run.rate))
+        job = cluster.job("clicks", shards=4, seed=run.seed, worker=index)
+        model = build_model()
+        optimizer = job.optimizer(model, sparse=downpour.optim.Adagrad(lr=RATE))
         options = {"epochs": run.epochs, "seed": run.seed, "progress": False}
-        loader = job.loader(run.data / "train.parquet", run.schema, BATCH_SIZE, **options)
+        loader = job.loader(run.data / "train.parquet", CLICK_SCHEMA, BATCH_SIZE, **options)
         ready.wait()
         for batch in itertools.islice(loader, run.steps):
             if run.is_uneven:
@@ -154,17 +139,17 @@ def work(index, address, run):
 
 
 def scorer(cluster, run):
-    """Returns a function that computes a test metric of the job as it is at that time."""
+    """Returns a function that computes the test AUC of the job as it is at that time."""
     job = cluster.open("clicks")
-    model = build_model(run).eval()
+    model = build_model().eval()
     job.attach(model)
-    batches = list(downpour.Dataset(run.data / "test.parquet", run.schema, batch_size=TEST_ROWS))
+    batches = list(downpour.Dataset(run.data / "test.parquet", CLICK_SCHEMA, batch_size=TEST_ROWS))
     labels = torch.cat([batch.labels for batch in batches])
 
     @torch.no_grad()
-    def score(metric=downpour.metrics.auc):
+    def score():
         job.refresh()
-        return metric(torch.cat([model(batch) for batch in batches]), labels)
+        return downpour.metrics.auc(torch.cat([model(batch) for batch in batches]), labels)
 
     return score
 
@@ -173,7 +158,7 @@ def final_auc(run):
     with downpour.connect() as cluster, started(work, run.workers, cluster.address, run) as futures:
         missed = statistics.mean(future.result() for future in futures)
         auc = scorer(cluster, run)()
-    settings = f"{run.workers} workers, rate {run.rate}, seed {run.seed}"
+    settings = f"{run.workers} workers, seed {run.seed}"
     print(f"{settings}: AUC {auc:.4f}, staleness {missed:.1f}", file=sys.stderr)
     return auc
 
@@ -272,56 +257,20 @@ def time_to_auc_ratio(run, rows, seeds):
     return statistics.mean(ratios)
 
 
-def plot(aucs, path):
-    """Draws one line for each label of `aucs`, which maps numbers of workers to AUCs."""
-    from matplotlib import pyplot
-
-    pyplot.rcParams["svg.fonttype"] = "none"
-    figure, axes = pyplot.subplots(figsize=(6.4, 3.2), layout="constrained")
-    for label, line in aucs.items():
-        axes.semilogx(list(line), list(line.values()), "o-", label=label, base=2)
-    counts = sorted({count for line in aucs.values() for count in line})
-    axes.set_xticks(counts, map(str, counts))
-    axes.set(xlabel="Asynchronous workers", ylabel="Test AUC")
-    axes.grid(alpha=0.3)
-    axes.legend()
-    figure.savefig(path, metadata={"Date": None})
-
-
 def main():
     parser = script.parser(__doc__, bin_dir=False)
-    parser.add_argument("--quick", action="store_true", help="200,000 rows, one rate and one seed")
-    parser.add_argument("--workers", nargs="*", type=int, default=[1, 8, 32], help="their numbers")
-    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 0.05, 0.2], help="of rows")
+    parser.add_argument("--quick", action="store_true", help="200,000 rows and one seed")
     parser.add_argument("--seeds", type=int, default=3, help="default: 3")
-    parser.add_argument("--epochs", type=int, default=1, help="default: 1")
-    parser.add_argument("--census", action="store_true", help="train on Census-Income")
-    parser.add_argument("--adam", action="store_true", help="Adam on rows, and batch normalization")
-    parser.add_argument("--auc-only", action="store_true", help="leave out the uneven machines")
-    parser.add_argument("--plot", type=Path, help="draw AUC against workers in this SVG file")
     args = parser.parse_args()
     os.environ.pop("DOWNPOUR_COORDINATORS", None)
     torch.set_num_threads(1)
     rows = 200_000 if args.quick else 1_000_000
-    rates = args.rates[:1] if args.quick else args.rates
     seeds = range(1 if args.quick else args.seeds)
     with tempfile.TemporaryDirectory() as temporary:
-        run = Run(CENSUS, f"{CENSUS}.toml", args.epochs, args.adam, rate=rates[0])
-        if not args.census:
-            run = replace(run, data=Path(temporary), schema=CLICK_SCHEMA)
-            generate(run.data, rows)
-        aucs = {rate: {} for rate in rates}
-        for rate, workers in itertools.product(rates, args.workers):
-            runs = [replace(run, workers=workers, rate=rate, seed=seed) for seed in seeds]
-            aucs[rate][workers] = statistics.mean(map(final_auc, runs))
-        report = {
-            f"auc_{count}": max(aucs[rate][count] for rate in rates) for count in args.workers
-        }
-        if not (args.auc_only or args.census or args.adam):
-            report["time_to_auc_ratio"] = time_to_auc_ratio(run, rows, seeds)
-    if args.plot:
-        plot({f"Table rate {rate}": aucs[rate] for rate in sorted(rates)}, args.plot)
-    script.print_report(report, args.output)
+        run = Run(Path(temporary))
+        generate(run.data, rows)
+        ratio = time_to_auc_ratio(run, rows, seeds)
+    script.print_report({"time_to_auc_ratio": ratio}, args.output)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 19] = [
+pub(crate) static BENCHMARKS: [Benchmark; 21] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -39,6 +39,16 @@ pub(crate) static BENCHMARKS: [Benchmark; 19] = [
         name: "cluster",
         description: "speed against workers, on a scale model of machines and their links",
         prepare: |build| build.on_wheel("cluster.py", &["matplotlib"]),
+    },
+    Benchmark {
+        name: "quality",
+        description: "the ready models against LightGBM and implicit, and one worker against many",
+        prepare: |build| build.on_wheel("quality.py", &["implicit lightgbm pandas pip"]),
+    },
+    Benchmark {
+        name: "time-to-quality",
+        description: "how much sooner 8 workers reach the log loss of one, on the scale model",
+        prepare: |build| build.on_wheel("time_to_quality.py", &["pandas pip"]),
     },
     Benchmark {
         name: "compression",
@@ -66,8 +76,8 @@ pub(crate) static BENCHMARKS: [Benchmark; 19] = [
     },
     Benchmark {
         name: "workers",
-        description: "the AUC of 1, 8 and 32 workers, and the speed of uneven ones",
-        prepare: |build| build.on_wheel("workers.py", &["matplotlib"]),
+        description: "uneven workers against DistributedDataParallel",
+        prepare: |build| build.on_wheel("workers.py", &[]),
     },
     Benchmark {
         name: "data",

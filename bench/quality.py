@@ -1,0 +1,181 @@
+#!/usr/bin/env python3
+"""Compares the ready models with other libraries, and one worker with many.
+
+    cargo xtask bench quality -o json
+    cargo xtask bench quality --cases 'workers/clicks/*' --seeds 1
+
+A case is named PART/TASK/MODEL/WORKERS. In the part `defaults`, every library has its default
+options, except for the epochs. In `workers`, many workers train as many samples as one. They sleep
+in each step, so that all have a step in flight however few cores there are. Calibration is the mean
+prediction divided by the share of positives. Recall leaves out the items that a user has seen.
+"""
+
+import fnmatch
+import itertools
+import os
+import sys
+import tempfile
+import time
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import script
+import tasks
+import torch
+import torch.nn.functional as F
+import workers
+
+import downpour
+
+#: Each of N workers sleeps N times this long in a step, in seconds.
+SLEEP = 0.012
+METRICS = ["auc", "logloss", "calibration", "recall@10", "recall@20"]
+MODELS = {
+    "DeepFM": downpour.models.DeepFM,
+    "DCNv2": downpour.models.DCNv2,
+    "DLRM": downpour.models.DLRM,
+    "MLP": partial(downpour.models.DCNv2, cross_layers=0, stacked=True, batch_norm=False),
+    "TwoTower": partial(downpour.models.TwoTower, item="item"),
+    "SASRec": downpour.models.SASRec,
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    part: str
+    task: str
+    model: str
+    epochs: int = 1
+    batch_size: int = 1024
+    workers: int = 1
+    seed: int = 0
+    compression: str = "auto"
+
+    @property
+    def name(self):
+        return f"{self.part}/{self.task}/{self.model}/{self.workers}"
+
+
+def cases():
+    for task, epochs in (("clicks", 2), ("census", 1), ("adult", 3)):
+        for model in ("DeepFM", "DCNv2", "DLRM", "LightGBM"):
+            yield Case("defaults", task, model, epochs)
+    for task, model in itertools.product(["pairs", "generated-pairs"], ["TwoTower", "implicit"]):
+        yield Case("defaults", task, model, 3)
+    yield Case("defaults", "sequences", "SASRec", 4)
+    for task, epochs in (("clicks", 4), ("census", 3), ("generated-clicks", 1)):
+        for model, count in itertools.product(["DeepFM", "DCNv2", "MLP"], [1, 32]):
+            yield Case("workers", task, model, epochs, 256, count)
+    # Each of 16 workers takes about 50 steps.
+    for settings in (
+        ("pairs", "TwoTower", 3, 300),
+        ("generated-pairs", "TwoTower", 1, 1024),
+        ("sequences", "SASRec", 5, 64),
+        ("generated-sequences", "SASRec", 1, 104),
+    ):
+        yield from (Case("workers", *settings, count) for count in (1, 16))
+
+
+def fit(job, case, schema, directory, sleep, **options):
+    """Trains a new model, whose device takes `sleep` seconds for a step."""
+    torch.manual_seed(case.seed)
+    model = MODELS[case.model](schema)
+    job.optimizer(model).register_step_pre_hook(lambda *_: time.sleep(sleep))
+    options |= {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
+    return job.fit(model, directory / "train.parquet", progress=False, **options)
+
+
+def work(index, address, case, schema, directory):
+    options = {"shards": 2, "seed": case.seed, "worker": index, "compression": case.compression}
+    with downpour.connect(address) as cluster, cluster.job("quality", **options) as job:
+        workers.ready.wait()
+        fit(job, case, schema, directory, SLEEP * case.workers if case.workers > 1 else 0)
+        return job.staleness
+
+
+def score_downpour(case, schema, directory):
+    with downpour.connect() as cluster:
+        arguments = (cluster.address, case, schema, directory)
+        with workers.started(work, case.workers, *arguments) as futures:
+            staleness = np.mean([future.result() for future in futures])
+        job = cluster.open("quality")
+        job.attach(MODELS[case.model](schema))
+        ranking = {"k": [10, 20], "exclude": directory / "train.parquet"}
+        options = {} if job.schema.labels else ranking
+        report = job.evaluate(directory / "test.parquet", progress=False, **options)
+    return {name: report[name] for name in METRICS if name in report} | {"staleness": staleness}
+
+
+def score_lightgbm(case, schema, directory):
+    import lightgbm
+
+    paths = [directory / "train.parquet", directory / "test.parquet"]
+    schema = downpour.Schema(schema)
+    train_labels, labels = (
+        torch.cat([batch.labels for batch in downpour.Dataset(path, schema)]) for path in paths
+    )
+    frame = pd.concat(map(pd.read_parquet, paths))
+    keys = [feature.name for feature in schema.features if feature.name in frame]
+    frame = frame[[*keys, *schema.numbers]].astype(dict.fromkeys(keys, "category"))
+    data = lightgbm.Dataset(frame[: len(train_labels)], train_labels.numpy())
+    options = {"objective": "binary", "seed": case.seed, "verbosity": -1, "num_threads": 1}
+    scores = torch.tensor(lightgbm.train(options, data).predict(frame[len(train_labels) :])).float()
+    return {
+        "auc": downpour.metrics.auc(scores, labels),
+        "logloss": F.binary_cross_entropy(scores, labels).item(),
+        "calibration": (scores.mean() / labels.mean()).item(),
+    }
+
+
+def score_implicit(case, schema, directory):
+    from implicit.als import AlternatingLeastSquares
+    from scipy.sparse import csr_matrix
+
+    train = pd.read_parquet(directory / "train.parquet")
+    relevant = pd.read_parquet(directory / "test.parquet").groupby("user")["item"].agg(list)
+    seen = csr_matrix((np.ones(len(train), np.float32), (train.user, train["item"])))
+    model = AlternatingLeastSquares(random_state=case.seed, num_threads=1)
+    model.fit(seen, show_progress=False)
+    users = relevant.index.to_numpy()
+    lists = list(zip(relevant, model.recommend(users, seen[users], N=20)[0], strict=True))
+    return {
+        f"recall@{k}": np.mean([np.isin(items, top[:k]).mean() for items, top in lists])
+        for k in (10, 20)
+    }
+
+
+def measure(case, schema, directory):
+    peers = {"LightGBM": score_lightgbm, "implicit": score_implicit}
+    scores = peers.get(case.model, score_downpour)(case, schema, directory)
+    text = ", ".join(f"{name} {value:.4f}" for name, value in scores.items())
+    print(f"{case.name}, seed {case.seed}: {text}", file=sys.stderr)
+    return {"case": case.name, **scores}
+
+
+def main():
+    parser = script.parser(__doc__, bin_dir=False)
+    parser.add_argument("--cases", nargs="+", default=["*"], help="patterns; default: all")
+    parser.add_argument("--seeds", type=int, default=3, help="default: 3")
+    args = parser.parse_args()
+    names = [case.name for case in cases()]
+    chosen = {name for pattern in args.cases for name in fnmatch.filter(names, pattern)}
+    if not chosen:
+        parser.error(f"--cases matches none of {', '.join(names)}")
+    os.environ.pop("DOWNPOUR_COORDINATORS", None)
+    torch.set_num_threads(1)
+    runs = []
+    selected = (case for case in cases() if case.name in chosen)
+    for task, group in itertools.groupby(selected, lambda case: case.task):
+        with tempfile.TemporaryDirectory() as directory:
+            schema = tasks.write(task, Path(directory))
+            for case, seed in itertools.product(group, range(args.seeds)):
+                runs.append(measure(replace(case, seed=seed), schema, Path(directory)))
+    table = pd.DataFrame(runs).groupby("case", sort=False).mean().round(4)
+    print(table.to_json(orient="index") if args.output == "json" else table.to_string(na_rep=""))
+
+
+if __name__ == "__main__":
+    main()
