@@ -79,9 +79,16 @@ fn train(header: &ShardHeader, state: ShardState) {
     for variable in header.variables() {
         _ = shard.state().pull_rows(
             &[(variable.id, Keys::trusted(&keys), Encoding::Exact)],
-            Version::Stored, &mut BytesMut::new(),
+            Version::Stored,
+            &mut BytesMut::new(),
         );
-        _ = shard.state().pull_dense(variable.id, Lsn::ZERO, &(0..u32::MAX), Encoding::Exact, Version::Stored);
+        _ = shard.state().pull_dense(
+            variable.id,
+            Lsn::ZERO,
+            &(0..u32::MAX),
+            Encoding::Exact,
+            Version::Stored,
+        );
     }
     let saved = write(&header.owner, job::snapshot(&mut shard));
     load(saved).expect("a restored shard can be saved and restored again");

@@ -249,7 +249,10 @@ fn client_requests(model: usize) -> Vec<Request> {
         old.spec.as_mut().expect("a spec").optimizer = new.spec.expect("a spec").optimizer;
     }
     let contribute = |round| {
-        let mut updates = pushes[1].parts[0].updates.clone();
+        // A contribution must be exact, which the gradients of an odd number of keys are.
+        let keys = job::raw_keys([3, 5, 9]);
+        let variables = job::variables(model).into_iter().flat_map(Variable::try_from);
+        let mut updates = Vec::from_iter(variables.map(|variable| job::gradient(&variable, &keys)));
         for update in &mut updates {
             let body = match update.body.take() {
                 Some(Body::Rows(rows)) => Some(contribution::Body::Rows(rows)),
@@ -279,6 +282,8 @@ fn client_requests(model: usize) -> Vec<Request> {
         })
     };
     requests.extend([Request::View(view), report(0), contribute(1), report(1), contribute(2)]);
+    // Stale gradients give the snapshot leads.
+    requests.push(Request::Push(encoded(&job::push(1, 6, pushes[1].parts[0].updates.clone()))));
     requests.push(Request::Pull(pull(1, 1, job::raw_keys([3, 5]))));
     requests.push(Request::Scan(v1::ScanRequest { variable: 1, ..Default::default() }));
     requests
