@@ -107,9 +107,10 @@ class Retrieval:
         for query, key in torch.stack([queries, rows["keys"]], 1)[rows["is_positive"]].tolist():
             relevant[query].add(index_of[key])
         excluded = self._exclusions(rows.get("owners"), index_of)
-        repeats = sum(len(own & excluded(query)) for query, own in relevant.items())
-        has_repeats = repeats > _REPEATS_MAX * sum(map(len, relevant.values()))
-        ranks_seen = has_repeats and self._options.exclude is None
+        ranks_seen = False
+        if self._options.seen is not None:
+            repeats = sum(len(own & excluded(query)) for query, own in relevant.items())
+            ranks_seen = repeats > _REPEATS_MAX * sum(map(len, relevant.values()))
         if ranks_seen:
             self._warn(
                 "users have seen most of their validation items before, so seen items are ranked "
