@@ -584,6 +584,11 @@ impl Shard {
         matches!(self.role, Role::Primary(_)).then(|| self.state.open_snapshot(newer_than))
     }
 
+    /// Like [`Shard::open_snapshot`], without the parts that a checkpoint's file leaves out.
+    pub(crate) fn open_checkpoint(&mut self, newer_than: Lsn) -> Option<SnapshotId> {
+        self.open_snapshot(newer_than).inspect(|&id| self.state.snapshots.narrow_to_checkpoint(id))
+    }
+
     /// See [`ShardState::count_snapshot`].
     pub fn count_snapshot(&mut self, id: SnapshotId, sizes: &mut Vec<VariableSize>) -> bool {
         self.state.count_snapshot(id, sizes)

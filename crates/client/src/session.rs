@@ -642,7 +642,8 @@ impl Session {
             // unknown.
             outcomes.push(pending);
             if left.is_empty() || closed {
-                inner.puller.servers.meter.count_push(sent_bytes);
+                let is_step = !batch.rows.is_empty() || !batch.dense.is_empty();
+                inner.puller.servers.meter.count_push(sent_bytes, is_step);
                 return Ok(PushTicket::new(
                     outcomes,
                     inner.options.deadline,

@@ -3,3 +3,4 @@
 pub mod find_bytes;
 pub mod instruction_set;
 pub mod prefetch;
+pub mod sum;

@@ -82,7 +82,7 @@ pub struct ShardState {
     averaging: Averaging,
     /// See [`ShardState::reserved_bytes`].
     reserved_bytes: u64,
-    snapshots: Snapshots,
+    pub(super) snapshots: Snapshots,
 }
 
 #[derive(Debug)]

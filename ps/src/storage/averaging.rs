@@ -13,15 +13,13 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, BytesMut};
 use downpour_core::id::VariableId;
+use downpour_core::model::optimizer::{AVERAGING_WINDOW_MAX, averaging_window};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite, floats};
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 use downpour_proto::v1;
 use foldhash::HashMap;
 
-/// The window in multiples of the steps in flight. A swing takes about four.
-const WINDOW_PER_STEP: u64 = 5;
-const WINDOW_MAX: u64 = 1 << 12;
 /// The number of pushes between two searches for idle leads.
 const SWEEP_PUSHES: u64 = 32;
 /// The memory of a lead besides its floats, with the free slots of its hash table.
@@ -54,9 +52,12 @@ impl Lead {
     }
 
     /// Like [`Lead::add_to`], but writes the result to `out`.
+    #[inline(always)]
     pub(crate) fn write_latest(&self, stored: &[f32], out: &mut Vec<f32>) {
-        out.clear();
-        out.extend(stored.iter().zip(self.values.iter()).map(|(&weight, &lead)| sum(weight, lead)));
+        out.resize(stored.len(), 0.0);
+        for ((latest, &weight), &lead) in out.iter_mut().zip(stored).zip(self.values.iter()) {
+            *latest = sum(weight, lead);
+        }
     }
 
     /// Like [`Lead::add_to`], for little-endian floats.
@@ -68,6 +69,7 @@ impl Lead {
 }
 
 /// A weight that is not finite would make the shard's snapshots invalid.
+#[inline(always)]
 fn sum(one: f32, other: f32) -> f32 {
     (one + other).clamp(f32::MIN, f32::MAX)
 }
@@ -100,6 +102,8 @@ pub(crate) struct Averaging {
     time: u64,
     /// The number of pushes that the average covers.
     window: u64,
+    /// The window that suits the current push. `None` between pushes.
+    push_window: Option<u64>,
     variables: BTreeMap<VariableId, Leads>,
     /// A buffer for the weights that a step changes.
     latest: Vec<f32>,
@@ -126,13 +130,11 @@ impl Averaging {
 
     /// Begins an update that has missed some steps. [`Averaging::end_push`] must follow.
     pub(crate) fn update(&mut self, id: VariableId, missed_steps: u32) -> Averager<'_> {
-        let window = WINDOW_PER_STEP * (1 + u64::from(missed_steps));
-        // One slow or new worker must not decide the window.
-        self.window = match self.window {
-            0 => window,
-            known => window.clamp(known - 1, known + 1),
-        };
-        self.window = self.window.min(WINDOW_MAX);
+        let window = averaging_window(missed_steps);
+        self.push_window = Some(window);
+        if self.window == 0 {
+            self.window = window;
+        }
         let leads = self.variables.entry(id).or_default();
         Averager { leads, time: self.time, window: self.window, latest: &mut self.latest }
     }
@@ -142,6 +144,10 @@ impl Averaging {
     pub(crate) fn end_push(&mut self) -> Vec<(VariableId, u64, Lead)> {
         let mut idle = Vec::new();
         self.time += 1;
+        if let Some(window) = self.push_window.take() {
+            // One slow or new worker must not decide the window.
+            self.window = window.clamp(self.window - 1, self.window + 1);
+        }
         if self.time.is_multiple_of(SWEEP_PUSHES) {
             for (&id, leads) in &mut self.variables {
                 let is_idle = |_: &u64, lead: &mut Lead| self.time - lead.updated > self.window;
@@ -209,7 +215,7 @@ impl Averaging {
         let is_valid = chunk.keys.len().is_multiple_of(KEY_BYTES)
             && chunk.keys.len() == chunk.updated.len()
             && chunk.time < u64::MAX / 2
-            && (1..=WINDOW_MAX).contains(&chunk.window)
+            && (1..=AVERAGING_WINDOW_MAX).contains(&chunk.window)
             && (self.variables.is_empty() || self.time == chunk.time)
             && all_finite(&chunk.floats);
         is_valid.then_some(())?;
@@ -257,6 +263,7 @@ pub(crate) struct Averager<'a> {
 impl Averager<'_> {
     /// Lets `step` change the latest weights, and moves the `stored` ones toward them. A key that
     /// has no lead gets one only if the variable's leads then take at most `bytes_max`.
+    #[inline(always)]
     pub(crate) fn apply(
         &mut self,
         key: u64,
@@ -289,7 +296,7 @@ impl Averager<'_> {
 }
 
 /// The leads that an open snapshot has yet to return.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LeadsSnapshot {
     time: u64,
     window: u64,

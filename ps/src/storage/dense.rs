@@ -12,6 +12,7 @@ use downpour_core::model::optimizer::{OptimizerSpec, StepScalars};
 use downpour_core::model::spec::DenseSpec;
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_core::routing::Router;
+use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{Keys, put_floats, put_values};
 use downpour_proto::v1;
@@ -275,7 +276,10 @@ impl Dense {
             let weights: &mut Vec<f32> = Arc::make_mut(&mut block.weights.0);
             let mut step = |weights: &mut [f32]| update.apply(weights, &mut block.slots, gradient);
             skipped += u64::from(match &mut averager {
-                Some(averager) => averager.apply((*number).into(), weights, u64::MAX, step),
+                Some(averager) => InstructionSet::best().run(
+                    #[inline(always)]
+                    || averager.apply((*number).into(), weights, u64::MAX, step),
+                ),
                 None => step(weights),
             });
             block.lsn = lsn;
@@ -325,7 +329,10 @@ impl Dense {
             for (number, block) in newer() {
                 let mut weights = &block.weights.0[..];
                 if let Some(lead) = leads.and_then(|leads| leads.get(number.into())) {
-                    lead.write_latest(weights, &mut latest);
+                    InstructionSet::best().run(
+                        #[inline(always)]
+                        || lead.write_latest(weights, &mut latest),
+                    );
                     weights = &latest;
                 }
                 put_values(&mut out, encoding, weights, weights.len());

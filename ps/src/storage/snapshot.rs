@@ -377,6 +377,14 @@ impl Snapshots {
         self.open.retain(|snapshot| snapshot.range.id != id);
     }
 
+    /// Drops what only a learner needs from a snapshot: the attachments and the leads.
+    pub(crate) fn narrow_to_checkpoint(&mut self, id: SnapshotId) {
+        if let Some(snapshot) = self.open.iter_mut().find(|snapshot| snapshot.range.id == id) {
+            snapshot.attachments.clear();
+            snapshot.leads = LeadsSnapshot::default();
+        }
+    }
+
     /// Returns the next chunk of about `bytes_max` bytes. Once the snapshot is exhausted, always
     /// returns [`Chunk::End`].
     pub(crate) fn read(

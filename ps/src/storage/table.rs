@@ -638,18 +638,26 @@ fn apply_encoded(
     seed: u64,
     mut apply: impl FnMut(&mut [f32], &mut [f32]) -> u32,
 ) -> u64 {
-    let mut values = vec![0.0; layout.values()];
+    let is_plain = layout.is_plain();
+    let mut values = if is_plain { Vec::new() } else { vec![0.0; layout.values()] };
     let mut skipped = 0;
     InstructionSet::best().run(
         #[inline(always)]
         || {
             for (words, key) in rows.iter_mut().zip(keys.iter()) {
-                layout.decode(words, &mut values);
-                let (floats, updates) = values.split_at_mut(layout.floats);
+                let row = if is_plain {
+                    &mut **words
+                } else {
+                    layout.decode(words, &mut values);
+                    &mut values
+                };
+                let (floats, updates) = row.split_at_mut(layout.floats);
                 let (weights, state) = floats.split_at_mut(dim);
                 skipped += u64::from(apply(weights, state));
-                updates.iter_mut().for_each(|updates| *updates += 1.0);
-                layout.encode_stochastically(&values, words, mix64(key ^ seed) as u32);
+                if !is_plain {
+                    updates.iter_mut().for_each(|updates| *updates += 1.0);
+                    layout.encode_stochastically(&values, words, mix64(key ^ seed) as u32);
+                }
             }
         },
     );

@@ -10,7 +10,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::PushRate;
-use downpour_core::model::spec::{InvalidSpec, Shape};
+use downpour_core::model::spec::{InvalidSpec, Shape, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_rows, put_values};
@@ -113,8 +113,17 @@ impl<'a> Encoder<'a> {
         let may_be_stale =
             |id| batch.round.as_ref().is_none_or(|round| !round.variables.contains(&id));
         let compresses = |id| batch.compresses && batch.round.is_none() && view.is_compressible(id);
+        let stale_spec =
+            |id| view.variable(id).filter(|_| may_be_stale(id)).map(|variable| &variable.spec);
+        let is_averaged =
+            |id| stale_spec(id).is_some_and(|spec| spec.optimizer.corrects_staleness());
+        // The statistics of a normalization must describe the weights that they are saved with.
+        let has_averaged = batch.dense.iter().any(|dense| is_averaged(dense.variable));
+        let follows =
+            |id| has_averaged && stale_spec(id).is_some_and(VariableSpec::is_norm_statistic);
         let tensor = |dense: &DenseTensor<'a>, encoding: Encoding| {
-            let missed_steps = if may_be_stale(dense.variable) { batch.missed_steps } else { 0 };
+            let is_corrected = is_averaged(dense.variable) || follows(dense.variable);
+            let missed_steps = if is_corrected { batch.missed_steps } else { 0 };
             let layout = layouts.get(view, dense.variable)?;
             check_floats("dense", dense.floats.len(), layout.floats)?;
             // Small blocks would be copied later anyway, and each would cost a buffer of its own.

@@ -16,7 +16,7 @@ pub struct Traffic {
     pub sent_bytes: u64,
     /// The bytes that pulls have returned.
     pub received_bytes: u64,
-    /// The number of pushes.
+    /// The number of pushes of gradients.
     pub pushes: u64,
     /// The time with a pull in flight.
     pub pulling: Duration,
@@ -114,9 +114,9 @@ impl Meter {
         Traffic { pulling: pulling.elapsed(), receiving: receiving.elapsed(), ..*counts }
     }
 
-    pub(crate) fn count_push(&self, bytes: usize) {
+    pub(crate) fn count_push(&self, bytes: usize, is_step: bool) {
         let counts = &mut self.0.lock().counts;
-        counts.pushes += 1;
+        counts.pushes += u64::from(is_step);
         counts.sent_bytes += bytes as u64;
     }
 

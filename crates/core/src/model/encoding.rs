@@ -118,16 +118,24 @@ impl Encoding {
     }
 
     /// Replaces one row or block of little-endian f32 by the values that its receiver would get.
+    #[inline(always)]
     pub fn round(self, floats: &mut [u8]) {
-        if !self.is_compressed() {
-            return;
+        // Each arm is compiled for its constant.
+        match self {
+            Self::Exact => {}
+            Self::Weights => Self::Weights.round_groups(floats),
+            Self::RowGradients => Self::RowGradients.round_groups(floats),
+            Self::DenseGradients => Self::DenseGradients.round_groups(floats),
         }
+    }
+
+    #[inline(always)]
+    fn round_groups(self, floats: &mut [u8]) {
         let mut buffer = [0; SCALE_BYTES + GROUP];
-        for group in floats.chunks_mut(GROUP * FLOAT_BYTES) {
-            let len = group.len() / FLOAT_BYTES;
-            let encoded = &mut buffer[..self.row_bytes(len)];
-            self.encode(group, len, encoded);
-            self.decode(encoded, len, group);
+        for values in floats.as_chunks_mut().0.chunks_mut(GROUP) {
+            let group = &mut buffer[..self.row_bytes(values.len())];
+            self.encode_group(values, group);
+            self.decode_group(group, values);
         }
     }
 

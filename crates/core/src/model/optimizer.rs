@@ -50,7 +50,7 @@ pub use adagrad::Adagrad;
 pub use adam::Adam;
 pub use adam_w::AdamW;
 pub use average::Average;
-pub use damping::{StaleRow, summary};
+pub use damping::{AVERAGING_WINDOW_MAX, StaleRow, averaging_window, summary};
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};

@@ -28,7 +28,6 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 use downpour_node::trace::Span;
 use downpour_proto::transport::threads;
-use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::v1::{self, WorkKind};
 use futures::StreamExt as _;
 use futures::stream::{self, FuturesUnordered};
@@ -349,7 +348,7 @@ struct SnapshotGuard<'a>(&'a Hosted, SnapshotId);
 impl<'a> SnapshotGuard<'a> {
     fn new(hosted: &'a Hosted, epoch: PrimaryEpoch, newer_than: Lsn) -> anyhow::Result<Self> {
         let mut shard = hosted.shard.lock();
-        let open = if shard.epoch() == epoch { shard.open_snapshot(newer_than) } else { None };
+        let open = if shard.epoch() == epoch { shard.open_checkpoint(newer_than) } else { None };
         Ok(SnapshotGuard(hosted, open.context("this server is no longer the shard's primary")?))
     }
 }
@@ -414,10 +413,6 @@ fn read(
         }
         let started = Instant::now();
         let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
-        if matches!(chunk, Chunk::Attachment(_) | Chunk::Leads(_)) {
-            // The file leaves it out, so it must not count toward the pace.
-            continue;
-        }
         let bytes = chunk.encoded_len();
         if writer.write_piece(chunk, &mut extents)? {
             return Ok(Batch { writer, extents, is_last: true });

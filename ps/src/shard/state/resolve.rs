@@ -70,8 +70,10 @@ impl ShardState {
             {
                 update.step = variable.steps.saturating_add(1);
                 let scalars = variable.variable.scalars(update.step, clock, update.rate);
-                update.scalars =
-                    StepScalars { missed_steps: update.scalars.missed_steps, ..scalars };
+                let optimizer = variable.variable.spec.optimizer;
+                let missed_steps =
+                    optimizer.counted_missed_steps(update.step, update.scalars.missed_steps);
+                update.scalars = StepScalars { missed_steps, ..scalars };
             }
         }
         let late = self.drop_late(&mut push);

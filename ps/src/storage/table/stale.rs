@@ -7,7 +7,7 @@ use downpour_core::model::optimizer::{StaleRow, StepScalars};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
-use super::{RowHints, Table, apply_encoded, overwrite, remove_items};
+use super::{HINTED_KEYS_MAX, RowHints, Table, apply_encoded, overwrite, remove_items};
 use crate::storage::arena::Batch;
 use crate::storage::averaging::{Averager, Lead};
 use crate::storage::index::{BATCH, NONE};
@@ -25,6 +25,22 @@ pub(crate) struct StaleRows<'a> {
 impl Table {
     /// Like [`Table::push`], but corrects and averages the rows that other steps have updated.
     pub(crate) fn push_stale(
+        &mut self,
+        keys: Keys<'_>,
+        hints: &mut RowHints,
+        stale: StaleRows<'_>,
+        scalars: &StepScalars,
+        lsn: Lsn,
+    ) -> u64 {
+        // Clearing the arrays of a full batch would cost more than updating a few rows.
+        if keys.len() <= HINTED_KEYS_MAX {
+            self.push_stale_batches::<HINTED_KEYS_MAX>(keys, hints, stale, scalars, lsn)
+        } else {
+            self.push_stale_batches::<BATCH>(keys, hints, stale, scalars, lsn)
+        }
+    }
+
+    fn push_stale_batches<const N: usize>(
         &mut self,
         keys: Keys<'_>,
         hints: &mut RowHints,
@@ -54,34 +70,51 @@ impl Table {
         let missed_steps = scalars.missed_steps;
         let mut inputs = keys.iter().zip(gradients.chunks(row_bytes).zip(floats(summaries)));
         let mut before = Vec::new();
-        let mut apply = |stored: &mut [f32], state: &mut [f32], missed_updates| {
-            let (key, (gradient, summary)) = inputs.next().unwrap_or_default();
-            let row = StaleRow { summary, pulled_as, missed_steps, missed_updates };
-            let bytes_max = if missed_updates > 0 { lead_bytes_max } else { 0 };
-            averager.apply(key, stored, bytes_max, |weights| {
-                update.apply_stale((weights, state), gradient, row, &mut before)
-            })
-        };
-        let mut missed = Vec::new();
-        let mut numbers = [NONE; BATCH];
+        let mut missed = [0; N];
+        let mut numbers = [NONE; N];
         let mut skipped = 0;
-        for keys in keys.chunks(BATCH) {
+        for keys in keys.chunks(N) {
             let numbers = &mut numbers[..keys.len()];
-            self.look_up(keys, numbers, self.arena.width());
-            missed.extend(numbers.iter().map(|&row| self.missed_updates(row, missed_steps, lsn)));
-            let mut missed = missed.drain(..);
+            if let Some((hints, _)) = &hinted {
+                numbers.copy_from_slice(hints);
+                self.finder().resolve(&mut Batch::<_, N>::new(&self.arena), keys, numbers, None);
+            } else {
+                self.look_up(keys, numbers, self.arena.width());
+            }
+            for (missed, &row) in missed.iter_mut().zip(&*numbers) {
+                *missed = self.missed_updates(row, missed_steps, lsn);
+            }
+            let mut missed = missed.iter().copied();
             if let Some((_, samples)) = &mut hinted {
                 self.prepare(keys, numbers, samples);
             } else {
                 let mut samples = self.presample(keys, numbers);
                 self.prepare(keys, numbers, &mut samples);
             }
-            let mut batch = Batch::<_, BATCH>::new(&mut self.arena);
+            let mut batch = Batch::<_, N>::new(&mut self.arena);
             batch.locate(numbers);
             skipped += batch.change(lsn, |rows| {
-                apply_encoded((self.dim, self.layout), (keys, rows), seed, |stored, state| {
-                    apply(stored, state, missed.next().unwrap_or_default())
-                })
+                apply_encoded(
+                    (self.dim, self.layout),
+                    (keys, rows),
+                    seed,
+                    #[inline(always)]
+                    |stored, state| {
+                        let (key, (gradient, summary)) = inputs.next().unwrap_or_default();
+                        let missed_updates = missed.next().unwrap_or_default();
+                        let row = StaleRow { summary, pulled_as, missed_steps, missed_updates };
+                        let bytes_max = if missed_updates > 0 { lead_bytes_max } else { 0 };
+                        averager.apply(
+                            key,
+                            stored,
+                            bytes_max,
+                            #[inline(always)]
+                            |weights| {
+                                update.apply_stale((weights, state), gradient, row, &mut before)
+                            },
+                        )
+                    },
+                )
             });
         }
         skipped

@@ -2,6 +2,7 @@
 
 use super::row::{self, Element, Gradient, Row};
 use crate::model::parameter::{InvalidParameter, require};
+use crate::model::spec::VariableSpec;
 
 /// `w ← (1 − momentum)·w + momentum·s`, where a push carries an observed value `s` instead of a
 /// gradient. For dense variables such as the running statistics of batch normalization.
@@ -33,6 +34,17 @@ impl Average {
             (before + (after - before) / f64::from(self.momentum)) as f32
         };
         (before != after).then(|| before.iter().zip(after).map(solve).collect())
+    }
+}
+
+impl VariableSpec {
+    /// Returns true for a running statistic of a normalization layer, by the names that PyTorch
+    /// gives them. Other buffers, such as counters, need not depend on the weights.
+    #[must_use]
+    pub fn is_norm_statistic(&self) -> bool {
+        let attribute = self.name.rsplit(['.', '/']).next().unwrap_or_default();
+        !self.optimizer.is_trainable()
+            && matches!(attribute, "running_mean" | "running_var" | "running_weight")
     }
 }
 

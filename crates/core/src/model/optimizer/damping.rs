@@ -11,29 +11,38 @@
 //!
 //! A push needs only one number per row, its [`summary`]. The optimizer's state changes as usual.
 
-use super::{OptimizerSpec, Rule, StepScalars, Update};
+use super::{Average, OptimizerSpec, Rule, StepScalars, Update};
 use crate::model::encoding::Encoding;
-use crate::model::tensor_bytes::floats;
+use crate::model::tensor_bytes::FLOAT_BYTES;
+use crate::simd::sum::sum_pairs;
 
 /// The bits of a summary that hold the square root of the share, or 0 if that is unknown.
 const SHARE_BITS: u32 = 0xff;
 /// The highest multiple of a row's rate. Higher ones have made models diverge.
 const RATE_FACTOR_MAX: f32 = 6.0;
+/// The window of averages in multiples of the steps in flight. A swing takes about four.
+const WINDOW_PER_STEP: u64 = 5;
+/// The longest [`averaging_window`].
+pub const AVERAGING_WINDOW_MAX: u64 = 1 << 12;
+/// A running statistic has forgotten its initial value after this many times 1 / momentum steps.
+const STATISTIC_WARM_UP: f32 = 10.0;
+
+/// Returns the number of pushes that the average of a stale weight covers (protocol.md 2.18).
+#[must_use]
+pub fn averaging_window(missed_steps: u32) -> u64 {
+    AVERAGING_WINDOW_MAX.min(WINDOW_PER_STEP * (1 + u64::from(missed_steps)))
+}
 
 /// Describes a row that a step has read, for [`Update::apply_stale`]. `share` is the number of its
-/// uses per sample, or 0 if that is unknown.
+/// uses per sample, or 0 if that is unknown. The result's upper bits are the sum of the `weights`,
+/// each with the sign of its `gradient` applied.
 #[inline]
 #[must_use]
 pub fn summary(weights: &[f32], gradient: &[f32], share: f32) -> f32 {
     let code = (share.min(1.0).sqrt() * SHARE_BITS as f32).ceil() as u32;
-    f32::from_bits(projection(weights.iter().copied(), gradient.iter().copied()).to_bits() | code)
-}
-
-/// Returns the sum of a row's `weights`, each with the sign of its `gradient` applied. Compression
-/// keeps those signs, so a worker and a server get the same sum for the same weights.
-#[inline]
-fn projection(weights: impl Iterator<Item = f32>, gradient: impl Iterator<Item = f32>) -> f32 {
-    without_share(weights.zip(gradient).map(|(weight, gradient)| signed(weight, gradient)).sum())
+    // Compression keeps the signs, so a worker and a server get the same sum for the same weights.
+    let projection = sum_pairs(weights, gradient, signed);
+    f32::from_bits(without_share(projection).to_bits() | code)
 }
 
 #[inline]
@@ -60,6 +69,7 @@ pub struct StaleRow {
 }
 
 impl StaleRow {
+    #[inline]
     fn rate_factor(self) -> f32 {
         let root = (self.summary.to_bits() & SHARE_BITS) as f32 / SHARE_BITS as f32;
         if self.missed_updates == 0 || root == 0.0 {
@@ -79,9 +89,26 @@ impl OptimizerSpec {
         !matches!(self.rule, Rule::Sgd(_) | Rule::Momentum(_) | Rule::Ftrl(_) | Rule::Average(_))
     }
 
+    /// Returns the missed steps that count in update number `step`. A running statistic keeps its
+    /// momentum until its initial value is gone.
+    #[must_use]
+    pub fn counted_missed_steps(&self, step: u64, missed_steps: u32) -> u32 {
+        match self.rule {
+            Rule::Average(Average { momentum }) if step as f32 * momentum < STATISTIC_WARM_UP => 0,
+            _ => missed_steps,
+        }
+    }
+
     /// Like [`OptimizerSpec::update`], at the lower rate of dense gradients that have missed steps.
+    /// A running statistic then covers as many steps as the average of the weights does.
     #[must_use]
     pub fn dense_update(&self, scalars: &StepScalars) -> Update {
+        if let Rule::Average(Average { momentum }) = self.rule
+            && scalars.missed_steps > 0
+        {
+            let momentum = momentum.min(1.0 / averaging_window(scalars.missed_steps) as f32);
+            return Self { rule: Rule::Average(Average { momentum }), ..*self }.update(scalars);
+        }
         let missed = if self.corrects_staleness() { scalars.missed_steps } else { 0 };
         let learning_rate = scalars.learning_rate / (1.0 + missed as f32).sqrt().sqrt();
         self.update(&StepScalars { learning_rate, ..*scalars })
@@ -92,36 +119,42 @@ impl Update {
     /// Like [`Update::apply`], for the gradient of a stale `row`. `before` is a buffer.
     ///
     /// The result equals that of `apply` if no other step has updated the row.
+    #[inline(always)]
     pub fn apply_stale(
         &self,
         (weights, state): (&mut [f32], &mut [f32]),
         gradient: &[u8],
         row: StaleRow,
-        before: &mut Vec<[u8; 4]>,
+        before: &mut Vec<[u8; FLOAT_BYTES]>,
     ) -> u32 {
-        before.clear();
-        before.extend(weights.iter().map(|weight| weight.to_le_bytes()));
-        before.extend_from_within(..);
-        let (old, visible) = before.as_flattened_mut().split_at_mut(size_of_val(weights));
-        row.pulled_as.round(visible);
-        let moved = projection(floats(visible), floats(gradient)) - without_share(row.summary);
+        let float = f32::from_le_bytes;
+        let project = |values: &[_]| {
+            let term = |value, gradient| signed(float(value), float(gradient));
+            sum_pairs(values, gradient.as_chunks().0, term)
+        };
+        before.resize(2 * weights.len(), [0; FLOAT_BYTES]);
+        let (old, buffer) = before.split_at_mut(weights.len());
+        for ((old, visible), weight) in old.iter_mut().zip(&mut *buffer).zip(&*weights) {
+            *old = weight.to_le_bytes();
+            *visible = *old;
+        }
+        row.pulled_as.round(buffer.as_flattened_mut());
+        let moved = without_share(project(buffer)) - without_share(row.summary);
         let factor = row.rate_factor();
         let skipped = self.apply(weights, state, gradient);
         if moved == 0.0 && factor == 1.0 {
             return skipped;
         }
-        let mut length = 0f32;
-        let mut direction = 0.0;
-        for ((new, old), gradient) in weights.iter().zip(floats(old)).zip(floats(gradient)) {
-            length += (new - old).abs();
-            direction += signed(new - old, gradient);
+        for ((step, new), old) in buffer.iter_mut().zip(&*weights).zip(&*old) {
+            *step = (new - float(*old)).to_le_bytes();
         }
+        let length = sum_pairs(weights, old, |new, old| (new - float(old)).abs());
         // Momentum can carry a step against its gradient.
-        let ahead = signed(moved, direction).max(0.0);
-        let scale: f32 = factor / (1.0 + ahead / (factor * length));
+        let ahead = signed(moved, project(buffer)).max(0.0);
+        let scale = factor / (1.0 + ahead / (factor * length));
         if scale != 1.0 && scale.is_finite() && length.is_finite() {
-            for (new, old) in weights.iter_mut().zip(floats(old)) {
-                *new = (old + scale * (*new - old)).clamp(f32::MIN, f32::MAX);
+            for ((new, old), step) in weights.iter_mut().zip(&*old).zip(&*buffer) {
+                *new = (float(*old) + scale * float(*step)).clamp(f32::MIN, f32::MAX);
             }
         }
         skipped
@@ -170,6 +203,19 @@ mod tests {
             let step = 0.3 - stepped(0.3, summary, Encoding::Exact, missed_updates);
             assert!((step / expected - 1.0).abs() < 0.01, "{missed_updates} {share}: {step}");
         }
+    }
+
+    #[test]
+    fn stale_statistic_covers_the_window_of_the_weights() {
+        let optimizer = OptimizerSpec::new(Rule::Average(Average { momentum: 0.1 }));
+        let momentum = |step, missed_steps| {
+            let missed_steps = optimizer.counted_missed_steps(step, missed_steps);
+            let scalars = StepScalars { missed_steps, ..optimizer.scalars(step, 0) };
+            let mut mean = [0.0];
+            optimizer.dense_update(&scalars).apply(&mut mean, &mut [], &1f32.to_le_bytes());
+            mean[0]
+        };
+        assert_eq!([momentum(200, 0), momentum(50, 19), momentum(200, 19)], [0.1, 0.1, 0.01]);
     }
 
     #[test]
