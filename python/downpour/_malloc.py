@@ -17,7 +17,9 @@ def _set(option: int, value: int) -> None:
 def keep_freed_memory() -> None:
     """Reuses the memory of large tensors, which the kernel would zero again after every step."""
     _set(_TRIM_THRESHOLD, 256 << 20)
+    # Older versions of glibc refuse more than 32 MiB, and keep the first value.
     _set(_MMAP_THRESHOLD, 32 << 20)
+    _set(_MMAP_THRESHOLD, 128 << 20)
 
 
 def limit_arenas() -> None:
