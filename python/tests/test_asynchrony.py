@@ -156,6 +156,55 @@ def test_one_switch_turns_the_correction_off(cluster, job):
     assert counts(job) == pytest.approx([16] * len(KEYS))
 
 
+@pytest.mark.parametrize(("rule", "momentum"), [(SIGN, 1 / 20), (downpour.optim.SGD(lr=0.1), 0.5)])
+def test_norm_statistics_follow_averaged_weights(cluster, job, rule, momentum):
+    def attach(own):
+        norm = torch.nn.BatchNorm1d(1, momentum=0.5)
+        norm.num_batches_tracked = None
+        norm.total = torch.nn.Buffer(torch.zeros(1))
+        return norm, own.optimizer(norm, dense=rule)
+
+    def forward(norm, value):
+        norm(torch.full([2, 1], value)).sum().backward()
+        norm.total += value
+
+    with cluster.job(job.name, worker=1) as other:
+        slow_norm, slow = attach(job)
+        fast_norm, fast = attach(other)
+        for step in range(30):
+            # Only a buffer that changes is pushed.
+            forward(slow_norm, 1.0 if step == 29 else 1e-6)
+            for index in range(3):
+                forward(fast_norm, (2 + index) * 1e-6)
+                fast.step()
+            slow.step()
+    job.refresh()
+    assert slow_norm.running_mean.item() == pytest.approx(momentum, abs=1e-3)
+    assert slow_norm.total.item() == pytest.approx(1, abs=1e-3)
+
+
+@pytest.mark.parametrize(("corrects", "expected"), [(True, 4**-1.25), (False, 1)])
+def test_stale_matrix_learns_common_input_slowly(cluster, job, corrects, expected):
+    # The large epsilon makes a plain step equal to the gradient.
+    rule = downpour.optim.Adam(lr=1e6, betas=(0.0, 0.0), eps=1e6)
+    inputs = torch.arange(8.0)
+    with cluster.job(job.name, worker=1, staleness_correction=corrects) as own:
+        fast_layer = torch.nn.Linear(8, 1, bias=False)
+        fast = job.optimizer(fast_layer, dense=rule)
+        slow_layer = torch.nn.Linear(8, 1, bias=False)
+        slow = own.optimizer(slow_layer, dense=rule)
+        for _ in range(16):
+            before = slow_layer.weight.detach().clone()
+            slow_layer(inputs).backward()
+            for _ in range(3):
+                fast_layer(0 * inputs).backward()
+                fast.step()
+            slow.step()
+            slow.zero_grad()
+        [step] = (before - slow_layer.weight).tolist()
+    assert step == pytest.approx((expected * inputs).tolist(), rel=1e-3)
+
+
 def test_own_assignments_are_not_steps_of_others(cluster, job):
     with cluster.job(f"{job.name}-alone", shards=1) as own:
         counter = Counter(own, rule=SIGN)

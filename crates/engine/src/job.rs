@@ -6,6 +6,7 @@ mod best;
 mod builder;
 mod claims;
 mod cluster;
+mod deflation;
 mod every;
 mod import;
 mod in_flight;

@@ -1,11 +1,16 @@
 //! Tracks how stale a worker's gradients are, and decides whether the servers correct them
 //! (docs/internals/protocol.md 2.15).
 
+use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
+use downpour_client::PullOptions;
 use downpour_model::labels::STALENESS_WARNER;
+use parking_lot::Mutex;
 
 use super::Job;
+use super::deflation::Deflations;
 use crate::metrics::Mean;
 
 /// The missed steps from which gradients are corrected. Two workers do not need that.
@@ -38,6 +43,8 @@ pub(crate) struct Asynchrony {
     /// Whether the last push has found the staleness high.
     is_high: bool,
     has_warned: bool,
+    /// Locked apart, so that a large matrix does not hold up the pipeline.
+    pub(crate) deflations: Arc<Mutex<Deflations>>,
 }
 
 impl Asynchrony {
@@ -83,6 +90,17 @@ impl Asynchrony {
     pub(crate) fn missed_steps(&self) -> u32 {
         let missed = self.recent + self.recent_own;
         if missed < CORRECTED_STEPS_MIN || !self.corrects { 0 } else { missed.round() as u32 }
+    }
+
+    /// Returns the options of a loop's next pull. Only corrected steps train the latest weights.
+    pub(crate) fn pull_options(
+        &self,
+        trains: bool,
+        compresses: bool,
+        traceparent: Bytes,
+    ) -> PullOptions<'static> {
+        let latest = trains && self.missed_steps() > 0;
+        PullOptions { compresses, latest, state: None, traceparent }
     }
 
     /// Returns true if most recent steps have missed no update of another worker.

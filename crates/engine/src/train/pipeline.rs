@@ -410,8 +410,7 @@ impl TrainPipeline {
     }
 
     fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
-        let latest = !self.dense_once && self.asynchrony.lock().missed_steps() > 0;
-        PullOptions { compresses: self.compresses, latest, state: None, traceparent }
+        self.asynchrony.lock().pull_options(!self.dense_once, self.compresses, traceparent)
     }
 
     /// Records that a step is complete and its push has taken effect.

@@ -135,8 +135,7 @@ impl Context {
     }
 
     pub(super) fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
-        let latest = self.trains && self.asynchrony.lock().missed_steps() > 0;
-        PullOptions { compresses: self.compresses, latest, state: None, traceparent }
+        self.asynchrony.lock().pull_options(self.trains, self.compresses, traceparent)
     }
 
     /// Remembers rows that the model reads, if their gradients will be stale.
@@ -188,7 +187,8 @@ impl Context {
         push.compresses = self.compresses;
         push.summaries = self.pulled_rows.lock().take_for(&push, source.samples);
         push.missed_steps = self.asynchrony.lock().missed_steps();
-        for (id, gradient) in dense_gradients {
+        let deflations = self.asynchrony.lock().deflations.clone();
+        for (id, mut gradient) in dense_gradients {
             let variable = self.dense.iter().find(|variable| variable.id == id);
             let is_finite = if variable.is_some_and(DenseVariable::is_statistic) {
                 gradient.iter().all(|value| value.is_finite())
@@ -199,6 +199,9 @@ impl Context {
                 not_finite.get_or_insert_with(|| {
                     variable.map_or_else(|| id.to_string(), |v| v.name.clone())
                 });
+            } else if push.missed_steps > 0 {
+                let view = &self.session.state().view;
+                deflations.lock().apply(view, id, &mut gradient, push.missed_steps);
             }
             push.dense.push((id, gradient.into()));
         }
