@@ -311,3 +311,14 @@ def test_batch_norm_knows_small_inputs_after_few_samples(batch_size):
         assert norm(batch).abs().max() < 5
     expected = (inputs - inputs.mean(0)) / inputs.std(0)
     torch.testing.assert_close(norm.eval()(inputs), expected, atol=0.05, rtol=0.05)
+
+
+@pytest.mark.parametrize("build", [downpour.models.DeepFM, downpour.models.DCNv2])
+def test_regression_soon_learns_a_large_mean(job, build):
+    label = {"column": "seconds", "objective": "regression"}
+    schema = {"dim": 32, "key": [{"columns": ["user", "item"]}], "label": [label]}
+    rows = np.arange(3200)
+    data = {"user": rows % 5, "item": rows % 7, "seconds": 30.0 + rows % 5}
+    torch.manual_seed(0)
+    job.fit(build(schema), data, batch_size=32, progress=False)
+    assert job.evaluate(data, progress=False)["rmse"] < 3

@@ -9,6 +9,7 @@ from downpour.models._layers import (
     label_count,
     like_labels,
     mlp,
+    normalizes,
     numbers,
     pooled_tables,
 )
@@ -28,6 +29,7 @@ class DCNv2(nn.Module):
         hidden: The widths of the MLP's hidden layers.
         dropout: The probability of dropping a hidden unit.
         batch_norm: Whether to normalize each hidden layer of the MLP before its activation.
+            Default: true, unless a label is a regression.
 
     Shape:
         - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
@@ -49,7 +51,7 @@ class DCNv2(nn.Module):
         stacked: bool = False,
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
-        batch_norm: bool = True,
+        batch_norm: bool | None = None,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -63,7 +65,7 @@ class DCNv2(nn.Module):
             else nn.Sequential(nn.Linear(width, rank, bias=False), nn.Linear(rank, width))
             for _ in range(cross_layers)
         )
-        self.deep = mlp(width, hidden, dropout=dropout, batch_norm=batch_norm)
+        self.deep = mlp(width, hidden, dropout=dropout, batch_norm=normalizes(schema, batch_norm))
         deep_width = hidden[-1] if hidden else width
         self.top = nn.Linear(deep_width if stacked else width + deep_width, label_count(schema))
 

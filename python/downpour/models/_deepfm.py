@@ -4,7 +4,14 @@ import torch
 from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
-from downpour.models._layers import SchemaSource, common_dim, mlp, numbers, pooled_tables
+from downpour.models._layers import (
+    SchemaSource,
+    common_dim,
+    mlp,
+    normalizes,
+    numbers,
+    pooled_tables,
+)
 
 
 class DeepFM(nn.Module):
@@ -22,6 +29,7 @@ class DeepFM(nn.Module):
         hidden: The widths of the MLP's hidden layers.
         dropout: The probability of dropping a hidden unit.
         batch_norm: Whether to normalize each hidden layer of the MLP before its activation.
+            Default: true, unless a label is a regression.
 
     Shape:
         - Output: `[batch]`.
@@ -43,7 +51,7 @@ class DeepFM(nn.Module):
         dim: int | None = None,
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
-        batch_norm: bool = True,
+        batch_norm: bool | None = None,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -61,7 +69,7 @@ class DeepFM(nn.Module):
             hidden,
             1,
             dropout,
-            batch_norm=batch_norm,
+            batch_norm=normalizes(schema, batch_norm),
         )
 
     def forward(self, batch: Batch) -> Tensor:

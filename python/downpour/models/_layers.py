@@ -107,6 +107,11 @@ class BatchNorm(nn.Module):
         return (inputs - self.running_mean / self.running_weight) * scale + self.bias
 
 
+def normalizes(schema: Schema, batch_norm: bool | None) -> bool:
+    """Decides the default. After a batch norm, an output grows too slowly for a large label."""
+    return "regression" not in schema.objectives.values() if batch_norm is None else batch_norm
+
+
 def mlp(
     width: int,
     hidden: Sequence[int],
