@@ -78,7 +78,8 @@ def recall(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float
 
     Args:
         scores: Shape `[users, items]`, or `[samples]` with `users`.
-        labels: In the same shape, 1 for a relevant item, 0 for another, and NaN to exclude one.
+        labels: In the same shape. An item is relevant if its label is above 0, as for a count or a
+            rating. NaN excludes an item.
         k: The length of each user's list.
         users: The user of each sample, as integers or strings.
 
@@ -191,12 +192,10 @@ def rank_by_user(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -
     known = np.flatnonzero(~np.isnan(labels))
     if np.isnan(scores[known]).any():
         raise ValueError("scores has a value that is NaN")
-    if not np.isin(labels[known], (0, 1)).all():
-        raise ValueError("labels must be 0 or 1 for a metric at k")
     order = known[users[known].argsort()]
     ranking = _native.Ranking(cutoffs)
     for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
-        ranking.add(scores[rows], np.flatnonzero(labels[rows]).tolist(), ())
+        ranking.add(scores[rows], np.flatnonzero(labels[rows] > 0).tolist(), ())
     return ranking_report(ranking, "users")
 
 

@@ -36,3 +36,7 @@ def test_auc_ranks_raw_logits_counts_ties_as_half_and_needs_two_classes():
     for logits, labels, cause in (([1, 2], [1, 1], "one class"), ([], [], "no samples")):
         with pytest.warns(RuntimeWarning, match=cause):
             assert math.isnan(metrics.auc(logits, labels))
+
+
+def test_counts_are_relevant_above_zero():
+    assert metrics.recall([[4, 3, 2, 1]], [[3, -1, 0, 0.5]], k=2) == 0.5
