@@ -78,6 +78,7 @@ nav:
       - Export a model: guides/export.md
       - Predict: guides/predict.md
       - Serve a model: guides/serving.md
+      - Start from an interaction log: guides/interaction-logs.md
       - Recommend items: guides/recommend.md
       - Learn online: guides/online-learning.md
       - Detect drift: guides/drift.md

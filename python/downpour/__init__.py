@@ -26,7 +26,7 @@ from downpour.errors import (
 )
 
 if TYPE_CHECKING:
-    from downpour import init, metrics, models, nn, optim, ray, spark
+    from downpour import init, interactions, metrics, models, nn, optim, ray, spark
     from downpour._cluster import Cluster, connect
     from downpour._convert import convert, to_torch
     from downpour._environment import worker_count, worker_index
@@ -79,6 +79,7 @@ __all__ = [
     "convert",
     "hash_ids",
     "init",
+    "interactions",
     "load",
     "metrics",
     "models",
@@ -92,7 +93,7 @@ __all__ = [
 ]
 
 # PyTorch is optional, and psctl, the servers and `load` must not wait seconds for it.
-_SUBMODULES = {"init", "metrics", "models", "nn", "optim", "ray", "spark"}
+_SUBMODULES = {"init", "interactions", "metrics", "models", "nn", "optim", "ray", "spark"}
 _DEFINED_IN = {
     "Batch": "data._batch",
     "Cluster": "_cluster",
@@ -120,7 +121,7 @@ _DEFINED_IN = {
 
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
-_WITHOUT_TORCH |= {"Recommender", "Signature", "worker_count", "worker_index"}
+_WITHOUT_TORCH |= {"Recommender", "Signature", "interactions", "worker_count", "worker_index"}
 
 
 def __dir__() -> list[str]:

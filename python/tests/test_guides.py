@@ -3,6 +3,7 @@
 import sys
 from types import SimpleNamespace
 
+import pandas as pd
 import pytest
 import torch
 from pages import DOCS, Block, blocks, parse, run
@@ -15,6 +16,7 @@ CHECKED = {
     "guides/end-to-end.md",
     "guides/from-pytorch.md",
     "guides/from-torchrec.md",
+    "guides/interaction-logs.md",
     "guides/model-libraries.md",
     "guides/online-learning.md",
     "guides/predict.md",
@@ -96,6 +98,20 @@ def test_predict_guide_scores_and_recommends(tmp_path):
     liked, other = scope["frame"]["probability"]
     assert 0 < other < liked < 1
     assert (tmp_path / "project/top.csv").read_text().startswith("user,item,rank,score\n")
+
+
+@pytest.mark.full
+def test_log_guide_reports_the_recall_that_it_serves(tmp_path):
+    scope = run(blocks("guides/interaction-logs.md"), tmp_path)
+    data = scope["data"]
+    earlier = pd.concat(map(pd.read_parquet, [data.train, data.validation]))
+    seen = earlier.groupby("user")["item"].agg(list)
+    hits = []
+    for user, item, _ in pd.read_parquet(data.test).itertuples(index=False):
+        top = scope["recommender"].recommend({"user": user}, exclude=seen[user])
+        hits.append(item in [found["id"] for found in top["items"]])
+    assert scope["report"]["recall@10"] == pytest.approx(sum(hits) / len(hits))
+    assert scope["report"]["recall@10"] > 0.1
 
 
 def test_every_unmarked_block_is_found():

@@ -1,0 +1,397 @@
+"""Turns a log of (user, item, time) into training and test data (docs/guides/interaction-logs.md).
+
+DuckDB does the work, and spills to disk. Install it with `pip install duckdb`.
+"""
+
+import glob
+import json
+import logging
+import numbers
+import tempfile
+from collections.abc import Mapping
+from datetime import date, datetime, timezone
+from pathlib import Path
+from typing import Any, Literal
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from downpour import _check
+from downpour.data import _frames
+from downpour.data._schema import Schema
+from downpour.data._source import Data
+from downpour.errors import DataError, NotFoundError, UsageError
+
+__all__ = ["Prepared", "prepare"]
+
+_log = logging.getLogger("downpour")
+
+Task = Literal["pairs", "sequences", "clicks"]
+Time = float | str | date
+
+_PARTS = ("train", "validation", "test")
+_DESCRIPTION = "prepared.json"
+_SEQUENCE_HISTORY = 50
+_NEGATIVES = 4
+_TEXT_SUFFIXES = {".csv", ".tsv"}
+#: The types of times in text, each with the pattern that all values must match.
+_TIME_PATTERNS = {
+    "BIGINT": r"-?\d+",
+    "DOUBLE": r"-?[\d.]+([eE][-+]?\d+)?",
+    "TIMESTAMP WITH TIME ZONE": r"\d{4}-\d\d-\d\d.*",
+}
+#: Floats can tell the integers below these apart.
+_EXACT_INTEGERS = {"FLOAT": 2**24, "DOUBLE": 2**53}
+_MISSING = {"VARCHAR": "''", "BLOB": "''", "FLOAT": "'nan'", "DOUBLE": "'nan'"}
+_WARNINGS = {
+    "missing_user": "rows without a user were left out",
+    "missing_item": "rows without an item were left out",
+    "missing_time": "rows without a time were left out",
+    "duplicates": "copies of other rows were left out",
+    "untested_users": "users have no test event",
+}
+
+
+class Prepared:
+    """The files that `prepare` has written. Every worker can open them with this class.
+
+    Attributes:
+        train: The path of a Parquet file with the columns `user`, `item` and `time`. Depending on
+            the task, it also has `history` and `click`.
+        validation: The same for the validation data.
+        test: The same for the test data.
+        items: The path of a catalog with every `item` and its `popularity` in the training data.
+        schema: A `Schema` for the three parts.
+        counts: The numbers of events in each part, and of those that were left out, by reason.
+
+    Raises:
+        NotFoundError: `prepare` has not written `directory`.
+
+    Examples:
+        >>> log = {"user": [1, 1, 1], "item": ["pen", "ink", "pad"], "time": [10, 20, 30]}
+        >>> written = downpour.interactions.prepare(log, "office")
+        >>> downpour.interactions.Prepared("office").test.name
+        'test.parquet'
+    """
+
+    def __init__(self, directory: _check.Path) -> None:
+        root = Path(_check.path("directory", directory)).expanduser().absolute()
+        try:
+            description = json.loads((root / _DESCRIPTION).read_text())
+        except (FileNotFoundError, NotADirectoryError):
+            raise NotFoundError(f"{root} has no prepared log; call `prepare` first") from None
+        self.train = root / "train.parquet"
+        self.validation = root / "validation.parquet"
+        self.test = root / "test.parquet"
+        self.items = root / "items.parquet"
+        self.schema = Schema(description["schema"])
+        self.counts: dict[str, int] = description["counts"]
+
+
+def prepare(
+    log: Data,
+    to: _check.Path,
+    task: Task = "pairs",
+    *,
+    user: str = "user",
+    item: str = "item",
+    time: str = "time",
+    split_at: tuple[Time, Time] | None = None,
+    history: int | None = None,
+    negatives: int | None = None,
+    keep_repeats: bool = False,
+    seed: int = 0,
+) -> Prepared:
+    """Splits a log, and writes its samples, a catalog and a schema.
+
+    A user's events are ordered by time, and then as in the log. Rows that lack a value are counted
+    and left out.
+
+    Args:
+        log: A frame, or local Parquet, CSV or TSV files, or directories of them. Text files need a
+            header, and TSV has no quoting. Partition columns are not read.
+        to: A new local directory, which appears only when it is complete.
+        task: `pairs` has a sample for each event, for `TwoTower`. `sequences` has histories that
+            contain each training event once, for `SASRec`. `clicks` adds negatives and the label
+            `click` to the pairs, for a ranker.
+        user: The column of user IDs.
+        item: The column of item IDs.
+        time: A column of numbers, dates or timestamps. Text must be in ISO 8601, or numbers.
+        split_at: The times at which the validation data and the test data begin. A time without a
+            zone is in UTC. Default: each user's last event is tested, and the one before it
+            validates. Users with fewer than three events are then only trained.
+        history: The most earlier items in a sample. Default: 50 for `sequences`, and otherwise 0.
+        negatives: For `clicks`, the number of items that are drawn uniformly for each event. A draw
+            that hits one of the user's items is left out. Default: 4.
+        keep_repeats: Whether a user's later events with the same item are kept. A sample's item can
+            then be in its history.
+        seed: The seed of the negatives.
+
+    Raises:
+        DataError: The log cannot be read, or a part would be empty.
+        UsageError: `to` exists.
+
+    Examples:
+        >>> log = {"user": [1, 1, 1, 1], "item": [7, 8, 9, 5], "time": [10, 20, 30, 40]}
+        >>> data = downpour.interactions.prepare(log, "sessions", "sequences", history=2)
+        >>> import pyarrow.parquet
+        >>> pyarrow.parquet.read_table(data.test).to_pylist()
+        [{'user': 1, 'item': 5, 'time': 40, 'history': [8, 9]}]
+    """
+    _check.choice("task", task, ("pairs", "sequences", "clicks"))
+    if history is None:
+        history = _SEQUENCE_HISTORY if task == "sequences" else 0
+    history = _check.integer("history", history, 1 if task == "sequences" else 0)
+    if negatives is not None and task != "clicks":
+        raise ValueError("negatives needs task='clicks', because the retrievers draw their own")
+    negatives = _check.integer("negatives", _NEGATIVES if negatives is None else negatives, 1)
+    seed = _check.integer("seed", seed)
+    if split_at is not None and (not isinstance(split_at, tuple | list) or len(split_at) != 2):
+        raise TypeError("split_at must have two times: those where validation and test begin")
+    bounds = None if split_at is None else (_bound(split_at[0]), _bound(split_at[1]))
+    columns = {"user": user, "item": item, "time": time}
+    if len({_check.instance(role, name, str) for role, name in columns.items()}) < len(columns):
+        raise ValueError(f"user, item and time must be different columns, got {columns}")
+    schema = Schema(_schema(task, history)).to_dict()
+    target = _local_path("to", _check.path("to", to))
+    if target.exists():
+        raise UsageError(f"to: {target} exists; open it with `Prepared`, or choose a new directory")
+    try:
+        import duckdb
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError("prepare needs DuckDB; run `pip install duckdb`") from None
+
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".prepare-", dir=target.parent) as work:
+        output = Path(work, "output")
+        output.mkdir()
+        try:
+            with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
+                database.execute("set temp_directory = ?", [work])
+                database.execute("set TimeZone = 'UTC'")
+                counts = _load(database, log, columns)
+                counts |= _split(database, bounds, keep_repeats)
+                _write(database, output, task, history, negatives, seed)
+        except duckdb.Error as error:
+            raise DataError(f"log: {error}") from None
+        description = {"schema": schema, "counts": counts}
+        (output / _DESCRIPTION).write_text(json.dumps(description, indent=2))
+        output.rename(target)
+    fate = "kept" if keep_repeats else "left out; see `keep_repeats`"
+    warnings = _WARNINGS | {"repeats": f"events repeat an item of their user, and were {fate}"}
+    for name, text in warnings.items():
+        if counts[name]:
+            _log.warning("log: %d %s", counts[name], text)
+    return Prepared(target)
+
+
+def _schema(task: Task, history: int) -> dict[str, Any]:
+    ids = ["item"] if task == "sequences" else ["user", "item"]
+    keys: list[dict[str, Any]] = [{"columns": ids}]
+    if history:
+        pool = "padded" if task == "sequences" else "mean"
+        window = {"pool": pool, "max_len": history, "keep": "last"}
+        keys.append({"column": "history", "table": "item", **window})
+    if task == "clicks":
+        return {"dim": 16, "user": "user", "key": keys, "label": [{"column": "click"}]}
+    return {"dim": 64, "user": "user", "key": keys}
+
+
+def _local_path(argument: str, path: str) -> Path:
+    directory = _check.location(argument, path).directory()
+    if directory is None:
+        raise ValueError(f"{argument} must be a local path, got {path}; copy the files")
+    return Path(directory)
+
+
+def _files(log: Data) -> list[Path]:
+    files = []
+    for path in (_local_path("log", text) for text in _check.paths("log", log)):
+        if (path / "_delta_log").exists() or any(path.glob("metadata/*.metadata.json")):
+            raise DataError(f"log: {path} is a table, which also has outdated files; pass a frame")
+        found = [
+            file
+            for file in [path, *sorted(path.rglob("*"))]
+            if file.is_file() and not any(name[0] in "._" for name in file.relative_to(path).parts)
+        ]
+        if not found:
+            raise DataError(f"log: no file at {path}; pass files or their directory")
+        files += found
+    return files
+
+
+def _open(database: Any, log: Data, columns: Mapping[str, str]) -> Any:
+    if isinstance(log, Mapping) or hasattr(type(log), "columns"):
+        return database.from_arrow(pa.table(_frames.select(log, list(columns.values()), "log")))
+    files = _files(log)
+    names = [glob.escape(str(file)) for file in files]
+    # Without a union, all files would be cast to the types of the first.
+    options = {"union_by_name": True, "hive_partitioning": False}
+    if _TEXT_SUFFIXES.isdisjoint(files[0].suffixes):
+        return database.read_parquet(names, **options)
+    # DuckDB's guesses can merge rows and misread dates (findings/duckdb-late-time-zone.sh).
+    delimiter, quote = ("\t", "") if ".tsv" in files[0].suffixes else (",", '"')
+    dialect = {"delimiter": delimiter, "quotechar": quote, "comment": "", "skiprows": 0}
+    return database.read_csv(names, header=True, all_varchar=True, **dialect, **options)
+
+
+def _load(database: Any, log: Data, columns: Mapping[str, str]) -> dict[str, int]:
+    """Creates the table `log`, in which every missing value is null."""
+    source = _open(database, log, columns)
+    selected = [f'{_column(source, role, name)} as "{role}"' for role, name in columns.items()]
+    source.project(", ".join(selected)).create("log")
+    absent = ", ".join(f'count(*) - count("{role}") as missing_{role}' for role in columns)
+    return _counts(database, f"select count(*) as rows, {absent} from log")
+
+
+def _column(source: Any, role: str, name: str) -> str:
+    """Checks a column, and returns the expression that reads it."""
+    if name not in source.columns:
+        raise DataError(f"log has no column {name!r}; pass one of {source.columns} as `{role}`")
+    kind = str(source.types[source.columns.index(name)])
+    if kind.endswith("]") or kind.startswith(("STRUCT", "MAP")):
+        raise DataError(f"log: column {name!r} has the type {kind}; write one row per event")
+    quoted = name.replace('"', '""')
+    value = f'nullif("{quoted}", {_MISSING.get(kind, "null")})'
+
+    def occurs(condition: str) -> bool:
+        return bool(source.filter(condition).project("1").limit(1).fetchall())
+
+    if role != "time":
+        if kind in _EXACT_INTEGERS and occurs(f"abs({value}) >= {_EXACT_INTEGERS[kind]}"):
+            raise DataError(f"log: column {name!r} has rounded its IDs to floats; use integers")
+        # DuckDB would write 128-bit integers as floats.
+        return f"{value}::text" if kind.endswith("HUGEINT") else value
+    if not kind.startswith(("VARCHAR", "BLOB", "ENUM")):
+        return value
+    for parsed, pattern in _TIME_PATTERNS.items():
+        if not occurs(f"not regexp_full_match({value}::text, '{pattern}')"):
+            return f"{value}::text::{parsed}"
+    raise DataError(f"log: column {name!r} has text that is no time; write 2026-01-31, or numbers")
+
+
+def _bound(value: Time) -> float | datetime:
+    """Returns a number, or a time in UTC. DuckDB would round text to the type of the column."""
+    if isinstance(value, numbers.Real):
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    try:
+        moment = datetime.fromisoformat(str(value).replace("Z", "+00:00"))
+    except ValueError:
+        raise ValueError(f"split_at must have numbers or ISO 8601 times, got {value!r}") from None
+    return moment.astimezone(timezone.utc).replace(tzinfo=None) if moment.tzinfo else moment
+
+
+def _split(database: Any, split_at: tuple[Time, Time] | None, keep_repeats: bool) -> dict[str, int]:
+    """Creates the table `events`. Its column `part` is an index into `_PARTS`."""
+    database.execute("""
+        create table distinct_events as
+        select user, item, time, min(rowid) as line, count(*) as copies,
+            row_number() over (partition by user, item order by time) > 1 as is_repeat
+        from log where user is not null and item is not null and time is not null
+        group by user, item, time
+    """)
+    if split_at is None:
+        part = "if(total < 3, 0, greatest(0, place - total + 2))"
+    else:
+        part = "case when time >= $2 then 2 when time >= $1 then 1 else 0 end"
+    database.execute(
+        f"""
+        create table events as select *, {part} as part from (
+            select user, item, time, line,
+                row_number() over (partition by user order by time, line) as place,
+                count(*) over (partition by user) as total
+            from distinct_events {"" if keep_repeats else "where not is_repeat"}
+        )
+        """,
+        split_at,
+    )
+    sizes = ", ".join(f"count_if(part = {index}) as {name}" for index, name in enumerate(_PARTS))
+    query = f"""
+        from (
+            select sum(copies - 1) as duplicates, count_if(is_repeat) as repeats
+            from distinct_events
+        ), (
+            select {sizes}, count(distinct item) as items, count_if(place = total) as users,
+                count_if(place = total and part < 2) as untested_users
+            from events
+        )
+    """
+    counts = _counts(database, query)
+    for name in (name for name in _PARTS if not counts[name]):
+        times = database.sql("select min(time)::text, max(time)::text from events")
+        [(first, last)] = times.fetchall()
+        if first is None:
+            raise DataError("log has no row with a user, an item and a time; check those columns")
+        cause = "no user has three events" if split_at is None else f"the {name} part is empty"
+        raise DataError(f"log: {cause}; pass two rising times from {first} to {last} as `split_at`")
+    database.execute("drop table log; drop table distinct_events")
+    return counts
+
+
+def _counts(database: Any, query: str) -> dict[str, int]:
+    result = database.sql(query)
+    [counts] = result.fetchall()
+    return {name: count or 0 for name, count in zip(result.columns, counts, strict=True)}
+
+
+def _write(
+    database: Any, output: Path, task: Task, history: int, negatives: int, seed: int
+) -> None:
+    # The items that are known by the end of a part have the lowest numbers.
+    database.execute("""
+        create table items as
+        select item, count_if(part = 0)::bigint as popularity, min(part) as part,
+            row_number() over (order by min(part), item) - 1 as number
+        from events group by item
+    """)
+    catalog = "select item, popularity from items order by popularity desc, number"
+    database.sql(catalog).write_parquet(str(output / "items.parquet"))
+    columns = "user, item, time, history" if history else "user, item, time"
+    for part, name in enumerate(_PARTS):
+        samples = _samples(task, part, history)
+        if task == "clicks":
+            samples = _with_negatives(samples, part, negatives, seed)
+            query = f"select {columns}, click from ({samples}) order by time, line, draw"
+        else:
+            query = f"select {columns} from ({samples}) order by time, line"
+        path = str(output / f"{name}.parquet")
+        database.sql(query).write_parquet(path)
+        if not pq.read_metadata(path).num_rows:
+            raise DataError("log: no user has two training events; pass task='pairs'")
+
+
+def _samples(task: Task, part: int, history: int) -> str:
+    """Returns the query for the events of a part that become samples."""
+    query = f"from events where part = {part}"
+    if task == "sequences" and part == 0:
+        # Every position of a history is trained, so the histories need not overlap.
+        query += f"""
+            and place > 1 qualify (max(place) over (partition by user) - place) % {history} = 0
+        """
+    if not history:
+        return query
+    return f"""
+        from ({query}) join (
+            select line, coalesce(list(item) over earlier, []) as history from events
+            window earlier as (
+                partition by user order by place rows between {history} preceding and 1 preceding
+            )
+        ) using (line)
+    """
+
+
+def _with_negatives(samples: str, part: int, negatives: int, seed: int) -> str:
+    """Later parts must not decide the negatives, or a model could tell their positives apart."""
+    known = f"(select count(*) from items where part <= {part})"
+    return f"""
+        with samples as ({samples}),
+        draws as (
+            select *, md5_number_lower(concat_ws(' ', {seed}, line, draw)) % {known} as number
+            from samples, generate_series(1, {negatives}) as series(draw)
+        ),
+        drawn as (select draws.* exclude (item), items.item from draws join items using (number))
+        select *, 0 as draw, 1 as click from samples
+        union all by name
+        select *, 0 as click from drawn
+        anti join (from events where part <= {part}) using (user, item)
+    """
