@@ -7,8 +7,8 @@ import glob
 import json
 import logging
 import numbers
-import tempfile
 from collections.abc import Mapping
+from contextlib import closing
 from datetime import date, datetime, timezone
 from pathlib import Path
 from typing import Any, Literal
@@ -16,10 +16,10 @@ from typing import Any, Literal
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from downpour import _check
+from downpour import _check, _native
 from downpour.data import _frames
 from downpour.data._schema import Schema
-from downpour.data._source import Data
+from downpour.data._source import Data, is_frame
 from downpour.errors import DataError, NotFoundError, UsageError
 
 __all__ = ["Prepared", "prepare"]
@@ -153,7 +153,7 @@ def prepare(
     if len({_check.instance(role, name, str) for role, name in columns.items()}) < len(columns):
         raise ValueError(f"user, item and time must be different columns, got {columns}")
     schema = Schema(_schema(task, history)).to_dict()
-    target = _local_path("to", _check.path("to", to))
+    target = _local_path("to", to)
     if target.exists():
         raise UsageError(f"to: {target} exists; open it with `Prepared`, or choose a new directory")
     try:
@@ -162,12 +162,12 @@ def prepare(
         raise ModuleNotFoundError("prepare needs DuckDB; run `pip install duckdb`") from None
 
     target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".prepare-", dir=target.parent) as work:
-        output = Path(work, "output")
+    with closing(_native.Scratch(str(target.parent))) as scratch:
+        output = scratch.path / "output"
         output.mkdir()
         try:
             with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
-                database.execute("set temp_directory = ?", [work])
+                database.execute("set temp_directory = ?", [str(scratch.path)])
                 database.execute("set TimeZone = 'UTC'")
                 counts = _load(database, log, columns)
                 counts |= _split(database, bounds, keep_repeats)
@@ -197,7 +197,7 @@ def _schema(task: Task, history: int) -> dict[str, Any]:
     return {"dim": 64, "user": "user", "key": keys}
 
 
-def _local_path(argument: str, path: str) -> Path:
+def _local_path(argument: str, path: _check.Path) -> Path:
     directory = _check.location(argument, path).directory()
     if directory is None:
         raise ValueError(f"{argument} must be a local path, got {path}; copy the files")
@@ -221,7 +221,7 @@ def _files(log: Data) -> list[Path]:
 
 
 def _open(database: Any, log: Data, columns: Mapping[str, str]) -> Any:
-    if isinstance(log, Mapping) or hasattr(type(log), "columns"):
+    if is_frame(log):
         return database.from_arrow(pa.table(_frames.select(log, list(columns.values()), "log")))
     files = _files(log)
     names = [glob.escape(str(file)) for file in files]

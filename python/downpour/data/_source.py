@@ -15,6 +15,10 @@ class _Table(Protocol):
 Data = _check.Path | Iterable[_check.Path] | _Table | Mapping[str, Any]
 
 
+def is_frame(data: Data) -> bool:
+    return isinstance(data, Mapping) or hasattr(type(data), "columns")
+
+
 class Source:
     """Paths, or a copy of a frame, which has a path for as long as this object lives.
 
@@ -33,7 +37,7 @@ class Source:
     ) -> None:
         self._copy: tuple[int, bytes] | None = None
         self._frame: _native.Frame | None = None
-        if isinstance(data, Mapping) or hasattr(type(data), "columns"):
+        if is_frame(data):
             # Programs that read only files need not load pyarrow.
             from downpour.data import _snapshot
 
