@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 61] = [
+const IN_CHECKPOINTS: [&str; 63] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -24,6 +24,8 @@ const IN_CHECKPOINTS: [&str; 61] = [
     "RmsProp",
     "Ftrl",
     "Average",
+    "Count",
+    "Latest",
     "ClosedSessions",
     "SnapshotMetadata",
     "SnapshotVariable",

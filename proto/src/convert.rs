@@ -24,8 +24,8 @@ use downpour_core::id::{
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
-    Adagrad, Adam, AdamW, Average, Ftrl, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
-    Schedule, Sgd,
+    Adagrad, Adam, AdamW, Average, Count, Ftrl, Latest, Momentum, OptimizerSpec, RmsProp,
+    RowwiseAdagrad, Rule, Schedule, Sgd,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -175,6 +175,8 @@ impl From<&Rule> for v1::optimizer::Kind {
                 Self::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 })
             }
             Rule::Average(Average { momentum }) => Self::Average(v1::Average { momentum }),
+            Rule::Count(_) => Self::Count(v1::Count {}),
+            Rule::Latest(_) => Self::Latest(v1::Latest {}),
         }
     }
 }
@@ -206,6 +208,8 @@ impl From<v1::optimizer::Kind> for Rule {
                 Self::Ftrl(Ftrl { learning_rate, beta, l1, l2 })
             }
             Kind::Average(v1::Average { momentum }) => Self::Average(Average { momentum }),
+            Kind::Count(_) => Self::Count(Count),
+            Kind::Latest(_) => Self::Latest(Latest),
         }
     }
 }

@@ -16,6 +16,7 @@ from downpour._outputs import Outputs, Reading
 from downpour._worker import Worker
 from downpour.data._batch import Batch
 from downpour.data._loader import Loader, ScoredLoader
+from downpour.data._source import Source
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -63,14 +64,17 @@ def _report(
     scores = _LabelScores(loader, reading, cutoffs, is_young)
     retrieval = None
     with closing(iter(loader)) as batches:
-        for index, batch in enumerate(map(model.as_input, batches)):
+        for index, read in enumerate(batches):
+            if retrieval is not None:
+                retrieval.add(read)
+                continue
+            batch = model.as_input(read)
             with reading.recording() if index == 0 else nullcontext():
                 results = function(batch)
             if index == 0 and _outputs.is_retrieval(results):
                 size = loader.options.batch_size
-                retrieval = _retrieval.Retrieval(model, loader.schema, function, options, size)
-            if retrieval is not None:
-                retrieval.add(batch, results)
+                retrieval = _retrieval.Retrieval(model, loader.schema, predict, options, size)
+                retrieval.add(read, results)
             elif options.needs_retriever:
                 raise ValueError(
                     "items, exclude and item_feature need a retrieval model, whose result is a "
@@ -82,10 +86,26 @@ def _report(
         report = scores.report()
     else:
         report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], loader.report.get("warnings", ()))
+    for message in _ignored_targets(loader):
+        report.setdefault("warnings", []).append(message)
+        _log.warning("%s", message)
     # The engine has tracked the other metrics.
     if ranked := {name: value for name, value in report.items() if "@" in name}:
         model.native.log_evaluation(json.dumps(ranked))
     return report
+
+
+def _ignored_targets(loader: Loader) -> list[str]:
+    """Warns of a column that `last_of` replaces, because the lists may then lack their target."""
+    schema = loader.schema.native
+    unread = set(schema.all_columns()) - set(schema.columns())
+    if not unread or not isinstance(loader.source, Source):
+        return []
+    return [
+        f"column {column!r} is ignored, because the schema predicts the last item of each list; "
+        "append it to the list, or pass a schema without `last_of`"
+        for column in unread.intersection(schema.columns_in(loader.source.paths))
+    ]
 
 
 class _LabelScores:

@@ -56,14 +56,7 @@ def fit(
     loss = loss or getattr(module, "training_loss", None)
     if loss is not None and outputs is not None:
         raise ValueError("outputs applies only to the schema's loss; pass it to job.evaluate")
-    own: Any = getattr(module, "schema", None)
-    schema = own if schema is None else schema
-    scans_with_own = hasattr(module, "scan_items") and own is not None
-    if scans_with_own and Schema(schema).to_dict() != Schema(own).to_dict():
-        raise ValueError(
-            "schema differs from the one with which the model reads its negatives; build the "
-            "model from this schema"
-        )
+    schema = getattr(module, "schema", None) if schema is None else schema
     # Both are read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
     validation = list(validation) if isinstance(validation, Iterator) else validation
@@ -75,7 +68,8 @@ def fit(
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
         if not isinstance(validation, Validation):
             every = "10m" if isinstance(data, Stream) else "1epoch"
-            evaluate = partial(_validate, job, worker, validation, schema, data)
+            seen = _retrieval.Seen(None if isinstance(data, Stream) else data)
+            evaluate = partial(_validate, job, worker, validation, schema, seen)
             validation = Validation(evaluate, every, patience=_PATIENCE if has_no_end else None)
         is_open_ended = has_no_end and validation.patience is not None
         validation = run.recording(validation)
@@ -83,9 +77,6 @@ def fit(
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
     loader = job.loader(data, schema, train=True, validation=validation, **options)
-    # On a stream, a model keeps the items that it has scanned before.
-    if hasattr(module, "scan_items") and not isinstance(data, Stream):
-        module.scan_items(data)
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
@@ -107,10 +98,9 @@ def fit(
 
 
 def _validate(
-    job: "Job", worker: Worker, data: Data, schema: SchemaSource | None, trained: Data | Stream
+    job: "Job", worker: Worker, data: Data, schema: SchemaSource | None, seen: _retrieval.Seen
 ) -> dict[str, Any]:
     loader = job.loader(data, schema, _evaluate.BATCH_SIZE, train=False)
-    seen = None if isinstance(trained, Stream) else trained
     return _evaluate.evaluate(worker, loader, _retrieval.Options(seen=seen))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, SupportsFloat
 
 import torch
+from numpy.typing import ArrayLike
 
 from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval, _signature
 from downpour._model import AttachedModel
@@ -198,8 +199,7 @@ class Job:
         a short batch is multiplied by `len(batch) / batch_size`, so every sample counts the same.
 
         Args:
-            model: A module that takes a `Batch`, such as those of `downpour.models`. If it has a
-                method `scan_items`, that is called with `data` before training.
+            model: A module that takes a `Batch`, such as those of `downpour.models`.
             data: The training data, as for `loader`.
             schema: Default: the model's attribute `schema`, or else the job's own.
             validation: Data to `evaluate` after each epoch, or a `Validation`. With data and no
@@ -410,8 +410,8 @@ class Job:
         outputs: Outputs = None,
         sampled: bool = False,
         k: int | Sequence[int] | None = None,
-        items: Data | None = None,
-        exclude: Data | None = None,
+        items: Data | ArrayLike | None = None,
+        exclude: Data | ArrayLike | None = None,
         item_feature: str | None = None,
         batch_size: int = _evaluate.BATCH_SIZE,
         progress: bool | None = None,
@@ -431,10 +431,10 @@ class Job:
                 data either way, and a warning tells if the labels contradict this argument.
             k: The cutoffs of `recall@K`, `ndcg@K` and `hr@K`. A retrieval model ranks all items, by
                 default at 10. Any other model ranks the rows of each `user` of the schema.
-            items: For a retrieval model, data whose items are ranked besides those of `data`.
-                Default: the job's latest training data.
-            exclude: For a retrieval model, data whose items are not ranked for the same `user`,
-                usually the training data.
+            items: For a retrieval model, the items to rank besides those of `data`: an array of
+                IDs, or data with the item's columns. Default: the job's item set.
+            exclude: For a retrieval model, the items that are not ranked for a user: (user, item)
+                pairs, or data with those columns, usually the training data.
             item_feature: The feature with the item's ID. Default: the one in the job's `signature`,
                 or else the feature "item", or the only one besides the schema's `user`.
 
@@ -443,8 +443,10 @@ class Job:
         Returns:
             `samples`, `auc`, `logloss`, `normalized_entropy`, `calibration`, `accuracy`, `rmse` and
             `user_auc` (the group AUC, weighted by each user's rows) of the first label. A retrieval
-            model has `samples`, `items` and the metrics at `k` (docs/reference/evaluation.md). A
-            metric that is undefined is `None`, and `coverage` gives the reason. With several
+            model has `samples`, `items`, the metrics at `k`, and those of the most popular items in
+            `popularity` (docs/reference/evaluation.md).
+
+            A metric that is undefined is `None`, and `coverage` gives the reason. With several
             labels, `labels` has the metrics of each. If the data or the loss has problems,
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """

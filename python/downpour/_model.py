@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _native, _stamp, _torch_private
+from downpour import _check, _native, _signature, _stamp, _torch_private
 from downpour._device import floats
 from downpour._environment import group_size
+from downpour._item_set import SharedItems
 from downpour._mirror import Definition, Mirror, Variable
 from downpour._stamp import Stamp
 from downpour._step import Step
 from downpour.data._batch import Batch
 from downpour.errors import UsageError
-from downpour.nn import Embedding
+from downpour.nn import Embedding, ItemSet
 from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows, warn_of_initialization
 from downpour.optim._guard import rejecting_other_optimizers
 
@@ -37,6 +38,7 @@ class AttachedModel:
         trains: Whether an optimizer pushes the model's gradients.
         shares_dense: Whether the dense weights and buffers live on the servers.
         mirror: The dense tensors that live on the servers.
+        items: The job's item set, if the model has an `ItemSet`.
         step: The state of training.
     """
 
@@ -72,10 +74,12 @@ class AttachedModel:
         self._before_loading: list[tuple[nn.Module, dict[str, nn.Parameter]]] = []
         self._hooks: ExitStack | None = None
         self._find_tables()
+        self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
+        self.items = self._share_items()
         self.mirror = Mirror(self.session.write_dense if trains else None)
         if shares_dense:
             self.mirror.add_tensors(module, self.table_of, set(self.session.native.variables()))
-        self.step = Step(self.session, self.mirror, self.embeddings, self.tables)
+        self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
 
@@ -114,6 +118,18 @@ class AttachedModel:
                 self.table_of[id(own)] = rows
                 self._table_parameters.append(own)
 
+    def _share_items(self) -> SharedItems | None:
+        if not self._item_sets:
+            return None
+        own, *others = self._item_sets
+        if others:
+            raise ValueError(
+                "model has several ItemSets; share one, or use a job for each retriever"
+            )
+        if own.side.table not in self.tables:
+            raise ValueError(f"model has an ItemSet for table {own.side.table!r}; embed that too")
+        return SharedItems(self.session, own.side, own.count_histories)
+
     def attach(
         self, rule_of: Callable[[TableRows | Variable], Definition] | None, skip: bool
     ) -> None:
@@ -125,15 +141,21 @@ class AttachedModel:
             for name, rows in self.tables.items()
         ]
         frozen = self.step.frozen() if self.trains else {}
-        values = self.session.native.define(tables, dense, exact, frozen, skip)
+        items = self.items.definitions() if self.items and rule_of else []
+        values = self.session.native.define((tables, items), dense, exact, frozen, skip)
         self.worker.set_model(self)
         for module in self.embeddings:
             module.attach_to(self)
+        for item_set in self._item_sets:
+            item_set.attached_model = self
         # A restore may run inside one of the hooks, while PyTorch iterates over them.
         if self._hooks is None:
             self._add_hooks()
         self.step.attach(values)
         self._check_initial_rows(uploads)
+        # A model server finds the item set by the column of IDs.
+        if self.items and rule_of and "item" not in _signature.read(self.native).ids:
+            _signature.store(self.native, _signature.Signature(ids=self.items.side.signature.ids))
 
     def reattach(self) -> None:
         """Drops the current step, and attaches the model to its restored job."""

@@ -138,9 +138,12 @@ class Recommender:
         id: The column of IDs. Default: the one that is named like `item_id`, `item` or `id`.
         ranker: A model that orders the items that `model` has retrieved.
 
+    Attributes:
+        unseen: For each of the items' features, the share of its keys that `model` has not seen.
+
     Raises:
         DataError: The catalog cannot be read.
-        ModelError: The catalog does not fit a model.
+        ModelError: The catalog does not fit a model, or the model knows none of its items.
 
     Examples:
         >>> job = cluster.job("recommended")
@@ -164,6 +167,7 @@ class Recommender:
         source = Source("catalog", catalog)
         self._ranker = ranker and ranker.job
         self.native = _native.Recommender(model.native, second, source.paths, id)
+        self.unseen = dict(self.native.unseen())
 
     def recommend(
         self, user: Mapping[str, Any] | None = None, k: int | None = None, **request: Any
@@ -178,7 +182,7 @@ class Recommender:
 
         Returns:
             The server's response: `items` with each one's `id` and `score`, the `unknown`
-            candidates, and the `fallback` that a user without a known key got.
+            candidates, and the `fallback` that a user without any usable input got.
 
         Raises:
             DataError: A field is invalid.

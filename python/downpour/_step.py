@@ -15,6 +15,7 @@ from torch.profiler import record_function
 
 from downpour import _native
 from downpour._device import Download, Floats, Upload, download
+from downpour._item_set import SharedItems
 from downpour._mirror import Mirror, Variable
 from downpour._session import Loop, Session
 from downpour.errors import UsageError
@@ -107,11 +108,13 @@ class Step:
         mirror: Mirror,
         embeddings: Sequence[EmbeddingModule],
         tables: Mapping[str, TableRows],
+        items: SharedItems | None,
     ) -> None:
         self._session = session
         self._mirror = mirror
         self._embeddings = embeddings
         self._tables = tables
+        self._items = items
         self._state = State.DETACHED
         self._backlog = _Backlog()
         self.pushes = 0
@@ -181,7 +184,12 @@ class Step:
         self._state = State.READY
         self._backlog = _Backlog()
         self._reported_frozen.clear()
+        self._forget_items()
         self.overwrite(values)
+
+    def _forget_items(self) -> None:
+        if self._items is not None:
+            self._items.forget()
 
     def detach(self) -> None:
         if self.is_attached:
@@ -218,6 +226,7 @@ class Step:
             self._is_first_of_loop = True
             self._last_loss = None
             self._reported_frozen.clear()
+            self._forget_items()
             # The servers keep the rows of frozen tables.
             native.declare_frozen(self.frozen())
             loop = self._session.train_with(start(native))
@@ -265,6 +274,7 @@ class Step:
     def end_loop(self, loop: Loop, has_best_model: bool = False) -> None:
         """Loads the final dense weights of a training loop."""
         self._step_values = {}
+        self._forget_items()
         if has_best_model:
             self._backlog.limit(loop.native.look_ahead())
             self._backlog.make_void(self.has_gradients)
@@ -370,6 +380,8 @@ class Step:
         self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
         updates = self._mirror.updates(dense)
         tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
+        if self._items is not None:
+            tables += self._items.updates()
         samples = min(self._samples.values(), default=1)
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
         # The step is over even if its push fails.
@@ -394,6 +406,8 @@ class Step:
         self._has_forward_begun = False
         self._samples.clear()
         self._backlog.end_step()
+        if self._items is not None:
+            self._items.end_step()
         self._mirror.mark_buffers_as_shared()
         for rows in self._tables.values():
             rows.release()

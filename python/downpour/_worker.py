@@ -21,7 +21,7 @@ class Worker:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.state_dicts = StateDicts(session, self.restore)
-        #: The data of the last training loader. This keeps a frame for exports and rankings.
+        #: The data of the last training loader. This keeps a frame for exports.
         self.training_source: Source | Stream | None = None
         #: The inputs to reuse while a loader validates.
         self.validation_data: dict[tuple[str, ...], _native.Paths] | None = None

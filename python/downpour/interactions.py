@@ -60,7 +60,7 @@ class Prepared:
             the task, it also has `history` and `click`.
         validation: The same for the validation data.
         test: The same for the test data.
-        items: The path of a catalog with every `item` and its `popularity` in the training data.
+        items: The path of a catalog with every `item` and its number of training `events`.
         schema: A `Schema` for the three parts.
         counts: The numbers of events in each part, and of those that were left out, by reason.
 
@@ -340,11 +340,11 @@ def _write(
     # The items that are known by the end of a part have the lowest numbers.
     database.execute("""
         create table items as
-        select item, count_if(part = 0)::bigint as popularity, min(part) as part,
+        select item, count_if(part = 0)::bigint as events, min(part) as part,
             row_number() over (order by min(part), item) - 1 as number
         from events group by item
     """)
-    catalog = "select item, popularity from items order by popularity desc, number"
+    catalog = "select item, events from items order by events desc, number"
     database.sql(catalog).write_parquet(str(output / "items.parquet"))
     columns = "user, item, time, history" if history else "user, item, time"
     for part, name in enumerate(_PARTS):

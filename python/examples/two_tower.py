@@ -32,17 +32,6 @@ def table(pairs: Tensor) -> pa.Table:
     return pa.table({"user": pairs[:, 0].numpy(), "item": pairs[:, 1].numpy()})
 
 
-def popularity_recall(train: Tensor, test: Tensor) -> float:
-    """Returns the mean recall@K of the most popular items that each user has not seen."""
-    items, counts = train[:, 1].unique(return_counts=True)
-    ranked = items[counts.argsort(descending=True)]
-    recalls = []
-    for user in test[:, 0].unique():
-        top = ranked[~torch.isin(ranked, train[train[:, 0] == user, 1])][:K]
-        recalls.append(torch.isin(test[test[:, 0] == user, 1], top).float().mean())
-    return torch.stack(recalls).mean().item()
-
-
 def main(argv: list[str] | None = None) -> dict[str, float] | None:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
@@ -70,10 +59,11 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
         job.fit(model, table(train), batch_size=512, epochs=args.epochs)
         if not job.is_chief:
             return None
-        result = job.evaluate(table(test), k=K, exclude=table(train))[f"recall@{K}"]
+        report = job.evaluate(table(test), k=K, exclude=train)
         if args.export:
             job.export(args.export)
-    baseline = popularity_recall(train, test)
+    result = report[f"recall@{K}"]
+    baseline = report["popularity"][f"recall@{K}"]
     print(f"Two towers: recall@{K} {result:.3f}\nPopularity: recall@{K} {baseline:.3f}")
     return {"recall": result, "baseline_recall": baseline}
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use downpour_data::profile::{Profile, Scan};
 use downpour_data::{
-    Encoded, EpochBatches, EpochOptions, Salt, Spec, open_all_columns, permutation, read_epoch,
+    Encoded, EpochBatches, EpochOptions, RowOrder, Salt, Spec, SplitOrder, Unlabeled,
+    open_all_columns, permutation, read_epoch,
 };
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CancellationToken, CheckOptions, DataCheck, Source as _};
@@ -92,7 +93,7 @@ impl Schema {
     fn infer(
         py: Python<'_>,
         paths: Vec<String>,
-        labels: Vec<String>,
+        labels: Option<Vec<String>>,
     ) -> PyResult<(Self, Vec<String>)> {
         wait(py, move || {
             let base = Spec::default();
@@ -100,7 +101,10 @@ impl Schema {
             let threads = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
             let scan = Scan { threads, sample_rows: None };
             let profile = scan.run(&files, &Profile::new(&base.missing), |_| {})?.statistics;
-            let suggestion = profile.suggest(&labels, &base)?;
+            let suggestion = match labels {
+                Some(labels) if labels.is_empty() => profile.suggest_unlabeled(&base)?,
+                labels => profile.suggest(&labels.unwrap_or_default(), &base)?,
+            };
             let mut notes = suggestion.notes;
             notes.extend(profile.warnings());
             Ok((Self(downpour_data::Schema::parse(&suggestion.text)?), notes))
@@ -110,6 +114,41 @@ impl Schema {
     /// Returns the names of all columns that the schema reads, in sorted order.
     fn columns(&self) -> Vec<&str> {
         self.0.columns().into_iter().collect()
+    }
+
+    /// Returns the columns that the schema reads in training or for predictions.
+    fn all_columns(&self) -> Vec<&str> {
+        let mut columns = self.0.columns();
+        columns.extend(self.0.features().iter().flat_map(downpour_data::Feature::columns));
+        columns.into_iter().collect()
+    }
+
+    /// Returns those of all columns that any file in `paths` has.
+    fn columns_in(&self, py: Python<'_>, paths: Vec<String>) -> PyResult<Vec<String>> {
+        let schema = Self(self.0.clone());
+        wait(py, move || {
+            let found = Unlabeled::present(
+                &paths,
+                &schema.0,
+                &schema.0.spec().file,
+                &schema.all_columns(),
+            )?;
+            Ok(found.into_iter().map(String::from).collect())
+        })
+    }
+
+    /// Returns the features whose values have the same rows as those of the feature at `index`.
+    fn sharing_keys_with(&self, index: usize) -> Vec<&str> {
+        let own = self.0.features().get(index);
+        let all = self.0.features().iter();
+        let sharing = all.filter(|other| own.is_some_and(|own| own.shares_keys_with(other)));
+        sharing.map(|feature| feature.name.as_str()).collect()
+    }
+
+    /// Returns the inputs that need no other columns than these.
+    fn select(&self, py: Python<'_>, columns: Vec<String>) -> PyResult<Self> {
+        let selected = self.0.select(&Vec::from_iter(columns.iter().map(String::as_str)));
+        raise(py, selected.map(Self).map_err(Into::into))
     }
 
     /// Returns this schema with the lengths of the number columns that are lists in `paths`.
@@ -190,10 +229,11 @@ pub(crate) struct Columns {
     labels: Vec<f32>,
     weights: Vec<f32>,
     users: Vec<u64>,
+    order: RowOrder,
 }
 
 impl Columns {
-    pub(crate) fn new(batch: &Encoded, epoch: u64) -> Self {
+    pub(crate) fn new(batch: &Encoded, epoch: u64, order: RowOrder) -> Self {
         let weighted =
             Vec::from_iter(batch.features.iter().map(|feature| !feature.weights.is_empty()));
         let has_weights = weighted.contains(&true);
@@ -221,6 +261,7 @@ impl Columns {
             labels: batch.labels.clone(),
             weights: batch.weights.clone(),
             users: batch.users.clone(),
+            order,
         }
     }
 
@@ -236,6 +277,7 @@ impl Columns {
         dict.set_item("labels", array(py, self.labels))?;
         dict.set_item("weights", array(py, self.weights))?;
         dict.set_item("users", key_array(py, self.users))?;
+        dict.set_item("order", (self.order.data, array(py, self.order.positions)))?;
         Ok(dict)
     }
 }
@@ -243,7 +285,7 @@ impl Columns {
 /// One pass over a share of a dataset's splits.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Reader {
-    batches: Local<(Mutex<EpochBatches>, Arc<DataCheck>)>,
+    batches: Local<(Mutex<EpochBatches>, Arc<DataCheck>, SplitOrder)>,
     epoch: u64,
 }
 
@@ -275,6 +317,7 @@ impl Reader {
             warn(&check)?;
             let dataset = check.dataset().clone();
             let splits = dataset.splits()?;
+            let in_data = SplitOrder::new(dataset.fingerprint()?, &splits);
             let order = match seed {
                 Some(seed) => permutation(splits.len(), seed, epoch),
                 None => (0..splits.len()).collect(),
@@ -284,20 +327,20 @@ impl Reader {
             let own = own.into_iter().map(|index| splits[index].clone()).collect();
             let batches =
                 read_epoch(dataset, schema, own, EpochOptions { batch_size, seed, epoch })?;
-            Ok(Self { batches: Local::new((Mutex::new(batches), check)), epoch })
+            Ok(Self { batches: Local::new((Mutex::new(batches), check, in_data)), epoch })
         })
     }
 
     fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         let epoch = self.epoch;
-        let batch = self.batches.wait(py, move |(batches, check)| {
+        let batch = self.batches.wait(py, move |(batches, check, order)| {
             for batch in batches.lock().by_ref() {
                 let batch = batch?;
                 if check.observe(&batch) {
                     warn(check)?;
                 }
                 if batch.rows() > 0 {
-                    return Ok(Some(Columns::new(&batch, epoch)));
+                    return Ok(Some(Columns::new(&batch, epoch, order.of(&batch))));
                 }
             }
             Ok(None)

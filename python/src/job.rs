@@ -86,21 +86,25 @@ type DenseGroup<'py> = (Vec<(String, Vec<u64>)>, Vec<FloatsIn<'py>>, Option<Opti
 /// The keys and values that a table starts with.
 type InitialRows<'py> = (KeysIn<'py>, FloatsIn<'py>);
 
+type TableIn<'py> = (TableDefinition, Option<Optimizer>, Option<InitialRows<'py>>);
+
 type LookupResult<'py> = (Array<'py, i64>, Vec<usize>, Array<'py, f32>, Array<'py, i64>);
 
 #[pymethods]
 impl Job {
     /// Defines the variables of a model and returns the dense values. Variables without an
     /// optimizer must exist already. The `exact` ones are not part of steps, and are not returned.
+    /// `tables` has the embedding tables, and the name and width of each table of the item set.
     fn define<'py>(
         &self,
         py: Python<'py>,
-        tables: Vec<(TableDefinition, Option<Optimizer>, Option<InitialRows<'py>>)>,
+        tables: (Vec<TableIn<'py>>, Vec<(String, u32)>),
         dense: Vec<DenseGroup<'py>>,
         exact: Option<DenseGroup<'py>>,
         frozen: BTreeMap<String, bool>,
         skip_nonfinite: bool,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
+        let (tables, item_set) = tables;
         let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
             (shapes, Vec::from_iter(values.iter().map(to_vec)), optimizer)
         };
@@ -122,6 +126,7 @@ impl Job {
                 }
             }
             job.tables(new)?;
+            item_set.iter().try_for_each(|(name, dim)| job.define_items(name, *dim))?;
             for (table, _, rows) in &tables {
                 if let Some((keys, values)) = rows {
                     job.write_initial_rows(&job.existing_table(&table.0)?, keys, values)?;
@@ -343,8 +348,14 @@ impl Job {
         })
     }
 
-    fn training_data(&self, py: Python<'_>) -> PyResult<Option<Vec<String>>> {
-        self.with_job(py, downpour_engine::Job::training_data)
+    fn missing_keys<'py>(
+        &self,
+        py: Python<'py>,
+        table: String,
+        keys: KeysIn<'_>,
+    ) -> PyResult<Array<'py, i64>> {
+        let keys = to_keys(&keys);
+        Ok(key_array(py, self.with_job(py, move |job| job.missing_keys(&table, &keys))?))
     }
 
     /// Sends the metrics of a report that Python has made, as JSON, to the job's MLflow run.

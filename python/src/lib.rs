@@ -69,6 +69,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;
     module.add_class::<metrics::Ranking>()?;
+    module.add_class::<metrics::Search>()?;
+    module.add_function(wrap_pyfunction!(spec::item_set_tables, module)?)?;
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;

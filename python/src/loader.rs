@@ -74,18 +74,19 @@ struct Loaded {
     /// The job's samples so far and in all, if the loop trains.
     samples: Option<(u64, Option<u64>)>,
     depth: Option<usize>,
-    wants_scores: bool,
+    is_new: bool,
 }
 
 fn load(step: &mut Step, state: &mut StepState, steps: Option<&Steps>) -> Next {
+    let order = std::mem::take(&mut step.order);
     Next::Batch(Box::new(Loaded {
-        columns: (step.batch().rows() > 0).then(|| Columns::new(step.batch(), step.epoch())),
+        columns: (step.batch().rows() > 0).then(|| Columns::new(step.batch(), step.epoch(), order)),
         number: step.number(),
         rows: BatchRows::new(step),
         dense: state.load(step),
         samples: steps.map(Steps::job_samples),
         depth: steps.map(Steps::depth),
-        wants_scores: step.wants_scores(),
+        is_new: step.is_new(),
     }))
 }
 
@@ -296,12 +297,12 @@ impl Loop {
     fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         Ok(match self.with(py, Running::next)? {
             Next::Batch(loaded) => {
-                let Loaded { columns, number, rows, dense, samples, depth, wants_scores } = *loaded;
+                let Loaded { columns, number, rows, dense, samples, depth, is_new } = *loaded;
                 let batch =
                     columns.map_or_else(|| Ok(PyDict::new(py)), |columns| columns.into_dict(py))?;
                 batch.set_item("number", number)?;
                 batch.set_item("depth", depth)?;
-                batch.set_item("wants_scores", wants_scores)?;
+                batch.set_item("is_new", is_new)?;
                 batch.set_item("tables", rows.tables)?;
                 batch.set_item("keys", key_array(py, rows.selection.keys))?;
                 batch.set_item("rows", array(py, rows.selection.values))?;

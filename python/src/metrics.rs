@@ -1,11 +1,14 @@
 //! The engine's metrics, over arrays.
 
+use std::num::NonZeroUsize;
+
 use downpour_engine::metrics::{
     Accuracy, Auc, Calibration, LogLoss, NormalizedEntropy, Rmse, UserAuc, ranks_of,
 };
+use downpour_predict::recommend::TiledSearch;
 use pyo3::prelude::*;
 
-use crate::arrays::{FloatsIn, KeysIn, to_keys, to_vec};
+use crate::arrays::{Array, FloatsIn, KeysIn, array, to_keys, to_vec};
 use crate::wait::wait;
 
 /// Returns the named metric of arrays with equal lengths, or `None` if it is undefined.
@@ -61,8 +64,57 @@ impl Ranking {
         self.0.add(&ranks_of(&to_vec(&scores), &relevant, &excluded), 1.0);
     }
 
+    /// Adds queries, of which each has the next `lengths` of the `ranks` of relevant items.
+    fn add_ranks(&mut self, ranks: KeysIn<'_>, lengths: KeysIn<'_>) {
+        split(&ranks, &lengths, |rank| rank as usize).iter().for_each(|own| self.0.add(own, 1.0));
+    }
+
     /// Returns, as a JSON array, the metrics by name and their common coverage.
     fn report(&self) -> String {
         serde_json::json!([self.0.by_name(), self.0.coverage()]).to_string()
+    }
+}
+
+fn split<T>(values: &KeysIn<'_>, lengths: &KeysIn<'_>, convert: fn(i64) -> T) -> Vec<Vec<T>> {
+    let mut values = to_vec(values).into_iter().map(convert);
+    to_vec(lengths)
+        .into_iter()
+        .map(|length| values.by_ref().take(length as usize).collect())
+        .collect()
+}
+
+/// The search of the model server, for items that are added in tiles.
+#[pyclass(module = "downpour._native")]
+pub(crate) struct Search {
+    search: TiledSearch,
+    k: usize,
+}
+
+#[pymethods]
+impl Search {
+    /// Each user has the next `lengths` of the `excluded` positions, in ascending order.
+    #[new]
+    fn new(
+        users: FloatsIn<'_>,
+        dim: NonZeroUsize,
+        excluded: KeysIn<'_>,
+        lengths: KeysIn<'_>,
+        k: usize,
+    ) -> Self {
+        let excluded = split(&excluded, &lengths, |item| item as u32);
+        Self { search: TiledSearch::new(&to_vec(&users), dim, excluded, k), k }
+    }
+
+    fn add(&mut self, py: Python<'_>, items: FloatsIn<'_>, threads: NonZeroUsize) {
+        let items = to_vec(&items);
+        py.detach(|| self.search.add(&items, threads));
+    }
+
+    /// Returns the positions of each user's `k` best items. A short list is filled with -1.
+    fn best<'py>(&self, py: Python<'py>) -> Array<'py, i64> {
+        let lists = self.search.best();
+        let filled =
+            lists.flat_map(|list| list.map(i64::from).chain(std::iter::repeat(-1)).take(self.k));
+        array(py, filled.collect())
     }
 }

@@ -128,6 +128,11 @@ impl Recommender {
         wait(py, move || Ok(load()))?.map_err(|error| to_exception(py, &error))
     }
 
+    /// Returns the share of unseen keys of each of the items' features.
+    fn unseen(&self) -> Vec<(&str, f64)> {
+        self.index.unseen().map(|keys| (keys.feature.as_str(), keys.share())).collect()
+    }
+
     /// Takes a request and returns its response, both as JSON.
     fn recommend(&self, py: Python<'_>, request: &str) -> PyResult<String> {
         let json =

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use downpour_core::model::item_set;
 use downpour_core::model::optimizer::OptimizerOptions;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
@@ -130,4 +131,10 @@ pub(crate) fn check_length(_length: Json<downpour_engine::Length>) {}
 #[pyfunction]
 pub(crate) fn check_consistency(py: Python<'_>, mode: &str) -> PyResult<()> {
     raise(py, consistency(mode).map(drop))
+}
+
+/// Returns the names of the tables with the counts and the inputs of the items in `table`.
+#[pyfunction]
+pub(crate) fn item_set_tables(table: &str, layout: &str) -> (String, String) {
+    (item_set::counts_table(table), item_set::inputs_table(table, layout))
 }

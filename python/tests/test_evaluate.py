@@ -177,11 +177,15 @@ def test_each_history_is_a_query_and_its_items_are_ranked(job):
 def test_a_ranking_that_lacks_an_input_is_refused(job):
     job.optimizer(Towers())
     test = pairs(20, 0)
+    anonymous = {
+        "dim": 4,
+        "key": [{"column": "user", "pool": "mean", "raw": True}, {"column": "item", "raw": True}],
+    }
     for schema, options, message in [
         (PAIRS, {}, "items is required"),
         (PAIRS, {"items": test[["user"]]}, "items: no column 'item'"),
         (PAIRS, {"item_feature": "movie"}, "item_feature must name"),
-        (PAIRS | {"user": None}, {"exclude": test}, "set `user`"),
+        (anonymous, {"exclude": test}, "set `user`"),
         (PAIRS, {"items": test, "predict": lambda batch: batch.numbers}, "a retrieval model"),
     ]:
         with pytest.raises(ValueError, match=message):

@@ -182,12 +182,10 @@ def test_mistakes_name_their_fix(job, clicks):
         job.fit(model, clicks, SCHEMA)
 
 
-def test_a_retriever_reads_its_data_in_one_way(job, tmp_path):
+def test_a_retriever_takes_paths_that_can_be_listed_once(job, tmp_path):
     write_parquet(tmp_path / "pairs.parquet", user=np.arange(20), item=np.arange(20) % 5)
     keys = {"columns": ["user", "item"]}
     model = downpour.models.TwoTower({"dim": 4, "key": [keys]}, item="item")
-    with pytest.raises(ValueError, match="reads its negatives"):
-        job.fit(model, tmp_path, {"dim": 4, "key": [{**keys, "raw": True}]})
     history = job.fit(model, tmp_path.glob("*"), epochs=2, validation=tmp_path.glob("*"))
     assert [entry["samples"] for entry in history["validation"]] == [20, 20]
     assert len(job.table("item").to_numpy()[0]) == 5

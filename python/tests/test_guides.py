@@ -1,5 +1,7 @@
 """Runs the documentation. test_torchrec.py runs the diff with the real TorchRec."""
 
+import json
+import subprocess
 import sys
 from types import SimpleNamespace
 
@@ -7,8 +9,10 @@ import pandas as pd
 import pytest
 import torch
 from pages import DOCS, Block, blocks, parse, run
+from test_serve import call, serve
 
 import downpour
+from downpour import _retrieval
 
 #: A test of their own runs these pages, and checks their results.
 CHECKED = {
@@ -101,16 +105,41 @@ def test_predict_guide_scores_and_recommends(tmp_path):
 
 
 @pytest.mark.full
-def test_log_guide_reports_the_recall_that_it_serves(tmp_path):
+def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
+    monkeypatch.setenv("IR_DATASETS_HOME", str(tmp_path))
+    ranx = pytest.importorskip("ranx")
+    search = _retrieval.search
+    searches = []
+
+    def record(queries, candidates, *options):
+        best = search(queries, candidates, *options)
+        searches.append(candidates.keys[best])
+        return best
+
+    monkeypatch.setattr(_retrieval, "search", record)
     scope = run(blocks("guides/interaction-logs.md"), tmp_path)
     data = scope["data"]
     earlier = pd.concat(map(pd.read_parquet, [data.train, data.validation]))
     seen = earlier.groupby("user")["item"].agg(list)
-    hits = []
-    for user, item, _ in pd.read_parquet(data.test).itertuples(index=False):
-        top = scope["recommender"].recommend({"user": user}, exclude=seen[user])
-        hits.append(item in [found["id"] for found in top["items"]])
-    assert scope["report"]["recall@10"] == pytest.approx(sum(hits) / len(hits))
+    test = pd.read_parquet(data.test)
+    requests = [{"user": {"user": user}, "exclude": seen[user]} for user in test.user]
+    inputs = [f"--model={tmp_path}/retriever", f"--catalog={data.items}"]
+    served = {}
+    with serve(tmp_path / "log", *inputs) as addresses:
+        for user, request in zip(test.user, requests, strict=True):
+            answer = call(addresses[-1], "/v2/models/films/recommend", json.dumps(request).encode())
+            served[user] = {item["id"]: item["score"] for item in json.loads(answer)["items"]}
+    flags = [f"--users={data.test}", f"--items={data.items}", "--to=top.parquet"]
+    flags += [f"--exclude={data.train}", f"--exclude={data.validation}"]
+    subprocess.run(["psctl", "recommend", inputs[0], *flags], cwd=tmp_path, check=True)
+    written = pd.read_parquet(tmp_path / "top.parquet").groupby("user")["item"].agg(list)
+    assert written.to_dict() == {user: list(top) for user, top in served.items()}
+    keys = [downpour.hash_ids("item", top).tolist() for top in written]
+    assert sorted(searches[-1].tolist()) == sorted(keys)
+    relevant = ranx.Qrels({user: {item: 1} for user, item, _ in test.itertuples(index=False)})
+    for name, value in ranx.evaluate(relevant, ranx.Run(served), ["recall@10", "ndcg@10"]).items():
+        assert scope["report"][name] == pytest.approx(value, abs=1e-12)
+        assert value > scope["report"]["popularity"][name]
     assert scope["report"]["recall@10"] > 0.1
 
 

@@ -8,6 +8,8 @@ import numpy as np
 import pandas as pd
 import pyarrow.parquet as pq
 import pytest
+from pages import DOCS
+from support import start_spark
 
 import downpour
 from downpour.interactions import Prepared, prepare
@@ -173,3 +175,20 @@ def test_ready_models_take_the_result(job, tmp_path, task, build):
     job.fit(build(data.schema), data.train, progress=False)
     report = job.evaluate(data.test, k=10, progress=False)
     assert report["coverage"]["recall@10"]["covered"] == data.counts["test"]
+
+
+@pytest.mark.full
+def test_spark_sql_of_the_guide_gives_the_same_samples(tmp_path, monkeypatch):
+    expected = parts(prepare(LOG, tmp_path / "data", history=50))
+    LOG.assign(line=LOG.index).to_parquet(tmp_path / "log.parquet")
+    code = (DOCS / "guides/interaction-logs.md").read_text().split("```sql")[1].split("```")[0]
+    with start_spark(monkeypatch) as spark:
+        spark.read.parquet(str(tmp_path / "log.parquet")).createOrReplaceTempView("log")
+        for statement in code.split(";")[:-1]:
+            spark.sql(statement)
+        events = spark.table("events").orderBy("part", "time", "line").collect()
+        negatives = spark.table("negatives").collect()
+    found = [(row.part, row.user, row.item, row.time, row.history) for row in events]
+    assert found == [(part, *row) for part, own in enumerate(expected) for row in own]
+    assert 2 * len(expected[0]) < len(negatives) < 4 * len(expected[0])
+    assert {(row.user, row.item) for row in negatives}.isdisjoint(row[:2] for row in expected[0])

@@ -195,10 +195,11 @@ def test_drawn_items_have_their_own_features(job, data):
     model, _ = fit(job, "TwoTower", data, epochs=1)
     [batch] = downpour.Dataset(data, SCHEMA)
     vectors = dict(zip(batch["item"].tolist(), results(model, data)["item"], strict=True))
-    keys, sparse, numbers = model._catalog.take(torch.arange(24).flip(0) % 12)
+    drawn, _ = model.item_set.sample(24)
+    keys = drawn["item"]
     assert set(keys.tolist()) == set(vectors)
     expected = torch.stack([vectors[key] for key in keys.tolist()])
-    torch.testing.assert_close(model.item(sparse, numbers), expected)
+    torch.testing.assert_close(model.item_vectors(drawn), expected)
 
 
 def test_only_positive_samples_with_an_item_are_learned(job, tmp_path):
@@ -234,7 +235,7 @@ def test_sasrec_learns_the_order_inside_of_histories(job, tmp_path):
         (lambda: DIN({**SCHEMA, "key": [SEEN, {"columns": ["a", "b"], "table": "item"}]}), "one"),
         (lambda: TwoTower(SCHEMA, ["item", "prize"]), "the schema has"),
         (lambda: TwoTower(PAIRS, ["item", "user"]), "leave one"),
-        (lambda: TwoTower(PAIRS, "item").training_loss(None), "scan_items"),
+        (lambda: TwoTower(PAIRS, "item").item_set.sample(1), "has no job"),
         (lambda: SASRec(SCHEMA), "only an item and a history"),
         (lambda: SASRec({**PAIRS, "key": [{"column": "item"}, {**SEEN, "keep": "first"}]}), "keep"),
     ],

@@ -10,16 +10,16 @@ import os
 import shutil
 import tempfile
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import clusters
 import pandas as pd
 import pytest
 from clusters import (
     JOB,
     KEYS,
     Cluster,
-    Counter,
     Follower,
     counts,
     current,
@@ -54,6 +54,18 @@ some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
 
 
+class Counter(clusters.Counter):
+    """A counter with an item set, which sees the batches of the stream."""
+
+    def attach(self, job, rule):
+        self.items = downpour.nn.ItemSet(SCHEMA, "key")
+        super().attach(job, rule)
+
+    def learn(self, batch):
+        self.items.observe(batch)
+        self.push(batch["key"])
+
+
 @dataclass(frozen=True)
 class Model:
     life: int
@@ -63,7 +75,9 @@ class Model:
     #: Whether the stored network negates the counts.
     negated: bool = False
     #: The column of item IDs in the job's signature.
-    item_id: str | None = None
+    item_id: str = "key"
+    #: The keys that the item set has counted.
+    items: list[int] = field(default_factory=list)
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -193,9 +207,10 @@ class Lifecycle(RuleBasedStateMachine):
 
     def catch_up(self, stream, batch_size):
         for batch in self.job.loader(stream, SCHEMA, batch_size):
-            self.counter.push(batch["key"])
+            self.counter.learn(batch)
         for key in itertools.chain(*self.arrived[self.live.streamed :]):
             self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
+            self.live = replace(self.live, items=sorted([*self.live.items, key]))
         self.live = replace(self.live, streamed=len(self.arrived))
 
     @rule(
@@ -241,7 +256,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def interrupt(self, batches, fault):
         """Makes the job train the first step of a task again."""
-        self.counter.push(next(batches)["key"])
+        self.counter.learn(next(batches))
         name = self.job.save()
         if fault == "evict":
             self.cluster.evict_workers()
@@ -337,7 +352,8 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(warm=st.booleans())
     def start_fresh(self, warm):
         self.join(fresh=True, warm_start=self.own / JOB if warm else None)
-        self.live = Model(next(self.numbers), self.model_in("own").rows if warm else {})
+        source = self.model_in("own") if warm else Model(0, {})
+        self.live = Model(next(self.numbers), source.rows, items=source.items)
         self.train(KEYS[:2])
         self.export(negated=warm)
 
@@ -390,6 +406,7 @@ class Lifecycle(RuleBasedStateMachine):
     @invariant()
     def everything_agrees(self):
         assert counts(self.job) == self.live.counts()
+        assert items(self.job) == self.live.items
         assert self.job.signature.ids.get("item") == self.live.item_id
         for location, name in self.current.items():
             assert current(self.root / location) == name
@@ -409,11 +426,17 @@ class Lifecycle(RuleBasedStateMachine):
         expected = self.model_in(location)
         with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
             assert counts(restored) == expected.counts()
+            assert items(restored) == expected.items
             assert restored.signature.ids.get("item") == expected.item_id
         path = self.root / "checked"
         run_psctl("export", JOB, "--from", self.root / location, "--to", path)
         assert scores(path) == expected.scores()
         shutil.rmtree(path)
+
+
+def items(job):
+    keys, rows = job.table("t.item_set.counts").to_numpy()
+    return keys.repeat(rows[:, 1].astype(int)).tolist()
 
 
 def scores(path):

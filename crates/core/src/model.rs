@@ -4,6 +4,7 @@ pub mod difference;
 pub mod encoding;
 pub mod history;
 pub mod init;
+pub mod item_set;
 pub mod optimizer;
 pub mod parameter;
 pub mod pattern;

@@ -242,8 +242,12 @@ impl DataCheck {
             Source::Column { column, separator, .. } => separator.is_some() || is_nested(column),
             Source::Bucket { .. } | Source::Cross { .. } => false,
         };
-        let features = self.schema.features().iter();
-        features.map(|feature| (feature.name.as_str(), is_list(&feature.source))).collect()
+        let features = self.schema.features().iter().enumerate();
+        features
+            .map(|(index, feature)| {
+                (feature.name.as_str(), is_list(&feature.source) && !self.schema.is_target(index))
+            })
+            .collect()
     }
 
     /// Returns the name and objective of each label. Unless the schema says otherwise, a label is

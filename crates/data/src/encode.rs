@@ -58,8 +58,15 @@ impl Encoder {
         let batch = &chunk.batch;
         let rows =
             Rows { schema: &self.schema, rules: &self.rules, split, batch, numbers: &chunk.rows };
-        for (feature, keys) in self.schema.features().iter().zip(&mut out.features) {
-            rows.keys(feature, keys)?;
+        for (index, feature) in self.schema.features().iter().enumerate() {
+            if let Some(target) = self.schema.target.filter(|target| target.list == index) {
+                let max_len = feature.max_len.map(|len| len.saturating_add(1));
+                let mut lists = Keys::default();
+                rows.keys(&Feature { max_len, ..feature.clone() }, &mut lists)?;
+                target.split(&lists, &mut out.features);
+            } else if !self.schema.is_target(index) {
+                rows.keys(feature, &mut out.features[index])?;
+            }
         }
         rows.numbers(&mut out.numbers)?;
         rows.labels(&mut out.labels)?;

@@ -33,6 +33,7 @@ pub mod encode;
 mod error;
 pub mod generate;
 mod list_lengths;
+mod order;
 pub mod pool;
 pub mod profile;
 pub mod schema;
@@ -49,6 +50,7 @@ pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
 pub use error::{Error, Result};
+pub use order::{RowOrder, SplitOrder};
 pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck, SamplingRate,

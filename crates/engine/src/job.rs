@@ -11,6 +11,7 @@ mod every;
 mod import;
 mod in_flight;
 mod initial_rows;
+mod item_set;
 mod labels;
 mod model;
 mod network;

@@ -195,7 +195,7 @@ impl Resolved {
             spec.buckets.iter().filter(|bucket| !bucket.hidden).map(|bucket| json!(bucket));
         let blocks = keys.chain(buckets).chain(spec.crosses.iter().map(|cross| json!(cross)));
         let features = blocks.zip(schema.features()).map(|(block, feature)| {
-            let mut settings = without(block, &["columns"]);
+            let mut settings = without(block, &["columns", "last_of"]);
             let described = without(describe::Feature::new(feature), &["bucket"]);
             for (key, value) in described.as_object().into_iter().flatten() {
                 settings[if key == "cross" { "columns" } else { key.as_str() }] = value.clone();

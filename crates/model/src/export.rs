@@ -14,6 +14,7 @@ use std::path::Path;
 
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
+use downpour_core::model::item_set;
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_data::schema::check_encoding;
@@ -121,7 +122,10 @@ impl Export {
         let info = self.features.tables.get(name);
         let info =
             info.ok_or_else(|| Error::invalid(&self.name, format!("has no table {name:?}")))?;
-        TableFile::open(&self.file(&info.file)?, info, self.features.row_type)
+        // Counts are too large for the other types.
+        let is_exact = item_set::owner(name).is_some();
+        let row_type = if is_exact { RowType::F32 } else { self.features.row_type };
+        TableFile::open(&self.file(&info.file)?, info, row_type)
             .map_err(|problem| self.damaged(&info.file, &problem))
     }
 

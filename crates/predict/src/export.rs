@@ -15,6 +15,7 @@ use downpour_checkpoint::export::Stage;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
+use downpour_core::model::item_set;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 use downpour_model::Network;
@@ -155,9 +156,13 @@ pub async fn write(
         let verb = if stage == Stage::Reading { "read" } else { "wrote" };
         report.iter().for_each(|report| report(verb, done, total, BYTES));
     };
-    let written =
+    let mut written =
         downpour_checkpoint::export::export(catalog, &chain, directory, MEMORY_BYTES_MAX, progress)
             .await?;
+    for inputs in written.extract_if(.., |table| item_set::is_inputs_table(&table.name)) {
+        let path = directory.join(inputs.file);
+        fs::remove_file(&path).map_err(Error::io(&path))?;
+    }
     let tables = manifest.variables.iter().filter_map(|variable| {
         let Shape::Table(table) = &variable.spec.shape else { return None };
         let written = written.iter().find(|candidate| candidate.name == variable.spec.name)?;
@@ -318,6 +323,9 @@ impl Staged {
         let total = self.summary.tables.len() as u64;
         for (done, written) in (0..).zip(&mut self.summary.tables) {
             self.options.advance("converted", done, total, "tables")?;
+            if item_set::owner(&written.name).is_some() {
+                continue;
+            }
             let table = Table::open(&export, &written.name)?;
             let path = self.directory.join(&written.file);
             fs::remove_file(&path).map_err(Error::io(&path))?;

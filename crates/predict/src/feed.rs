@@ -186,6 +186,15 @@ impl Feed {
             .collect()
     }
 
+    /// Returns the features whose keys the network takes as integers.
+    pub(crate) fn key_inputs(&self) -> impl Iterator<Item = usize> {
+        let slots = self.inputs.iter().flat_map(|(plan, _)| match plan {
+            Plan::Keys(slots) => slots.as_slice(),
+            _ => &[],
+        });
+        slots.map(|&(feature, _)| feature)
+    }
+
     /// Returns the first value that has more keys than the network has positions for.
     pub(crate) fn overflow(&self, schema: &Schema, batch: &Encoded) -> Option<Refusal> {
         self.slots.iter().find_map(|&(feature, length)| {

@@ -14,6 +14,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
+use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
 use downpour_model::labels::{GRAPH, GRAPH_WITHDRAWN};
@@ -342,6 +343,7 @@ impl Delta {
         let spec = &self.variables.iter().find(|variable| variable.id == id)?.spec;
         let table = || self.base.tables.iter().position(|table| table.name == spec.name);
         match (change, &spec.shape) {
+            _ if item_set::is_inputs_table(&spec.name) => {}
             (Change::Removed(_, keys), _) => {
                 let changes = &mut self.tables[table()?];
                 keys.iter().for_each(|&key| changes.remove(key));

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::cast::AsArray as _;
-use arrow_array::{ArrayRef, RecordBatch, UInt64Array};
+use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_columns};
 use downpour_model::export::{Export, Features, columns};
@@ -262,6 +262,14 @@ impl Predictor {
             ids.fill(&mut encoded, |name| !is_given(name));
         }
         self.with_computed_features(encoded)
+    }
+
+    /// Encodes rows in which every value is missing.
+    pub(crate) fn blank_rows(&self, rows: usize) -> Result<Encoded> {
+        let nulls: ArrayRef = Arc::new(NullArray::new(rows));
+        let columns = self.columns().iter().map(|column| (&column.name, nulls.clone(), true));
+        let batch = RecordBatch::try_from_iter_with_nullable(columns);
+        self.encode_side(batch.map_err(|error| Error::model(SOURCE, error))?, |_| false)
     }
 
     fn check(&self, batch: &Encoded) -> Result<()> {

@@ -7,11 +7,13 @@
 mod answer;
 mod index;
 mod kernel;
+mod known;
 mod request;
 mod rescore;
 mod search;
 #[cfg(test)]
 mod tests;
+mod tiles;
 mod towers;
 
 use std::num::NonZeroUsize;
@@ -25,17 +27,21 @@ use arrow_select::filter::{filter, filter_record_batch};
 use arrow_select::take::take;
 use downpour_core::setting::Setting;
 use downpour_data::{
-    Chunk, Columns, Encoder, FileSpec, KeySpec, Rows, Schema, Source, Spec, Unlabeled,
+    Chunk, Columns, Encoded, Encoder, FileSpec, KeySpec, Keys, Rows, Schema, Source, Spec,
+    Unlabeled,
 };
 use foldhash::HashMap;
 
 pub use downpour_data::Catalog;
 
 pub use self::index::Index;
+use self::known::Survey;
+pub use self::known::UnseenKeys;
 pub use self::request::{Fallback, Item, Request, Response};
 use self::search::{BLOCK_ITEMS, Block, Eligible, Hit, Query};
+pub use self::tiles::TiledSearch;
 use self::towers::Towers;
-use crate::sides::VECTORS;
+use crate::sides::{SIDES, VECTORS};
 use crate::{Error, Predictor, Result};
 
 /// The number of users that scan the items together.
@@ -50,7 +56,7 @@ pub struct Match {
     pub item: u32,
     /// 1 for the user's best item.
     pub rank: u32,
-    /// The dot product of their vectors.
+    /// The dot product of their vectors, or NaN if an unknown user gets the popular items.
     pub score: f32,
 }
 
@@ -63,7 +69,7 @@ pub struct Side<'a> {
     pub id: Option<&'a str>,
 }
 
-/// The distinct users or items, in the order of their first rows.
+/// The distinct users or items, in the order of their last rows.
 pub struct Entities {
     /// The name and type of the ID column.
     pub field: Field,
@@ -90,10 +96,14 @@ pub struct Recommender {
     blocks: Vec<Block>,
     /// The positions of the user and the item of each excluded pair, sorted.
     excluded: Vec<(u32, u32)>,
+    /// Whether the model can use any value of each user.
+    is_usable: Vec<bool>,
+    /// The order of the items for the other users, if the model has an item set.
+    popular: Option<Vec<u32>>,
 }
 
 impl Recommender {
-    /// Computes the vector of each user and item from its first row. `exclude` has the pairs to
+    /// Computes the vector of each user and item from its last row. `exclude` has the pairs to
     /// leave out, under the same ID columns. `file` describes text files, and `progress` receives
     /// the number of rows of each chunk that is read.
     ///
@@ -118,13 +128,19 @@ impl Recommender {
             present.push(columns);
         }
         towers.check_columns(&present)?;
-        let mut read = |side: usize| {
+        let mut read = |side: usize, inspect: &mut dyn FnMut(&Encoded)| {
             let Side { paths, id } = sides[side];
             let id = id.map_or_else(|| towers.id_column(side), Ok)?;
-            reader.entities(&towers, side, paths, &present[side], id)
+            reader.entities(&towers, side, paths, &present[side], id, inspect)
         };
-        let users = read(0)?;
-        let mut items = read(1)?;
+        let blank = &model.blank_rows(1)?;
+        let mut is_usable = Vec::new();
+        let mut survey = Survey::default();
+        let users = read(0, &mut |users| is_usable.extend(known::are_usable(model, users, blank)))?;
+        let mut items = read(1, &mut |items| survey.add(model, items, blank))?;
+        // The items may be only the new ones, which the model knows by their other features.
+        survey.check(model, None)?;
+        let popular = survey.by_popularity(model);
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
         }
@@ -133,7 +149,17 @@ impl Recommender {
         let dim = towers.dim();
         let vectors = std::mem::take(&mut items.vectors);
         let blocks = vectors.chunks(BLOCK_ITEMS * dim).map(|block| Block::new(block.into(), dim));
-        Ok(Self { users, items, warnings, files, dim, blocks: blocks.collect(), excluded })
+        Ok(Self {
+            users,
+            items,
+            warnings,
+            files,
+            dim,
+            blocks: blocks.collect(),
+            excluded,
+            is_usable,
+            popular,
+        })
     }
 
     /// Returns the number of distinct pairs that are left out.
@@ -171,7 +197,14 @@ impl Recommender {
             let vector = self.users.vectors[user as usize * self.dim..][..self.dim].into();
             Query { vector, normalizes: false, eligible: Eligible { allowed: None, excluded }, k }
         }));
-        let found = search::top(&self.blocks, &Vec::from_iter(&queries));
+        let mut found = search::top(&self.blocks, &Vec::from_iter(&queries));
+        for ((&user, query), hits) in users.iter().zip(&queries).zip(&mut found) {
+            if let Some(popular) = self.popular.as_ref().filter(|_| !self.is_usable[user as usize])
+            {
+                let items = popular.iter().filter(|&&item| query.eligible.contains(item));
+                *hits = items.take(k).map(|&item| Hit { item, score: f32::NAN }).collect();
+            }
+        }
         let matches = users.iter().zip(found).flat_map(|(&user, hits)| {
             (1..).zip(hits).map(move |(rank, Hit { item, score })| Match {
                 user,
@@ -201,6 +234,7 @@ impl Reader<'_> {
         Ok(data)
     }
 
+    /// Computes the vectors of one side, and passes their inputs to `inspect`.
     fn entities(
         &mut self,
         towers: &Towers,
@@ -208,6 +242,7 @@ impl Reader<'_> {
         paths: &[String],
         columns: &[&str],
         id: &str,
+        inspect: &mut dyn FnMut(&Encoded),
     ) -> Result<Entities> {
         let data = self.open(paths, columns, &[id])?;
         let hasher = IdHasher::new(self.model, id)?;
@@ -216,25 +251,37 @@ impl Reader<'_> {
         let mut vectors = Vec::new();
         let mut positions = HashMap::default();
         let mut missing = 0;
+        let mut rows_left = HashMap::<u64, u64>::default();
+        for rows in Unlabeled::open(paths, self.model.schema(), self.file, &[id], &[])?.rows()? {
+            for hash in hasher.hash(&rows?)? {
+                match hash {
+                    Some(hash) => *rows_left.entry(hash).or_default() += 1,
+                    None => missing += 1,
+                }
+            }
+        }
+        u32::try_from(rows_left.len()).map_err(|error| Error::model(id, error))?;
         let mut tally = self.model.tally();
         for rows in data.rows()? {
             let rows = rows?;
             (self.progress)(rows.chunk.rows.len() as u64);
-            let mut is_new = Vec::new();
-            for hash in hasher.hash(&rows)? {
-                let next =
-                    u32::try_from(positions.len()).map_err(|error| Error::model(id, error))?;
-                missing += u64::from(hash.is_none());
-                is_new
-                    .push(hash.is_some_and(|hash| *positions.entry(hash).or_insert(next) == next));
-            }
-            if !is_new.contains(&true) {
+            let mut take_row = |hash| {
+                let left = rows_left.entry(hash).or_default();
+                *left = left.wrapping_sub(1);
+                if *left == 0 {
+                    positions.insert(hash, positions.len() as u32);
+                }
+                *left == 0
+            };
+            let hashes = hasher.hash(&rows)?.into_iter();
+            let is_last = Vec::from_iter(hashes.map(|hash| hash.is_some_and(&mut take_row)));
+            if !is_last.contains(&true) {
                 continue;
             }
             let numbers =
-                rows.chunk.rows.iter().zip(&is_new).filter(|pair| *pair.1).map(|pair| *pair.0);
+                rows.chunk.rows.iter().zip(&is_last).filter(|pair| *pair.1).map(|pair| *pair.0);
             let numbers = numbers.collect();
-            let mask = BooleanArray::from(is_new);
+            let mask = BooleanArray::from(is_last);
             let batch = filter_record_batch(&rows.chunk.batch, &mask).map_err(failed)?;
             let new = filter(&rows.kept[0], &mask).map_err(failed)?;
             // The dictionaries of all chunks together may not fit the type of their indices.
@@ -245,7 +292,12 @@ impl Reader<'_> {
                 None => new,
             });
             let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
-            vectors.extend(towers.vectors(side, &rows, &mut tally)?);
+            let (inputs, computed) = towers.vectors(side, &rows, &mut tally)?;
+            inspect(&inputs);
+            vectors.extend(computed);
+        }
+        if rows_left.values().any(|&left| left > 0) {
+            return Err(Error::model(paths.join(", "), "it changed while it was read; try again"));
         }
         let name = VECTORS[side];
         if missing > 0 {
@@ -278,17 +330,29 @@ impl Reader<'_> {
             let problem = "it has the IDs of both users and items; to exclude pairs, rename one";
             return Err(Error::model(format!("column {:?}", columns[0]), problem));
         }
-        let data = self.open(paths, &columns, &[])?;
-        let [users, items] = columns.map(|column| IdHasher::new(self.model, column));
-        let users = users?;
-        let items = items?;
-        let position = |side: usize, hash: Option<u64>| sides[side].positions.get(&hash?).copied();
+        let mut chosen = vec![columns[1]];
+        if self.model.signature().ids.get(&SIDES[1]).is_some_and(|id| id == columns[1]) {
+            chosen.extend(known::histories(self.model).iter().flat_map(|(_, list)| list.columns()));
+        }
+        let mut chosen = Unlabeled::present(paths, self.model.schema(), self.file, &chosen)?;
+        chosen.retain(|&column| column != columns[0]);
+        if chosen.is_empty() {
+            chosen.push(columns[1]);
+        }
+        let data = self.open(paths, &[&columns[..1], &chosen].concat(), &[])?;
+        let users = IdHasher::new(self.model, columns[0])?;
+        let lists = chosen.iter().map(|column| IdHasher::new(self.model, column));
+        let lists = lists.collect::<Result<Vec<_>>>()?;
+        let position = |side: usize, hash: u64| sides[side].positions.get(&hash).copied();
         for rows in data.rows()? {
             let rows = rows?;
             (self.progress)(rows.chunk.rows.len() as u64);
-            let hashes = users.hash(&rows)?.into_iter().zip(items.hash(&rows)?);
-            pairs
-                .extend(hashes.filter_map(|(user, item)| position(0, user).zip(position(1, item))));
+            let lists = lists.iter().map(|list| list.keys(&rows)).collect::<Result<Vec<_>>>()?;
+            for (row, user) in users.hash(&rows)?.into_iter().enumerate() {
+                let Some(user) = user.and_then(|hash| position(0, hash)) else { continue };
+                let items = lists.iter().flat_map(|list| list.row(row));
+                pairs.extend(items.filter_map(|&hash| Some((user, position(1, hash)?))));
+            }
         }
         if pairs.is_empty() && data.summary().rows > 0 {
             self.warnings
@@ -306,19 +370,31 @@ struct IdHasher(Encoder);
 impl IdHasher {
     fn new(model: &Predictor, id: &str) -> Result<Self> {
         let schema = model.schema();
-        let raw = schema.features().iter().any(
-            |feature| matches!(&feature.source, Source::Column { column, hash: None, .. } if column == id),
-        );
-        let key = KeySpec { columns: Columns::One(id.into()), raw, ..KeySpec::default() };
+        let is_list = known::histories(model).iter().any(|(_, list)| list.columns() == [id]);
+        let mut key = KeySpec { columns: Columns::One(id.into()), ..KeySpec::default() };
+        for feature in schema.features() {
+            if let Source::Column { column, hash, separator, .. } = &feature.source
+                && column == id
+            {
+                key.raw |= hash.is_none();
+                key.separator = key.separator.or_else(|| separator.clone()).filter(|_| is_list);
+            }
+        }
+        // An item must have the same hash in its own column and in a history.
+        key.table = Some("ids".into());
         let missing = schema.spec().missing.clone();
         let spec = Spec { missing, dim: Some(1), keys: vec![key], ..Spec::default() };
         Ok(Self(Encoder::new(Schema::new(spec)?)))
     }
 
+    fn keys(&self, rows: &Rows) -> Result<Keys> {
+        Ok(self.0.encode(&rows.split, &rows.chunk)?.features.swap_remove(0))
+    }
+
     /// Returns `None` for a missing ID.
     fn hash(&self, rows: &Rows) -> Result<Vec<Option<u64>>> {
-        let encoded = self.0.encode(&rows.split, &rows.chunk)?;
-        let hash = |row| match encoded.features[0].row(row) {
+        let ids = self.keys(rows)?;
+        let hash = |row| match ids.row(row) {
             keys @ ([] | [_]) => Ok(keys.first().copied()),
             _ => Err(Error::Data(downpour_data::Error::Column {
                 file: rows.split.file.clone(),
@@ -329,6 +405,6 @@ impl IdHasher {
                 ),
             })),
         };
-        (0..encoded.rows()).map(hash).collect()
+        (0..rows.chunk.rows.len()).map(hash).collect()
     }
 }

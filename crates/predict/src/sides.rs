@@ -2,14 +2,11 @@
 //!
 //! The network runs on synthetic rows, so the result does not depend on anyone's data.
 
-use std::sync::Arc;
-
-use arrow_array::{ArrayRef, NullArray, RecordBatch};
 use downpour_data::{Encoded, Keys, Pooling};
 use downpour_model::signature::{Side, Signature};
 
 use crate::table::Table;
-use crate::{ColumnKind, Error, Predictor, Result};
+use crate::{ColumnKind, Predictor, Result};
 
 /// The names of a retrieval model's vectors. Arrays of two elements follow this order.
 pub(crate) const VECTORS: [&str; 2] = ["user", "item"];
@@ -88,11 +85,7 @@ fn measure(model: &Predictor, outputs: [usize; 2]) -> Result<Signature> {
 /// Returns rows in which every input has a value. The input `changed` has other values.
 fn synthetic_rows(model: &Predictor, changed: Option<&str>) -> Result<Encoded> {
     let schema = model.schema();
-    let nulls: ArrayRef = Arc::new(NullArray::new(ROWS));
-    let columns = model.columns().iter().map(|column| (&column.name, nulls.clone(), true));
-    let batch = RecordBatch::try_from_iter_with_nullable(columns);
-    let batch = batch.map_err(|error| Error::model("the model's columns", error))?;
-    let mut rows = model.encode_side(batch, |_| false)?;
+    let mut rows = model.blank_rows(ROWS)?;
     rows.features.truncate(schema.features().len());
     let shift = |name: &str| usize::from(changed == Some(name));
     for (keys, feature) in rows.features.iter_mut().zip(schema.features()) {

@@ -127,6 +127,15 @@ impl Table {
         Row::Stored(index)
     }
 
+    pub(crate) fn contains(&self, key: u64) -> bool {
+        !matches!(self.find(key), Row::Unseen(_))
+    }
+
+    /// Returns true if the table has never been trained.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys().is_empty() && self.changes.is_empty()
+    }
+
     /// Writes a row to `out`, whose length is `dim`.
     pub(crate) fn read(&self, row: Row, samples: &mut NormalSamples, out: &mut [f32]) {
         match (row, &self.initializer) {

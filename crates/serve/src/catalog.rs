@@ -91,13 +91,22 @@ impl Updater {
         // A small catalog is thus entirely fresh when a version enters service.
         index.refresh(REFRESH_SLICE)?;
         indexes[model] = Some(index);
-        self.server.indexes.store(indexes.into());
+        self.store(indexes);
         Ok(true)
+    }
+
+    fn store(&self, indexes: Indexes) {
+        for (model, index) in self.server.models.iter().zip(&indexes) {
+            for keys in index.iter().flat_map(Index::unseen) {
+                model.metrics.catalog_unseen.with_label_values(&[&keys.feature]).set(keys.share());
+            }
+        }
+        self.server.indexes.store(indexes.into());
     }
 
     fn publish(&mut self, catalog: Arc<Catalog>, indexes: Indexes) {
         let items = catalog.items().num_rows();
-        self.server.indexes.store(indexes.into());
+        self.store(indexes);
         self.server.metrics.catalog_items.set(items as i64);
         self.server.metrics.catalog_updates.inc();
         catalog.warnings().iter().for_each(|warning| warn!("{warning}"));

@@ -39,6 +39,7 @@ pub(crate) struct ModelMetrics {
     pub(crate) unseen: GaugeVec,
     pub(crate) unseen_limit: GaugeVec,
     pub(crate) drifted: GaugeVec,
+    pub(crate) catalog_unseen: GaugeVec,
 }
 
 impl Metrics {
@@ -156,6 +157,13 @@ impl ModelMetrics {
                 "Share of unseen keys above which a feature has drifted",
             ),
             drifted: drift("downpour_serve_drifted", "1 if a feature or score has drifted"),
+            catalog_unseen: registry.register(GaugeVec::new(
+                options(
+                    "downpour_serve_catalog_unseen_ratio",
+                    "Share of the catalog's keys that had no row when it was loaded",
+                ),
+                &["feature"],
+            )),
         }
     }
 }

@@ -142,7 +142,9 @@ impl Shard {
     /// Returns the estimated size and the ID of the largest table here that can lend memory.
     pub(crate) fn lender(&self, shortage: Shortage) -> Option<(u64, VariableId)> {
         let shards = u64::from(self.view.spec.shards);
-        let sizes = self.state.tables().map(|(id, table)| (table.evictable_bytes() * shards, id));
+        // An item set shrinks with its embeddings.
+        let trained = self.state.tables().filter(|(_, table)| table.is_trainable());
+        let sizes = trained.map(|(id, table)| (table.evictable_bytes() * shards, id));
         let largest = sizes.max().filter(|_| matches!(self.role, Role::Primary(_)));
         largest.filter(|(bytes, _)| *bytes > shortage.table_bytes * LENDER_FACTOR)
     }
@@ -208,6 +210,10 @@ impl Shard {
 
     fn evict(&mut self, variable: VariableId, keys: &[u64], reason: EvictionReason) {
         if !keys.is_empty() {
+            // Items leave first, so that no failover finds one whose embedding is gone.
+            for (part, items) in self.state.find_items(variable, keys) {
+                self.evict(part, &items, reason);
+            }
             self.effects.evicted_rows[reason as usize] += keys.len() as u64;
             let keys = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
             self.append(Body::Evict(v1::Evict { variable: variable.0, keys }));

@@ -79,6 +79,7 @@ class Batch:
 
         size = arrays["size"]
         self.features = schema.features
+        self.number_names = schema.numbers
         self.spec = schema.spec
         values = torch.from_numpy(arrays["values"])
         weights = optional("value_weights")
@@ -99,6 +100,8 @@ class Batch:
         self.epoch: int = arrays["epoch"]
         #: The loader's number for the batch, which copies on other devices keep.
         self.number: int | None = arrays.get("number")
+        #: A number that identifies the data, and each sample's position in it before the shuffle.
+        self.order: tuple[int, Any] = arrays.get("order") or (0, np.zeros(size, np.uint64))
         lengths = arrays["lengths"].reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self.longest: list[int] = lengths.max(1).tolist()
@@ -209,7 +212,7 @@ def example_batch(schema: Schema, arrays: dict[str, Any]) -> Batch:
     """Repeats a single sample, because an export would take a batch size of 1 for a constant."""
     if arrays["size"] > 1:
         return Batch(schema, arrays)
-    doubled = arrays | {"size": 2, "lengths": arrays["lengths"].repeat(2)}
+    doubled = arrays | {"size": 2, "lengths": arrays["lengths"].repeat(2), "order": None}
     for name in ("numbers", "labels", "weights", "users"):
         doubled[name] = np.tile(arrays[name], 2)
     for name in ("values", "value_weights"):

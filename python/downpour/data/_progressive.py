@@ -1,7 +1,7 @@
 """Takes the scores of a stream's batches from the forward passes that train on them."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -13,6 +13,7 @@ from downpour import _outputs, _probe, _signature
 from downpour._model import AttachedModel
 from downpour._session import Loop
 from downpour.data._batch import Batch
+from downpour.data._inputs import chosen_rows
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 
@@ -20,6 +21,8 @@ _log = logging.getLogger("downpour")
 
 #: The most batches that wait for their forward pass.
 _WAITING_MAX = 64
+#: A retriever's item is compared with that of one of at least this many recent samples.
+_RIVALS_MIN = 64
 
 
 class ProgressiveValidation:
@@ -31,6 +34,12 @@ class ProgressiveValidation:
         self._loop = loop
         #: The first label and the weights of each batch that has no scores yet, by its number.
         self._waiting: dict[int | None, tuple[Any, Any]] = {}
+        self._has_binary_label = any(
+            schema.objectives.get(label) != "regression" for label in schema.labels[:1]
+        )
+        #: The item vectors of a retriever's latest samples.
+        self._rivals: Tensor | None = None
+        self._random = np.random.default_rng(0)
         self._latest: Batch | None = None
         self._fetched = 0
         #: Whether the program fetches a batch before it has trained the previous one.
@@ -47,12 +56,17 @@ class ProgressiveValidation:
         def hook(module: torch.nn.Module, args: Any, kwargs: Any, result: Any) -> None:
             if module is model.module and isinstance(result, Tensor) and result.requires_grad:
                 self._after_forward(args, kwargs, result)
+            elif module is model.root and _outputs.is_retrieval(result) and torch.is_grad_enabled():
+                self._score_vectors(args, result)
 
-        self._hook = model.module.register_forward_hook(hook, with_kwargs=True)
+        self._hooks = ExitStack()
+        # The methods of a compiled model call the module inside of it.
+        for module in {model.module, model.root}:
+            self._hooks.enter_context(module.register_forward_hook(hook, with_kwargs=True))
         loop.cleanup.callback(self.stop_watching)
 
     def stop_watching(self) -> None:
-        self._hook.remove()
+        self._hooks.close()
 
     def expect(self, batch: Batch, arrays: dict[str, Any]) -> None:
         self._latest = batch
@@ -61,8 +75,8 @@ class ProgressiveValidation:
             values = batch.host_labels[label]
             if ((values != 0) & (values != 1) & ~np.isnan(values)).any():
                 self._note_regression(label)
-        if arrays["wants_scores"]:
-            labels = arrays["labels"][:: len(self._schema.labels)]
+        if arrays["is_new"]:
+            labels = arrays["labels"][:: len(self._schema.labels) or 1]
             self._waiting[batch.number] = (labels.copy(), arrays["weights"].copy())
         if len(self._waiting) > _WAITING_MAX:
             del self._waiting[next(iter(self._waiting))]
@@ -89,16 +103,40 @@ class ProgressiveValidation:
             _log.warning("the job stores no network until job.export gets `outputs`")
 
     def score(self, batch: Batch, logits: Tensor) -> None:
-        if (targets := self._waiting.pop(batch.number, None)) is not None:
+        if (targets := self._waiting.pop(batch.number, None)) and self._has_binary_label:
             values = logits.detach().to("cpu", torch.float32).numpy().ravel()
             self._loop.native.score_stream(values, *targets)
 
-    def _after_forward(self, args: Any, kwargs: Any, result: Tensor) -> None:
+    def _waiting_batch(self, args: Any) -> Batch | None:
+        """Returns the batch of a forward pass, unless it has been scored."""
         if self._fetches_ahead is None:
             self._fetches_ahead = self._fetched > 1
         latest = None if self._fetches_ahead else self._latest
         batch = next((arg for arg in args if isinstance(arg, Batch)), latest)
-        if batch is None or batch.number not in self._waiting:
+        return batch if batch is not None and batch.number in self._waiting else None
+
+    @torch.no_grad()
+    def _score_vectors(self, args: Any, vectors: Mapping[str, Tensor]) -> None:
+        """Asks a retriever which of two items a user chose: the sample's, or another sample's."""
+        batch = self._waiting_batch(args)
+        if batch is None or len(vectors["user"]) != len(batch):
+            return
+        _, weights = self._waiting.pop(batch.number)
+        size = len(batch)
+        items = vectors["item"].float()
+        rivals = items if self._rivals is None else torch.cat([items, self._rivals])
+        self._rivals = rivals = rivals[: max(size, _RIVALS_MIN)].detach()
+        others = np.arange(size) + self._random.integers(1, max(2, len(rivals)), size)
+        chosen = torch.from_numpy(others % len(rivals)).to(items.device)
+        margins = (vectors["user"].float() * (items - rivals[chosen])).sum(1).cpu().numpy()
+        # The label says whether the sample's item is the first of the two.
+        labels = self._random.integers(2, size=size).astype(np.float32)
+        weights = (chosen_rows(batch) * (weights if len(weights) else 1)).astype(np.float32)
+        self._loop.native.score_stream(margins * (2 * labels - 1), labels, weights)
+
+    def _after_forward(self, args: Any, kwargs: Any, result: Tensor) -> None:
+        batch = self._waiting_batch(args)
+        if batch is None or not self._has_binary_label:
             return
         shape = (len(batch), len(self._schema.labels))
         if result.shape not in (shape, batch.labels.shape):

@@ -89,7 +89,7 @@ class Schema:
 
         Args:
             data: A frame or paths, as for `Job.loader`. Text files need a header line.
-            label: The column or columns to predict. Default: a guess.
+            label: The column or columns to predict, or `[]` for none. Default: a guess.
             dim: The dimension of all embeddings. Default: 16.
 
         Raises:
@@ -105,7 +105,7 @@ class Schema:
         labels = [_check.instance("label", name, str) for name in given]
         settings = {} if dim is None else {"dim": _check.integer("dim", dim, 1)}
         source = Source("data", data)
-        native, notes = _native.Schema.infer(source.paths, labels)
+        native, notes = _native.Schema.infer(source.paths, None if label is None else labels)
         for note in notes:
             _log.warning("Schema.infer: %s", note)
         return cls(cls(native).spec | settings)
@@ -126,7 +126,14 @@ class Schema:
         if not has_labels:
             optional += [label["column"] for label in self.spec.get("label", ())]
             optional.append(self.spec.get("user"))
-        return Source("data", data, self.native.columns(), optional)
+        columns = self.native.columns()
+        unread = [] if trains else sorted({*self.native.all_columns()} - {*columns})
+        return Source("data", data, columns + unread, optional + unread)
+
+    def sharing_keys_with(self, feature: str) -> set[str]:
+        """Returns the other features in which a value has the same row as in `feature`."""
+        index = [own.name for own in self.features].index(feature)
+        return set(self.native.sharing_keys_with(index)) - {feature}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Schema, (self.spec,)

@@ -1,23 +1,23 @@
-from typing import Any
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import PADDING, Batch, DataError, Schema, Signature
+from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource
-from downpour.nn import Embedding
+from downpour.nn import Embedding, ItemSet
 
 
 class SASRec(nn.Module):
     """A retriever that predicts the next item of a history with causal self-attention.
 
-    The schema has two features of one table: the history, oldest item first, with `pool = "padded"`
-    and `keep = "last"`, and the item that followed it. Every position learns to predict the next
-    one, so the histories of a user need not overlap. If the schema has labels, only samples whose
-    first label is above 0 are trained.
+    The data has one list of items per user or session, oldest item first. Its feature has
+    `pool = "padded"` and `keep = "last"`. In one pass, every position learns to predict the next,
+    and an evaluation predicts the last. The model adds the feature `item` to the schema, which is
+    the column of IDs in a catalog. If the schema has a second feature of the list's table, that is
+    the item which followed the list. If it has labels, only samples whose first label is above 0
+    are trained.
 
     Source: Kang and McAuley, "Self-Attentive Sequential Recommendation", ICDM 2018. The loss is a
     softmax over uniform negatives, as in Klenitskiy and Vasilev, "Turning Dross Into Gold Loss",
@@ -30,18 +30,16 @@ class SASRec(nn.Module):
         dropout: The probability of dropping a unit.
         uniform_negatives: The number of items that are drawn for each batch. If there are no more
             items than that, each is taken once.
-        scanned_samples: The number of samples after which `scan_items` stops.
 
     Shape:
         - Output: a dictionary with `user` and `item`, both `[batch, dim]`.
 
     Raises:
-        ValueError: The schema has other inputs than those two features.
+        ValueError: The schema has other inputs than a list and an item.
 
     Examples:
-        >>> seen = {"column": "seen", "table": "item", "pool": "padded", "max_len": 20}
-        >>> keys = [{"column": "item"}, {**seen, "keep": "last"}]
-        >>> model = downpour.models.SASRec({"dim": 32, "key": keys}, heads=2)
+        >>> seen = {"column": "seen", "pool": "padded", "max_len": 20, "keep": "last"}
+        >>> model = downpour.models.SASRec({"dim": 32, "key": [seen]}, heads=2)
         >>> model.history_feature, model.item_feature
         ('seen', 'item')
     """
@@ -54,10 +52,9 @@ class SASRec(nn.Module):
         heads: int = 1,
         dropout: float = 0.2,
         uniform_negatives: int = 1024,
-        scanned_samples: int = 10_000_000,
     ) -> None:
         super().__init__()
-        self.schema = schema = Schema(schema)
+        self.schema = schema = _with_item(Schema(schema))
         features = sorted(schema.features, key=lambda feature: feature.pooling == "padded")
         if [feature.pooling == "padded" for feature in features] != [False, True] or schema.numbers:
             names = [*(feature.name for feature in features), *schema.numbers]
@@ -77,7 +74,6 @@ class SASRec(nn.Module):
         self.item_feature = item.name
         self.history_feature = history.name
         self.uniform_negatives = uniform_negatives
-        self.scanned_samples = scanned_samples
         dim = item.dim
         storage = schema.storage.get(item.table)
         # Each module counts the samples that it looks up, so the negatives need another one.
@@ -90,7 +86,7 @@ class SASRec(nn.Module):
             for _ in range(layers)
         )
         self.norm = nn.LayerNorm(dim)
-        self._keys: Tensor | None = None
+        self.item_set = ItemSet(schema, item.name, count_histories=True)
 
     def _encode(self, history: Tensor) -> Tensor:
         """Maps `[batch, max_len]` keys to `[batch, max_len, dim]` queries for the next item."""
@@ -103,38 +99,54 @@ class SASRec(nn.Module):
         queries: Tensor = self.norm(states)
         return queries
 
-    def forward(self, batch: Batch) -> dict[str, Tensor]:
+    def forward(self, batch: Batch, with_positions: bool = False) -> dict[str, Tensor]:
         history = batch[self.history_feature]
+        if self.training:
+            self.item_set.observe(batch)
         queries = self._encode(history)
         user = (queries * _is_last(history).to(queries).unsqueeze(2)).sum(1)
-        return {"user": user, "item": self.items(batch[self.item_feature])}
+        vectors = {"user": user, "item": self.item_vectors(batch)}
+        return vectors | {"positions": queries} if with_positions else vectors
 
-    def scan_items(self, data: Any) -> None:
-        """Reads the distinct items from the training data. `Job.fit` calls this."""
-        keys: set[int] = set()
-        for batch in _sampling.read_sample(data, self.schema, self.scanned_samples):
-            keys.update(batch.sparse.values().unique().tolist())
-        if not keys:
-            raise DataError(f"feature {self.item_feature!r} has no value; check its column")
-        self._keys = torch.tensor(sorted(keys))
+    def item_vectors(self, batch: Batch) -> Tensor:
+        """Returns only the `[batch, dim]` vectors of the items."""
+        vectors: Tensor = self.items(batch[self.item_feature])
+        return vectors
 
     def training_loss(self, batch: Batch) -> Tensor:
-        """Returns the mean loss of all positions. Raises `UsageError` before `scan_items`."""
-        if self._keys is None:
-            raise _sampling.not_scanned()
+        """Returns the mean loss of all positions."""
+        queries = self(batch, with_positions=True)["positions"]
         history = batch[self.history_feature]
         item = batch[self.item_feature]
         shifted = F.pad(history[:, 1:], (0, 1), value=PADDING)
         targets = torch.where(_is_last(history), item.unsqueeze(1), shifted)  # [batch, max_len]
-        drawn = self._keys
-        if len(drawn) > self.uniform_negatives:
-            drawn = drawn[_sampling.draw(len(drawn), self.uniform_negatives, item, batch.epoch)]
-        queries = self._encode(history)
-        positive = (queries * self.items(targets)).sum(2)
-        negative = queries @ self.items(drawn).T  # [batch, max_len, negatives]
-        losses = F.softplus(negative.logsumexp(2) - positive)
-        weights = _sampling.positive_weights(batch, item).unsqueeze(1)
-        return _sampling.weighted_mean(losses, weights * (targets != PADDING).to(weights))
+        # Scoring the negatives takes most of the time, so padding is left out.
+        places = (targets != PADDING).flatten().nonzero()[:, 0]
+        targets = targets.flatten()[places]
+        places = places.to(queries.device)
+        queries = queries.flatten(0, 1).index_select(0, places)  # [targets, dim]
+        drawn, _ = self.item_set.sample(self.uniform_negatives)
+        positive = (queries * self.items(targets)).sum(1)
+        negative = queries @ self.item_vectors(drawn).T  # [targets, negatives]
+        losses = F.softplus(negative.logsumexp(1) - positive)
+        weights = _sampling.positive_weights(batch, item.where(item != PADDING, history[:, 0]))
+        return _sampling.weighted_mean(losses, weights[places // history.shape[1]])
+
+
+def _with_item(schema: Schema) -> Schema:
+    """Gives a schema that has only a list the feature for that list's last item."""
+    if [feature.pooling for feature in schema.features] != ["padded"]:
+        return schema
+    [history] = schema.features
+    [section] = schema.spec["key"]
+    if history.name == "item" or history.keep != "last":
+        raise ValueError(
+            f'feature {history.name!r} must have `keep = "last"`, and another name than the '
+            "catalog's column `item`; change the schema"
+        )
+    item = {name: section[name] for name in ("dim", "raw", "salt") if name in section}
+    item |= {"column": "item", "table": history.table, "last_of": history.name}
+    return Schema(schema.spec | {"key": [item, section]})
 
 
 def _is_last(history: Tensor) -> Tensor:

@@ -9,6 +9,7 @@ from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables
+from downpour.nn import ItemSet
 
 _HIDDEN_DEFAULT = (128,)
 _OUTPUT_DIM_DEFAULT = 64
@@ -55,6 +56,7 @@ class TwoTower(nn.Module):
     Each sample is a user and an item that the user chose. If the schema has labels, that holds only
     where the first one is above 0. The loss is a softmax over the items of the batch and uniformly
     drawn ones. The log-Q correction removes the bias against items that are often among those.
+    Both read the job's item set (see `downpour.nn.ItemSet`).
 
     Sources: Yi et al., "Sampling-Bias-Corrected Neural Modeling for Large Corpus Item
     Recommendations", RecSys 2019, and Yang et al., "Mixed Negative Sampling for Learning Two-tower
@@ -71,7 +73,6 @@ class TwoTower(nn.Module):
         uniform_negatives: The number of items that are drawn for each batch. Their rows cost a
             round trip, which 0 avoids.
         log_q: Whether to apply the correction.
-        scanned_samples: The number of samples after which `scan_items` stops.
 
     Shape:
         - Output: a dictionary with `user` and `item`, both `[batch, output_dim]`.
@@ -97,7 +98,6 @@ class TwoTower(nn.Module):
         temperature: float = 0.15,
         uniform_negatives: int = 128,
         log_q: bool = True,
-        scanned_samples: int = 10_000_000,
     ) -> None:
         super().__init__()
         self.schema = schema = Schema(schema)
@@ -110,10 +110,10 @@ class TwoTower(nn.Module):
         if temperature <= 0 or uniform_negatives < 0:
             raise ValueError("temperature must be above 0, and uniform_negatives at least 0")
         self.item_feature = item[0]
+        self.item_set = ItemSet(schema, item)
         self.temperature = temperature
         self.uniform_negatives = uniform_negatives
         self.log_q = log_q
-        self.scanned_samples = scanned_samples
         user = inputs - set(item)
         id_dim = (_id_dim(schema, user) or _id_dim(schema, item)) if hidden is None else None
         if output_dim is None:
@@ -122,39 +122,35 @@ class TwoTower(nn.Module):
         init = Normal(std=0.01 if id_dim == output_dim else 0.1)
         self.user = Tower(schema, item, hidden, output_dim, init)
         self.item = Tower(schema, user, hidden, output_dim, init)
-        self._item_features = [name for name in dict.fromkeys(item) if name in features]
-        self._catalog: _sampling.Catalog | None = None
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         dense = numbers(self.schema, batch)
+        if self.training:
+            self.item_set.observe(batch)
         return {
             "user": self.user(batch.sparse, dense[:, self.user.columns]) / self.temperature,
-            "item": self.item(batch.sparse, dense[:, self.item.columns]),
+            "item": self.item_vectors(batch),
         }
 
-    def scan_items(self, data: Any) -> None:
-        """Reads the items and their frequencies from the training data. `Job.fit` calls this."""
-        batches = _sampling.read_sample(data, self.schema, self.scanned_samples)
-        self._catalog = _sampling.Catalog(batches, self._item_features, self.item.columns)
+    def item_vectors(self, batch: Batch) -> Tensor:
+        """Returns only the `[batch, output_dim]` vectors of the items."""
+        vectors: Tensor = self.item(batch.sparse, batch.numbers[:, self.item.columns])
+        return vectors
 
     def training_loss(self, batch: Batch) -> Tensor:
-        """Returns the mean loss of a batch. Raises `UsageError` before `scan_items`."""
-        catalog = self._catalog
-        if catalog is None:
-            raise _sampling.not_scanned()
+        """Returns the mean loss of a batch."""
         vectors = self(batch)
         items = vectors["item"]
         keys = batch[self.item_feature].cpu()
         weights = _sampling.positive_weights(batch, keys)
+        rate = 0.0
         if self.uniform_negatives:
-            drawn = _sampling.draw(len(catalog.keys), self.uniform_negatives, keys, batch.epoch)
-            drawn_keys, sparse, dense = catalog.take(drawn)
-            keys = torch.cat([keys, drawn_keys])
-            items = torch.cat([items, self.item(sparse, dense)])
+            drawn, rate = self.item_set.sample(self.uniform_negatives)
+            keys = torch.cat([keys, drawn[self.item_feature]])
+            items = torch.cat([items, self.item_vectors(drawn)])
         offsets = torch.where(keys == PADDING, -1e9, 0.0)
         if self.log_q:
-            uniform = self.uniform_negatives / len(catalog.keys)
-            offsets -= (len(batch) * catalog.frequency(keys) + uniform).log()
+            offsets -= (len(batch) * self.item_set.shares(keys) + rate).log()
         # Other copies of a sample's item are not masked, because the correction counts on them.
         logits = vectors["user"] @ items.T + offsets.to(items.device)  # [batch, candidates]
         return _sampling.weighted_mean(-logits.log_softmax(1).diagonal(), weights)

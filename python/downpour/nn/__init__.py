@@ -30,6 +30,7 @@ from downpour.data._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
 from downpour.nn._interception import interceptable
+from downpour.nn._items import ItemSet
 from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
@@ -39,6 +40,7 @@ __all__ = [
     "EmbeddingBag",
     "EmbeddingBagCollection",
     "EmbeddingBagConfig",
+    "ItemSet",
     "KeyedTensor",
 ]
 

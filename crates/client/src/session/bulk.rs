@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
-use downpour_core::model::spec::Variable;
+use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
 use downpour_core::routing::shard_of;
@@ -64,16 +64,11 @@ impl Session {
         let unknown = || Error::unknown_variable(&state.view.spec.name, table);
         let spec = &state.view.variable(table).ok_or_else(unknown)?.spec;
         let row_bytes = spec.row_layout().ok_or_else(unknown)?.row_bytes();
-        let salt = spec.routing_salt();
-        let mut by_shard = vec![Vec::new(); state.view.spec.shards as usize];
-        for &key in keys {
-            by_shard[shard_of(key, salt, state.view.spec.shards).0 as usize].push(key);
-        }
         let mut scan = self.scan(table);
         let mut other_rows = 0;
         let mut needed_bytes = BTreeMap::<ServerRef, u64>::new();
         let mut free_bytes = BTreeMap::new();
-        for (shard, keys) in (0..).map(ShardId).zip(by_shard) {
+        for (shard, keys) in by_shard(spec, keys, state.view.spec.shards) {
             let key_count = keys.len() as u64;
             let count = scan.look_up(shard, keys).await?;
             let other_pinned = count.pinned.saturating_sub(count.pinned_keys);
@@ -113,6 +108,21 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Returns those of `keys` for which a table has no row.
+    ///
+    /// # Errors
+    /// Fails as [`Session::count_rows`] does.
+    pub async fn missing_keys(&self, table: &Variable, keys: &[u64]) -> Result<Vec<u64>, Error> {
+        let mut scan = self.scan(table.id);
+        let mut missing = Vec::new();
+        for (shard, keys) in by_shard(&table.spec, keys, self.state().view.spec.shards) {
+            if !keys.is_empty() {
+                missing.extend(scan.look_up(shard, keys).await?.missing);
+            }
+        }
+        Ok(missing)
     }
 
     /// Starts to list the rows of a table, or the blocks of a dense variable.
@@ -168,6 +178,15 @@ pub struct RowCount {
     pub over_budget: u64,
     /// The number of rows that are never removed, because they are imported or frozen.
     pub pinned: u64,
+}
+
+fn by_shard(table: &VariableSpec, keys: &[u64], shards: u32) -> Vec<(ShardId, Vec<u64>)> {
+    let salt = table.routing_salt();
+    let mut parts = Vec::from_iter((0..shards).map(|shard| (ShardId(shard), Vec::new())));
+    for &key in keys {
+        parts[shard_of(key, salt, shards).0 as usize].1.push(key);
+    }
+    parts
 }
 
 async fn assigned(ticket: PushTicket) -> Result<(), Error> {
@@ -252,7 +271,9 @@ impl Scan {
             let chunk = keys.split_off(keys.len().saturating_sub(LOOKUP_KEYS_MAX));
             self.keys = chunk.into_iter().flat_map(u64::to_le_bytes).collect();
             let count = self.request_with_retries().await?.count.unwrap_or_default();
+            total.missing.extend(&count.missing);
             total = v1::RowCount {
+                missing: total.missing,
                 missing_keys: total.missing_keys + count.missing_keys,
                 pinned_keys: total.pinned_keys + count.pinned_keys,
                 ..count

@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
+use downpour_core::model::item_set;
 use downpour_core::model::optimizer::ScheduleTime;
+use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::storage::Storage;
 use downpour_proto::v1;
 use tokio::time::timeout;
 
@@ -132,7 +135,14 @@ fn changes_at<E: From<Error>>(
     let mut changes = Vec::new();
     for old in &view.variables {
         let mut new = old.clone();
-        change(&mut new, now)?;
+        let owner = item_set::owner(&old.spec.name)
+            .and_then(|name| view.variables.iter().find(|variable| variable.spec.name == name));
+        if let Some(mut owner) = owner.cloned() {
+            change(&mut owner, now)?;
+            new.declare_storage(item_set_storage(&owner));
+        } else {
+            change(&mut new, now)?;
+        }
         if new != *old {
             let invalid = |invalid| {
                 Error::invalid("optimizer", format!("variable {:?}: {invalid}", old.spec.name))
@@ -142,6 +152,13 @@ fn changes_at<E: From<Error>>(
         }
     }
     Ok(changes)
+}
+
+/// Returns the settings of an item set, which has none of its own. It cannot leave expiry to its
+/// embedding table, because negatives keep an embedding in use while its item is in the set.
+fn item_set_storage(owner: &Variable) -> Storage {
+    let max_rows = owner.spec.row_budget();
+    Storage { precision: RowFormat::F32, max_rows, max_bytes: None, ..owner.spec.storage() }
 }
 
 /// Fails if larger rows might exceed the memory limit of a server, which cannot refuse the change.

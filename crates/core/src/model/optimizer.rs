@@ -35,6 +35,7 @@ mod average;
 mod damping;
 mod ftrl;
 mod momentum;
+mod observation;
 mod options;
 mod push_rate;
 mod rms_prop;
@@ -53,6 +54,7 @@ pub use average::Average;
 pub use damping::{AVERAGING_WINDOW_MAX, StaleRow, averaging_window, summary};
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
+pub use observation::{Count, Latest};
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};
 pub use push_rate::PushRate;
 pub use rms_prop::RmsProp;
@@ -109,6 +111,10 @@ pub enum Rule {
     Ftrl(Ftrl),
     /// A moving average of the pushed values, for running statistics. It is not an optimizer.
     Average(Average),
+    /// Decayed sums of the pushed counts, for an item set. It is not an optimizer.
+    Count(Count),
+    /// The latest pushed row, for an item set. It is not an optimizer.
+    Latest(Latest),
 }
 
 macro_rules! rules {
@@ -135,7 +141,7 @@ macro_rules! rules {
     };
 }
 
-rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl, Average);
+rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl, Average, Count, Latest);
 
 /// An optimizer slot: state that is stored alongside the parameters of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -204,6 +210,7 @@ impl OptimizerSpec {
             Rule::AdamW(adam) => adam.validate(),
             Rule::Ftrl(ftrl) => ftrl.validate(),
             Rule::Average(average) => average.validate(),
+            Rule::Count(_) | Rule::Latest(_) => Ok(()),
         }?;
         if let Rule::Average(Average { momentum }) = self.rule {
             let plain = "used without a schedule, clipping or decay";
@@ -232,14 +239,14 @@ impl OptimizerSpec {
     /// Learning rates, clipping and gradient statistics do not apply to such a variable.
     #[must_use]
     pub const fn is_trainable(&self) -> bool {
-        !matches!(self.rule, Rule::Average(_))
+        !matches!(self.rule, Rule::Average(_) | Rule::Count(_) | Rule::Latest(_))
     }
 
     /// Returns the optimizer slots in the order in which a row's state stores them.
     #[must_use]
     pub const fn slots(&self) -> &'static [OptimizerSlot] {
         match &self.rule {
-            Rule::Sgd(_) | Rule::Average(_) => &[],
+            Rule::Sgd(_) | Rule::Average(_) | Rule::Count(_) | Rule::Latest(_) => &[],
             Rule::Momentum(_) => &Momentum::SLOTS,
             Rule::Adagrad(_) => &Adagrad::SLOTS,
             Rule::RowwiseAdagrad(_) => &RowwiseAdagrad::SLOTS,
@@ -311,6 +318,8 @@ impl OptimizerSpec {
             Rule::AdamW(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::Ftrl(ftrl) => Kernel::Ftrl(ftrl.kernel(scalars)),
             Rule::Average(average) => Kernel::Average(*average),
+            Rule::Count(_) => Kernel::Count,
+            Rule::Latest(_) => Kernel::Latest,
         };
         let modified = self.clip_row_norm.is_some() || self.l2_decay != 0.0;
         let modified = modified.then_some(Modified {
@@ -351,6 +360,8 @@ enum Kernel {
     Adam(adam::Kernel),
     Ftrl(ftrl::Kernel),
     Average(Average),
+    Count,
+    Latest,
 }
 
 impl Update {
@@ -405,6 +416,8 @@ impl Update {
             Kernel::Adam(kernel) => self.run_kernel(kernel, rows),
             Kernel::Ftrl(kernel) => self.run_kernel(kernel, rows),
             Kernel::Average(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Count => self.run_with(Count, Unmodified, rows),
+            Kernel::Latest => self.run_with(Latest, Unmodified, rows),
         }
     }
 

@@ -214,7 +214,7 @@ impl VariableSpec {
         check_name("name", &self.name)?;
         self.optimizer.validate()?;
         match &self.shape {
-            Shape::Table(_) if !self.optimizer.is_trainable() => {
+            Shape::Table(_) if matches!(self.optimizer.rule, Rule::Average(_)) => {
                 let problem = "average applies only to dense variables, not to tables";
                 Err(InvalidSpec::new("optimizer", problem))
             }
@@ -227,6 +227,8 @@ impl VariableSpec {
             Shape::Dense(dense) => {
                 let for_rows = match &self.optimizer {
                     OptimizerSpec { rule: Rule::RowwiseAdagrad(_), .. } => Some("rowwise_adagrad"),
+                    OptimizerSpec { rule: Rule::Count(_), .. } => Some("count"),
+                    OptimizerSpec { rule: Rule::Latest(_), .. } => Some("latest"),
                     OptimizerSpec { clip_row_norm: Some(_), .. } => Some("clip_row_norm"),
                     _ => None,
                 };

@@ -233,7 +233,7 @@ impl Storage {
     pub fn layout(&self, dim: usize, optimizer: &OptimizerSpec) -> RowLayout {
         let floats = dim + optimizer.state_width(dim);
         let halves = match (self.precision, optimizer.rule) {
-            (RowFormat::F32, _) => 0,
+            (RowFormat::F32, _) | (_, Rule::Count(_) | Rule::Latest(_)) => 0,
             // One exact accumulator per row costs little.
             (RowFormat::Bf16, Rule::RowwiseAdagrad(_)) => dim,
             (RowFormat::Bf16, _) => floats,

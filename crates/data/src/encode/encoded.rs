@@ -65,6 +65,18 @@ impl Keys {
         &self.keys[self.range(i)]
     }
 
+    /// Removes the keys that fail `keep` from every row.
+    pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+        let all = std::mem::take(self);
+        for row in 0..all.offsets.len() - 1 {
+            for at in all.range(row).filter(|&at| keep(all.keys[at])) {
+                self.keys.push(all.keys[at]);
+                self.weights.extend(all.weights.get(at));
+            }
+            self.end_row();
+        }
+    }
+
     fn range(&self, i: usize) -> Range<usize> {
         self.offsets[i] as usize..self.offsets[i + 1] as usize
     }

@@ -71,7 +71,6 @@ impl Profile {
     /// # Errors
     /// Fails if a label is unknown or unusable, or if none can be guessed.
     pub fn suggest(&self, labels: &[String], base: &Spec) -> Result<Suggestion> {
-        let mut body = String::new();
         let mut notes = Vec::new();
         let mut labels = labels.iter().map(|name| self.label(name)).collect::<Result<Vec<_>>>()?;
         if labels.is_empty() {
@@ -83,8 +82,23 @@ impl Profile {
             ));
             labels.push(label);
         }
+        self.suggest_inputs(&labels, notes, base)
+    }
+
+    /// Like [`Profile::suggest`], for a model without a label, such as a retriever.
+    pub fn suggest_unlabeled(&self, base: &Spec) -> Result<Suggestion> {
+        self.suggest_inputs(&[], Vec::new(), base)
+    }
+
+    fn suggest_inputs(
+        &self,
+        labels: &[&ColumnProfile],
+        mut notes: Vec<String>,
+        base: &Spec,
+    ) -> Result<Suggestion> {
+        let mut body = String::new();
         let mut missing: BTreeSet<&String> = base.missing.iter().collect();
-        for column in &labels {
+        for column in labels {
             let unusable = |reason| Error::schema(format!("label {:?}: {reason}", column.name));
             let (section, markers) = label(column, &mut notes).map_err(unusable)?;
             missing.extend(markers);
@@ -99,7 +113,7 @@ impl Profile {
         let inputs = self.columns.iter().filter(|column| !is_label(column) && !is_weights(column));
         let (mut used, unused): (Vec<_>, Vec<_>) = inputs
             .map(|column| {
-                (column, self.outcome(column, &labels).unwrap_or_else(|| self.section(column)))
+                (column, self.outcome(column, labels).unwrap_or_else(|| self.section(column)))
             })
             .partition(|(_, section)| section.unused.is_none());
         if !used.iter().any(|(_, section)| section.kind == "key") {

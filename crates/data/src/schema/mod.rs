@@ -2,7 +2,9 @@
 
 mod label;
 mod sampling;
+mod selection;
 mod spec;
+mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,6 +18,7 @@ pub use spec::{
     BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
     Pooling, Setting, Spec, StorageSpec, Transform,
 };
+pub(crate) use target::Target;
 
 use crate::{Error, Result, Salt};
 
@@ -34,6 +37,7 @@ pub struct Schema {
     labels: Vec<Label>,
     label_columns: Vec<String>,
     storage: BTreeMap<String, Storage>,
+    pub(crate) target: Option<Target>,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -60,6 +64,17 @@ impl Feature {
             Source::Column { column, .. } => vec![column],
             Source::Bucket { bucket, .. } => vec![&bucket.column],
             Source::Cross { parts, .. } => parts.iter().map(Part::column).collect(),
+        }
+    }
+
+    /// Returns true if equal values of both features have the same row.
+    #[must_use]
+    pub fn shares_keys_with(&self, other: &Self) -> bool {
+        match (&self.source, &other.source) {
+            (Source::Column { hash, .. }, Source::Column { hash: other_hash, .. }) => {
+                self.table == other.table && hash == other_hash
+            }
+            _ => self == other,
         }
     }
 
@@ -205,7 +220,9 @@ impl Schema {
         unique("label", labels.iter().map(|label| &label.name))?;
         let label_columns = labels.iter().map(|label| label.column.clone()).collect();
         let storage = storage(&spec, &features, budget)?;
-        let schema = Self { spec, text_columns, features, numbers, labels, label_columns, storage };
+        let target = Target::find(&spec, &features)?;
+        let schema =
+            Self { spec, text_columns, features, numbers, labels, label_columns, storage, target };
         if schema.columns().contains("") {
             return Err(Error::schema(
                 "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
@@ -232,10 +249,22 @@ impl Schema {
     /// substituting the [default](Number::default).
     #[must_use]
     pub fn for_prediction(&self) -> Self {
-        let spec = Spec { labels: Vec::new(), weight: None, user: None, ..self.spec.clone() };
+        let mut spec = Spec { labels: Vec::new(), weight: None, user: None, ..self.spec.clone() };
+        spec.keys.iter_mut().for_each(|key| key.last_of = None);
         let numbers =
             self.numbers.iter().map(|number| Number { default: f32::NAN, ..number.clone() });
-        Self { spec, numbers: numbers.collect(), labels: Vec::new(), ..self.clone() }
+        Self { spec, numbers: numbers.collect(), labels: Vec::new(), target: None, ..self.clone() }
+    }
+
+    /// Like [`Schema::for_prediction`], but for rows in the form of the training data.
+    #[must_use]
+    pub fn for_profile(&self) -> Self {
+        Self { target: self.target, ..self.for_prediction() }
+    }
+
+    /// Returns true if the feature at `index` is the [last key](KeySpec::last_of) of a list.
+    pub(crate) fn is_target(&self, index: usize) -> bool {
+        self.target.is_some_and(|target| target.feature == index)
     }
 
     /// Returns this schema with another column of sample weights.
@@ -314,8 +343,9 @@ impl Schema {
     #[must_use]
     pub fn columns(&self) -> BTreeSet<&str> {
         let mut columns = BTreeSet::new();
-        for feature in &self.features {
+        for (index, feature) in self.features.iter().enumerate() {
             match &feature.source {
+                _ if self.is_target(index) => {}
                 Source::Column { column, weights, .. } => {
                     columns.insert(column.as_str());
                     columns.extend(weights.as_deref());

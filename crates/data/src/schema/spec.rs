@@ -154,6 +154,10 @@ pub struct KeySpec {
     /// The column that holds one weight per key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weights: Option<String>,
+    /// The list feature whose last key this feature takes in training and evaluation. Only
+    /// predictions then read this feature's own column.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_of: Option<String>,
 }
 
 /// The end of a list that `max_len` keeps. The keys stay in their order.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::Encoded;
+use downpour_data::{Encoded, RowOrder};
 
 use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::{Layout, TableHandle};
@@ -24,6 +24,7 @@ pub(crate) struct PreparedBatch {
     pub(crate) step: Option<TaskStep>,
     /// Whether the batch counts in the progressive validation of a stream.
     pub(crate) is_scored: bool,
+    pub(crate) order: RowOrder,
     /// The unique keys of each table in the layout.
     pub(crate) keys: Vec<UniqueKeys>,
     /// The pooling indices of each feature.
@@ -70,6 +71,7 @@ impl PreparedBatch {
             progress: 0.0,
             step: None,
             is_scored: false,
+            order: RowOrder::default(),
             keys,
             bags,
             read,

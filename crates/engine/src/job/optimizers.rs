@@ -272,11 +272,16 @@ impl Job {
     /// # Errors
     /// Fails if the job has no variable of this name.
     pub fn optimizer(&self, variable: &str) -> Result<OptimizerSpec> {
+        Ok(self.declared_variable(variable)?.spec.optimizer)
+    }
+
+    /// Returns a variable as it will be once this process's definitions apply.
+    pub(super) fn declared_variable(&self, variable: &str) -> Result<Variable> {
         let state = self.session().state();
         let missing = || Error::usage(format!("the job has no variable {variable:?}"));
         let mut variable = state.variable_named(variable).ok_or_else(missing)?.clone();
         self.optimizers().redeclare(&mut variable, ScheduleTime::default());
-        Ok(variable.spec.optimizer)
+        Ok(variable)
     }
 
     /// Changes the optimizer of the matching variables for all workers, atomically and durably.

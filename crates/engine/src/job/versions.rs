@@ -121,14 +121,6 @@ impl Job {
         }
     }
 
-    /// Returns the paths of the latest training data, if they were recorded.
-    ///
-    /// # Errors
-    /// Fails if the coordinators are unreachable.
-    pub fn training_data(&self) -> Result<Option<Vec<String>>> {
-        self.labels().get(TRAINING_DATA)
-    }
-
     /// Fetches the job's status. It is empty if the job no longer exists.
     pub(crate) fn status(&self) -> Result<downpour_proto::v1::JobStatus> {
         let name = self.job_name();

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{DataCheck, Dataset, Encoded, EpochOptions, TaskReader, read_epoch};
+use downpour_data::{
+    DataCheck, Dataset, Encoded, EpochOptions, SplitOrder, TaskReader, read_epoch,
+};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
@@ -136,12 +138,13 @@ impl Reader {
                 EpochOptions { batch_size, seed: self.read_options.shuffle_seed(), epoch };
             let schema = self.layout.schema.as_ref().clone();
             let splits = self.dataset.splits()?;
+            let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             for encoded in read_epoch(self.dataset.clone(), schema, splits, options)? {
                 let encoded = encoded?;
                 if self.check.observe(&encoded) {
                     self.report_check()?;
                 }
-                self.batch(epoch, encoded, None, None)?;
+                self.batch(epoch, encoded, &order, None, None)?;
             }
         }
         Ok(())
@@ -154,9 +157,10 @@ impl Reader {
             let (epoch, _) = first.origin();
             let schema = self.layout.schema.as_ref().clone();
             let splits = self.dataset.splits()?;
+            let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch);
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
-                self.read_task(&mut reader, task, shared)?;
+                self.read_task(&mut reader, &order, task, shared)?;
                 next = self.next_task(shared)?;
             }
         }
@@ -193,6 +197,7 @@ impl Reader {
     fn read_task(
         &self,
         reader: &mut TaskReader,
+        order: &SplitOrder,
         task: NextTask,
         shared: &Tasks,
     ) -> std::result::Result<(), ReaderExit> {
@@ -217,7 +222,7 @@ impl Reader {
             offset = rows.end;
             let batch = TaskRows { epoch, position, rows, ends_task: !has_more };
             let step = self.admit(shared, batch)?;
-            self.batch(epoch, encoded, Some(shared), step)?;
+            self.batch(epoch, encoded, order, Some(shared), step)?;
             if !has_more {
                 return Ok(());
             }
@@ -233,6 +238,7 @@ impl Reader {
         &self,
         epoch: u64,
         encoded: Encoded,
+        order: &SplitOrder,
         shared: Option<&Tasks>,
         step: Option<TaskStep>,
     ) -> std::result::Result<(), ReaderExit> {
@@ -241,8 +247,9 @@ impl Reader {
         }
         let progress =
             self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
+        let order = order.of(&encoded);
         let prepared = self.prepare(encoded);
-        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, step, ..prepared }))
+        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, step, order, ..prepared }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use downpour_client::{DenseCache, PullOptions, Session};
 use downpour_core::id::VariableId;
+use downpour_core::model::item_set;
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{Encoded, Objective, Pooling};
+use downpour_data::{Encoded, Objective, Pooling, RowOrder};
 use downpour_node::trace::Span;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -39,6 +40,8 @@ pub struct Step {
     pub gathers: Vec<Gather>,
     /// The dense weights. `None` if there are none, and after the first step of an evaluation.
     pub weights: Option<DenseWeights>,
+    /// Where the batch's rows are in the data.
+    pub order: RowOrder,
     layout: Arc<Layout>,
     batch: Encoded,
     /// The size of the batch, which only the caller knows in a fed loop.
@@ -179,7 +182,7 @@ impl Context {
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         for TableGradient { table, keys, gradient } in table_gradients {
-            if tables.add(&gradient) > 0 {
+            if item_set::owner(table.name()).is_none() && tables.add(&gradient) > 0 {
                 not_finite.get_or_insert_with(|| table.name().to_owned());
             }
             push.rows.push((table.id(), keys, gradient.into()));
@@ -252,6 +255,7 @@ impl Step {
             progress,
             step: task_step,
             is_scored,
+            order,
             keys,
             bags,
             ..
@@ -284,8 +288,15 @@ impl Step {
             progress,
             task_step,
             is_scored,
+            order,
             guard,
         }
+    }
+
+    /// Returns true if the batch comes from a stream, and the model has not seen it.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_scored
     }
 
     /// Returns true if the model's results for this batch should go to [`super::Steps::score`]: it

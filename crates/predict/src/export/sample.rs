@@ -54,7 +54,7 @@ impl Data {
 
     /// Opens `paths` with the columns that weigh their rows. Held-out data often lacks them.
     fn read_weighted(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
-        let mut schema = Schema::clone(model.schema());
+        let mut schema = model.shared.trained.for_profile();
         let files = downpour_data::open(paths, &schema)?;
         let has_column = |column: &&String| {
             files.files().all(|file| files.present(file).is_ok_and(|names| names.contains(column)))
@@ -156,7 +156,7 @@ impl Data {
         model: &Predictor,
         options: &Options,
     ) -> Result<BTreeMap<String, Vec<u16>>> {
-        let encoder = Encoder::new(model.schema().clone());
+        let encoder = Encoder::new(model.shared.trained.for_profile());
         let splits = self.files.splits()?;
         let total = splits.len() as u64;
         let uses = model.shared.feed.lookups();

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::Index;
 use super::request::{Fallback, ITEMS_MAX, Item, Request, Response, id_text, invalid, to_column};
-use super::rescore;
 use super::search::{self, Eligible, Hit, Query};
+use super::{known, rescore};
 use crate::{Error, Result};
 
 /// The number of items that a ranker gets by default.
@@ -152,10 +152,11 @@ impl Index {
         RecordBatch::try_from_iter_with_nullable(columns).map_err(|error| invalid("user", error))
     }
 
-    /// Returns `None` if the model knows none of the user's keys.
+    /// Returns `None` if the model can use none of the user's values.
     fn user_vector(&self, request: &Request, [user, item]: [usize; 2]) -> Result<Option<Vec<f32>>> {
-        let encoded =
+        let mut encoded =
             self.model.encode_side(self.user_row(request)?, |name| !self.is_of_item(name))?;
+        known::skip_unknown_items(&self.model, &mut encoded);
         let mut predictions = self.model.run(&[&encoded])?;
         if self.has_moved(item, &predictions) {
             let problem =

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
 use downpour_core::model::init::NormalSamples;
-use downpour_data::{Catalog, Feature};
+use downpour_data::Catalog;
 use downpour_model::signature::Side;
 use foldhash::quality::FixedState;
 
+use super::known::{self, Survey, UnseenKeys};
 use super::search::{BLOCK_ITEMS, Block};
 use super::towers::require_separable;
 use crate::sides::vector_outputs;
-use crate::table::Row;
 use crate::{Encoded, Error, Predictions, Predictor, Result};
 
-/// The catalog's column that orders the items for a user without a known key.
+/// The catalog's column that orders the items for a user without any usable input.
 pub(super) const POPULARITY: &str = "popularity";
 
 /// Answers [requests](super::Request) for one version of a model and of a catalog.
@@ -32,8 +32,10 @@ pub struct Index {
     /// The indices of the outputs `user` and `item`, if the model has them.
     pub(super) towers: Option<[usize; 2]>,
     pub(super) parts: Vec<Part>,
-    /// The items by [`POPULARITY`], if the catalog has that column.
+    /// The items by [`POPULARITY`], or else by the counts of the model's item set.
     pub(super) popular: Option<Arc<[u32]>>,
+    /// What the model knew of the items when the catalog was loaded.
+    survey: Arc<Survey>,
     /// A retrieval model's inputs and outputs for a row of missing values.
     blank: (Encoded, Vec<Vec<f32>>),
 }
@@ -62,37 +64,59 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the catalog has a bad value, none of the model's columns, or one of the user's.
+    /// Also fails if the model knows none of its items.
     pub fn new(
         model: Arc<Predictor>,
         catalog: Arc<Catalog>,
         earlier: Option<&Self>,
     ) -> Result<Self> {
         let unchanged = earlier.filter(|earlier| Arc::ptr_eq(&earlier.catalog, &catalog));
-        let popular = match (unchanged, catalog.column(POPULARITY)) {
-            (Some(earlier), _) => earlier.popular.clone(),
-            (None, Ok(_)) => Some(catalog.sorted_by(POPULARITY).map_err(in_catalog)?.into()),
-            (None, Err(_)) => None,
-        };
         let towers = vector_outputs(&model);
+        let blank = (model.blank_rows(1)?, Vec::new());
+        let survey = Arc::default();
         let mut index =
-            Self { model, catalog, towers, parts: Vec::new(), popular, blank: Default::default() };
+            Self { model, catalog, towers, parts: Vec::new(), popular: None, survey, blank };
         index.check_columns()?;
         if let Some(earlier) = earlier {
             index.check_sides(earlier)?;
         }
         let blocks = 0..index.len().div_ceil(BLOCK_ITEMS);
+        let surveyed =
+            unchanged.filter(|earlier| index.succeeds(earlier) && !earlier.survey.knows_nothing());
+        index.survey = match surveyed {
+            Some(earlier) => earlier.survey.clone(),
+            None => index.survey()?.into(),
+        };
+        // A rollback must succeed even if the catalog is newer than all that the model knows.
+        if unchanged.is_none() {
+            index.survey.check(&index.model, Some(index.catalog.id_column()))?;
+        }
+        index.popular = match (unchanged, index.catalog.column(POPULARITY)) {
+            (Some(earlier), Ok(_)) => earlier.popular.clone(),
+            (None, Ok(_)) => Some(index.catalog.sorted_by(POPULARITY).map_err(in_catalog)?.into()),
+            (_, Err(_)) => index.survey.by_popularity(&index.model).map(Arc::from),
+        };
         if towers.is_none() {
-            for block in blocks.take_while(|_| unchanged.is_none()) {
-                index.encode(&index.items_of(block))?;
-            }
             return Ok(index);
         }
-        let blank = index.model.encode_side(index.with_all_columns(1, &[])?, |_| false)?;
-        let outputs = index.model.run(&[&blank])?.values;
-        index.blank = (blank, outputs);
+        index.blank.1 = index.model.run(&[&index.blank.0])?.values;
         let earlier = earlier.filter(|earlier| index.succeeds(earlier));
         index.parts = blocks.map(|block| index.part(block, earlier)).collect::<Result<_>>()?;
         Ok(index)
+    }
+
+    fn survey(&self) -> Result<Survey> {
+        let mut survey = Survey::default();
+        for block in 0..self.len().div_ceil(BLOCK_ITEMS) {
+            survey.add(&self.model, &self.encode(&self.items_of(block))?, &self.blank.0);
+        }
+        survey.unseen().for_each(|feature| feature.log(self.model.job()));
+        Ok(survey)
+    }
+
+    /// Returns the unseen keys of each of the items' features, as of the catalog's load.
+    pub fn unseen(&self) -> impl Iterator<Item = &UnseenKeys> {
+        self.survey.unseen()
     }
 
     /// Returns the model.
@@ -206,20 +230,10 @@ impl Index {
         predictions.values[output].chunks(blank.len()).any(differs)
     }
 
-    /// Returns true if the model reads keys of the user, and has a row for none of them.
+    /// Returns true if the model has inputs for the user, and can use none of their values.
     pub(super) fn is_unknown(&self, user: &Encoded) -> bool {
-        let mut columns = self.model.schema().features().iter().flat_map(Feature::columns);
-        // A model that computes its IDs has stand-ins for the item's, which must not count.
-        let blank = &self.blank.0.features;
-        let is_own =
-            |feature: usize| user.features[feature] != blank[feature] || user.features == *blank;
-        let is_known = |(feature, table): (usize, usize)| {
-            let mut rows =
-                user.features[feature].keys.iter().map(|&key| self.model.tables[table].find(key));
-            is_own(feature) && rows.any(|row| !matches!(row, Row::Unseen(_)))
-        };
-        columns.any(|column| !self.is_of_item(column))
-            && !self.model.shared.feed.lookups().into_iter().any(is_known)
+        self.model.columns().iter().any(|column| !self.is_of_item(&column.name))
+            && known::are_usable(&self.model, user, &self.blank.0) == [false]
     }
 
     fn items_of(&self, block: usize) -> Vec<u32> {

@@ -157,7 +157,7 @@ pub struct Response {
     pub items: Vec<Item>,
     /// The candidates that the catalog does not have.
     pub unknown: Vec<Value>,
-    /// How the items were chosen, if the retrieval model knows none of the user's keys.
+    /// How the items were chosen, if the retrieval model can use none of the user's values.
     pub fallback: Option<Fallback>,
 }
 
@@ -177,8 +177,8 @@ pub struct Item {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fallback {
-    /// By the catalog's column `popularity`.
+    /// By the catalog's column `popularity`, or else by the counts of the model's item set.
     Popularity,
-    /// As in the catalog, which has no such column.
+    /// As in the catalog, if there are neither.
     CatalogOrder,
 }

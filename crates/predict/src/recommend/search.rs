@@ -144,9 +144,24 @@ impl Query {
 
 /// Returns the best items of each query, best first.
 pub(super) fn top(blocks: &[impl Borrow<Block>], queries: &[&Query]) -> Vec<Vec<Hit>> {
+    let mut best = vec![Vec::new(); queries.len()];
+    improve(blocks, 0, queries, &mut best);
+    best
+}
+
+/// Continues searches that have found `best` in the items before `start`, where `blocks` begin.
+pub(super) fn improve(
+    blocks: &[impl Borrow<Block>],
+    start: usize,
+    queries: &[&Query],
+    best: &mut [Vec<Hit>],
+) {
     let mut scans = Vec::from_iter(queries.iter().copied().map(Scan::new));
+    for (scan, hits) in scans.iter_mut().zip(&mut *best) {
+        hits.drain(..).for_each(|hit| scan.keep(hit));
+    }
     let mut candidates = Vec::new();
-    for (block, first) in blocks.iter().map(Borrow::borrow).zip((0..).step_by(BLOCK_ITEMS)) {
+    for (block, first) in blocks.iter().map(Borrow::borrow).zip((start..).step_by(BLOCK_ITEMS)) {
         for scan in &mut scans {
             // The floats arrive from memory while the rest of the block is scanned.
             scan.for_each_candidate(block, first, |index| {
@@ -158,7 +173,9 @@ pub(super) fn top(blocks: &[impl Borrow<Block>], queries: &[&Query]) -> Vec<Vec<
             }
         }
     }
-    scans.into_iter().map(|scan| scan.best.into_sorted_vec()).collect()
+    for (scan, hits) in scans.into_iter().zip(best) {
+        *hits = scan.best.into_sorted_vec();
+    }
 }
 
 /// The state of one query.
@@ -212,10 +229,12 @@ impl<'a> Scan<'a> {
     }
 
     fn add(&mut self, item: u32, vector: &[f32]) {
-        if !self.query.eligible.contains(item) {
-            return;
+        if self.query.eligible.contains(item) {
+            self.keep(Hit { item, score: self.query.score(vector) });
         }
-        let hit = Hit { item, score: self.query.score(vector) };
+    }
+
+    fn keep(&mut self, hit: Hit) {
         if self.best.len() < self.query.k {
             self.best.push(hit);
         } else if let Some(mut worst) = self.best.peek_mut().filter(|worst| hit < **worst) {

@@ -9,6 +9,7 @@ use downpour_core::setting::Setting;
 use downpour_data::{Chunk, Encoded, Encoder, Rows};
 use downpour_model::signature::Side;
 
+use super::known;
 use crate::sides::{SIDES, VECTORS, vector_outputs};
 use crate::{ColumnKind, Error, Predictions, Predictor, Result, Tally, onnx};
 
@@ -131,6 +132,7 @@ impl<'a> Towers<'a> {
                 chunk.batch.column_by_name(name).is_some_and(|array| array.data_type().is_null())
             });
         }
+        known::skip_unknown_items(self.model, &mut encoded);
         Ok(encoded)
     }
 
@@ -140,12 +142,18 @@ impl<'a> Towers<'a> {
         a.ne(b)
     }
 
-    /// Returns the vectors of one side, computed without the other side's columns.
-    pub(super) fn vectors(&self, side: usize, rows: &Rows, tally: &mut Tally) -> Result<Vec<f32>> {
+    /// Returns the inputs and the vectors of one side, without the other side's columns.
+    pub(super) fn vectors(
+        &self,
+        side: usize,
+        rows: &Rows,
+        tally: &mut Tally,
+    ) -> Result<(Encoded, Vec<f32>)> {
         let full = self.model.run(&[&self.encode(rows, |_| Some(rows))?])?;
-        let own =
+        let inputs =
             self.encode(rows, |name| (self.side_of(name) != Some(1 - side)).then_some(rows))?;
-        let mut own = self.model.run_and_count(&[&own], tally)?;
+        let inputs = self.model.with_computed_features(inputs)?;
+        let mut own = self.model.run_and_count(&[&inputs], tally)?;
         if self.differ(side, &full, &own) {
             return Err(self.depends_on_other(side));
         }
@@ -156,7 +164,7 @@ impl<'a> Towers<'a> {
             let reason = format!("the model's `{}` vector is not finite", VECTORS[side]);
             return Err(downpour_data::Error::Row { file, row, reason }.into());
         }
-        Ok(vectors)
+        Ok((inputs, vectors))
     }
 
     /// Checks that the data of each side has all columns of that side.

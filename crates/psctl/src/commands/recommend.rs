@@ -29,7 +29,8 @@ Examples:
 The model must be a retrieval model: mf-bpr, or a Python model that returns the vectors `user` and `item`. The \
 search is exact. The output has the user's ID, the item's ID, `rank` (from 1) and `score`, for each distinct user in \
 the order of the input. Of items with equal scores, the earlier one ranks first. If a user or an item has several \
-rows, the first one provides its features.
+rows, the last one counts. If the model has an item set, a user without any usable input gets the popular items, \
+without scores.
 
 Exit status: 0 success, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
@@ -144,8 +145,10 @@ impl Args {
                 Arc::new(Int32Array::from_iter_values(
                     matches.iter().map(|matched| matched.rank.cast_signed()),
                 )),
-                Arc::new(Float32Array::from_iter_values(
-                    matches.iter().map(|matched| matched.score),
+                Arc::new(Float32Array::from_iter(
+                    matches
+                        .iter()
+                        .map(|matched| Some(matched.score).filter(|score| !score.is_nan())),
                 )),
             ])?;
             rows += matches.len();

@@ -2,6 +2,7 @@
 //! (docs/internals/protocol.md 2.13).
 
 use downpour_core::id::{Lsn, VariableId};
+use downpour_core::model::item_set;
 use downpour_core::model::storage::Age;
 use downpour_core::protocol::lineage::Lineage;
 use downpour_proto::tensor::Keys;
@@ -17,6 +18,21 @@ impl ShardState {
             Parameters::Table(table) => Some((state.variable.id, table)),
             Parameters::Dense(_) => None,
         })
+    }
+
+    /// Returns the tables of the item set that belongs to `owner`, each with the `keys` it has.
+    pub(crate) fn find_items(
+        &self,
+        owner: VariableId,
+        keys: &[u64],
+    ) -> Vec<(VariableId, Vec<u64>)> {
+        let name = |id| self.variable(id).map(|state| state.variable.spec.name.as_str());
+        let parts =
+            self.tables().filter(|&(id, _)| name(id).and_then(item_set::owner) == name(owner));
+        let found = |table: &Table| {
+            keys.iter().copied().filter(|&key| table.words(key).is_some()).collect()
+        };
+        parts.map(|(id, table)| (id, found(table))).collect()
     }
 
     /// Returns a table and the shard's history. Outside of applying a record, the caller may change

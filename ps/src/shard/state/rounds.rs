@@ -3,7 +3,7 @@
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::encoding::Encoding;
-use downpour_core::model::optimizer::StepScalars;
+use downpour_core::model::optimizer::{Rule, StepScalars};
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::Invalid;
@@ -177,8 +177,16 @@ impl ShardState {
             self.averaging.forget(*id);
             let gradients = contributions.gradients(round, *id);
             let Some(variable) = self.variable_mut(*id) else { continue };
-            let Some(change) = variable.mean(gradients, round.contributors.len()) else { continue };
-            applied.skipped_elements += variable.apply_mean(&change, scalars, lsn);
+            if matches!(variable.variable.spec.optimizer.rule, Rule::Count(_) | Rule::Latest(_)) {
+                for observed in gradients {
+                    variable.apply_in_round(observed, scalars, lsn);
+                }
+            } else {
+                let Some(change) = variable.mean(gradients, round.contributors.len()) else {
+                    continue;
+                };
+                applied.skipped_elements += variable.apply_in_round(&change, scalars, lsn);
+            }
             variable.steps = *step;
             variable.report(&mut applied);
         }
@@ -224,9 +232,9 @@ impl VariableState {
         })
     }
 
-    /// Applies a mean gradient.
-    fn apply_mean(&mut self, mean: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
-        match (&mut self.parameters, mean) {
+    /// Applies a mean gradient, or the observations of one contributor.
+    fn apply_in_round(&mut self, change: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
+        match (&mut self.parameters, change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
             }

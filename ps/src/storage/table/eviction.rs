@@ -138,6 +138,10 @@ impl Table {
         self.admits
     }
 
+    pub(crate) fn is_trainable(&self) -> bool {
+        self.optimizer.is_trainable()
+    }
+
     pub(crate) fn counter_limit(&self) -> Option<u64> {
         self.lifecycle.counter_limit
     }
@@ -275,6 +279,7 @@ impl Table {
             missing_keys: (keys.len() - found.len()) as u64,
             pinned_keys: found.iter().filter(|&&row| self.is_pinned(row)).count() as u64,
             free_bytes: None,
+            missing: keys.iter().filter(|&key| self.words(key).is_none()).collect(),
         };
         (count, next)
     }

@@ -86,7 +86,8 @@ impl OptimizerSpec {
     /// sum of its updates in any order, and FTRL computes the weights from its state alone.
     #[must_use]
     pub const fn corrects_staleness(&self) -> bool {
-        !matches!(self.rule, Rule::Sgd(_) | Rule::Momentum(_) | Rule::Ftrl(_) | Rule::Average(_))
+        self.is_trainable()
+            && !matches!(self.rule, Rule::Sgd(_) | Rule::Momentum(_) | Rule::Ftrl(_))
     }
 
     /// Returns the missed steps that count in update number `step`. A running statistic keeps its

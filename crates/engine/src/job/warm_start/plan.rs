@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::model::pattern;
+use downpour_core::model::{item_set, pattern};
 use downpour_core::setting::Setting;
 use downpour_model::Kind;
 use downpour_model::compare::{InputKind, Resolved};
@@ -73,6 +73,15 @@ impl Plan {
         let mut plan = Self { other_labels, ..Self::default() };
         for (name, shape) in variables {
             let any = |patterns: &[&str]| patterns.iter().any(|text| pattern::matches(text, name));
+            // An item set follows its table, whose name sorts before those of the set.
+            if let Some(owner) = item_set::owner(name).filter(|_| !any(&excluded)) {
+                if plan.taken.contains_key(owner) && old.variables.get(name) == Some(shape) {
+                    plan.taken.insert(name.clone(), Mapping::default());
+                } else {
+                    plan.fresh.insert(name.clone(), "the source has no such items".into());
+                }
+                continue;
+            }
             if any(&excluded) || !(included.is_empty() || any(&included)) {
                 plan.fresh.insert(name.clone(), "it was not selected".into());
                 continue;

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use downpour_core::setting::Setting;
 use downpour_data::stream::Block;
-use downpour_data::{Encoded, LabelUse, Objective, Schema, permutation};
+use downpour_data::{Encoded, LabelUse, Objective, RowOrder, Schema, permutation};
 
 use super::{Reader, ReaderEvent, ReaderExit};
 use crate::batch::PreparedBatch;
@@ -21,10 +21,13 @@ const RECENT_RECORDS: (f64, f64) = (1e3, 1e5);
 /// The number of malformed records of a block that are logged one by one.
 const LOGGED_MAX: usize = 100;
 
+/// Rows, and the index that each had before the shuffle.
+type Shuffled<T> = (T, Vec<usize>);
+
 /// The blocks of a task, followed by `None`.
 struct Fetch {
     task: StreamTask,
-    blocks: Receiver<Result<Option<Block>>>,
+    blocks: Receiver<Result<Option<Shuffled<Block>>>>,
 }
 
 /// Counts the recent records, to tell a few bad ones from a broken producer.
@@ -96,7 +99,7 @@ impl<'a> StreamReader<'a> {
         let batch_size = self.reader.read_options.batch_size;
         let mut rows_before = 0;
         let mut next = self.next_rows(&fetch)?;
-        while let Some(block) = next {
+        while let Some((block, indices)) = next {
             next = self.next_rows(&fetch)?;
             let mut start = offset.saturating_sub(rows_before) as usize;
             while start < block.rows() {
@@ -117,10 +120,15 @@ impl<'a> StreamReader<'a> {
                 if is_scored {
                     self.tasks.expect_scores()?;
                 }
+                let locate =
+                    |&row: &usize| RowOrder::position(position.into(), rows_before + row as u64);
+                let positions = indices[start..end].iter().map(locate).collect();
+                let order = RowOrder { data: step.map_or(0, |step| step.run), positions };
                 let prepared = self.reader.prepare(encoded);
                 self.reader.send(ReaderEvent::Batch(PreparedBatch {
                     step,
                     is_scored,
+                    order,
                     ..prepared
                 }))?;
                 start = end;
@@ -134,8 +142,8 @@ impl<'a> StreamReader<'a> {
     }
 
     /// Returns the next block that has rows. Fails if too many records are malformed.
-    fn next_rows(&mut self, fetch: &Fetch) -> Result<Option<Encoded>> {
-        while let Some(block) = fetch.blocks.recv().map_err(|_| super::panicked())?? {
+    fn next_rows(&mut self, fetch: &Fetch) -> Result<Option<Shuffled<Encoded>>> {
+        while let Some((block, indices)) = fetch.blocks.recv().map_err(|_| super::panicked())?? {
             let Block { rows, malformed, written_ms } = block;
             let share = self.malformed.add(rows.rows(), malformed.len());
             if let Some(last) =
@@ -159,7 +167,7 @@ impl<'a> StreamReader<'a> {
             }
             self.tasks.report_block(fetch.task.position, written_ms, malformed.len() as u64);
             if rows.rows() > 0 {
-                return Ok(Some(rows));
+                return Ok(Some((rows, indices)));
             }
         }
         Ok(None)
@@ -184,10 +192,14 @@ impl<'a> StreamReader<'a> {
                         continue;
                     }
                     reject_bad_labels(&mut block, &schema, label_use);
-                    if let Some(seed) = seed {
-                        block.rows.reorder(&permutation(block.rows.rows(), seed, index));
-                    }
-                    if sender.send(Ok(Some(block))).is_err() {
+                    let indices = if let Some(seed) = seed {
+                        let indices = permutation(block.rows.rows(), seed, index);
+                        block.rows.reorder(&indices);
+                        indices
+                    } else {
+                        Vec::from_iter(0..block.rows.rows())
+                    };
+                    if sender.send(Ok(Some((block, indices)))).is_err() {
                         break;
                     }
                     delivered += 1;
