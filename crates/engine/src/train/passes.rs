@@ -135,8 +135,9 @@ impl Passes {
         self.is_interrupted &= !keeps_best;
         if keeps_best && epochs <= self.epochs_done {
             return Err(Error::usage(
-                "epochs: a loader that keeps the best model returns to it at the end of every \
-                 iteration; iterate over it once, with `epochs` set to the total",
+                "epochs: the job has trained on this data and returned to its best model; to go \
+                 on, pass another `seed`. With a loader, iterate over it once, with `epochs` set \
+                 to the total",
             ));
         }
         self.epochs = if keeps_best { epochs } else { self.epochs_done + epochs };
