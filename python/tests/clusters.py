@@ -241,7 +241,10 @@ class Counter(torch.nn.Module):
         self.table = downpour.nn.Embedding("t", dim, init=downpour.init.Constant(0.0))
         # A step needs a gradient even while the table is frozen.
         self.unused = torch.nn.Parameter(torch.zeros(1))
-        self.optimizer = job.optimizer(self, sparse=rule or downpour.optim.SGD(lr=1.0))
+        self.attach(job, rule or downpour.optim.SGD(lr=1.0))
+
+    def attach(self, job: downpour.Job, rule: downpour.optim.Rule) -> None:
+        self.optimizer = job.optimizer(self, sparse=rule)
 
     def forward(self, key: torch.Tensor) -> torch.Tensor:
         return self.table(key).mean(1)
@@ -255,9 +258,10 @@ class Counter(torch.nn.Module):
 
 def push_late(slow: Counter, fast: Counter, times: int = 4, missed: int = 3) -> None:
     """Takes steps with `slow`, each of which misses some of `fast`."""
-    for _ in range(times):
+    for step in range(times):
         slow.optimizer.zero_grad()
-        (slow.unused.sum() - slow.table(torch.as_tensor(KEYS)).sum()).backward()
+        # A dense gradient that never changes would need no correction.
+        (slow.unused.sum() / (1 + step) - slow.table(torch.as_tensor(KEYS)).sum()).backward()
         fast.push(times=missed)
         slow.optimizer.step()
 

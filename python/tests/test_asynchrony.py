@@ -1,5 +1,6 @@
 """The ramp, the correction of stale gradients, and what a worker reports of them."""
 
+import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -164,8 +165,10 @@ def test_norm_statistics_follow_averaged_weights(cluster, job, rule, momentum):
         norm.total = torch.nn.Buffer(torch.zeros(1))
         return norm, own.optimizer(norm, dense=rule)
 
+    signs = itertools.cycle([1, -1, -1])
+
     def forward(norm, value):
-        norm(torch.full([2, 1], value)).sum().backward()
+        norm(torch.full([2, 1], value)).sum().mul(next(signs)).backward()
         norm.total += value
 
     with cluster.job(job.name, worker=1) as other:
@@ -183,8 +186,11 @@ def test_norm_statistics_follow_averaged_weights(cluster, job, rule, momentum):
     assert slow_norm.total.item() == pytest.approx(1, abs=1e-3)
 
 
-@pytest.mark.parametrize(("corrects", "expected"), [(True, 4**-1.25), (False, 1)])
-def test_stale_matrix_learns_common_input_slowly(cluster, job, corrects, expected):
+@pytest.mark.parametrize(
+    ("corrects", "has_turned", "expected"),
+    [(True, True, 4**-1.25), (True, False, 1), (False, True, 1)],
+)
+def test_stale_matrix_learns_common_input_slowly(cluster, job, corrects, has_turned, expected):
     # The large epsilon makes a plain step equal to the gradient.
     rule = downpour.optim.Adam(lr=1e6, betas=(0.0, 0.0), eps=1e6)
     inputs = torch.arange(8.0)
@@ -193,9 +199,9 @@ def test_stale_matrix_learns_common_input_slowly(cluster, job, corrects, expecte
         fast = job.optimizer(fast_layer, dense=rule)
         slow_layer = torch.nn.Linear(8, 1, bias=False)
         slow = own.optimizer(slow_layer, dense=rule)
-        for _ in range(16):
+        for index in range(16):
             before = slow_layer.weight.detach().clone()
-            slow_layer(inputs).backward()
+            slow_layer(-inputs if has_turned and index == 0 else inputs).backward()
             for _ in range(3):
                 fast_layer(0 * inputs).backward()
                 fast.step()

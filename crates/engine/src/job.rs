@@ -7,6 +7,7 @@ mod builder;
 mod claims;
 mod cluster;
 mod deflation;
+mod descent;
 mod every;
 mod import;
 mod in_flight;

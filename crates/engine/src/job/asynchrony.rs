@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::Job;
 use super::deflation::Deflations;
+use super::descent::Descent;
 use crate::metrics::Mean;
 
 /// The missed steps from which gradients are corrected. Two workers do not need that.
@@ -45,6 +46,7 @@ pub(crate) struct Asynchrony {
     has_warned: bool,
     /// Locked apart, so that a large matrix does not hold up the pipeline.
     pub(crate) deflations: Arc<Mutex<Deflations>>,
+    pub(crate) descent: Descent,
 }
 
 impl Asynchrony {

@@ -190,6 +190,10 @@ impl Context {
         push.compresses = self.compresses;
         push.summaries = self.pulled_rows.lock().take_for(&push, source.samples);
         push.missed_steps = self.asynchrony.lock().missed_steps();
+        if self.descends_straight(&dense_gradients) {
+            push.missed_steps = 0;
+            push.summaries.clear();
+        }
         let deflations = self.asynchrony.lock().deflations.clone();
         for (id, mut gradient) in dense_gradients {
             let variable = self.dense.iter().find(|variable| variable.id == id);
@@ -221,6 +225,14 @@ impl Context {
             Some(name) => self.reject(source, &name, loss.unwrap_or(f64::NAN)).map(|()| None),
             None => Ok(Some(push)),
         }
+    }
+
+    fn descends_straight(&self, gradients: &[(VariableId, Vec<f32>)]) -> bool {
+        let is_statistic =
+            |id| self.dense.iter().any(|variable| variable.id == id && variable.is_statistic());
+        let trained = gradients.iter().filter(|(id, _)| !is_statistic(*id));
+        let trained = trained.map(|(_, gradient)| gradient.as_slice());
+        self.asynchrony.lock().descent.is_straight(trained)
     }
 
     /// Applies the worker's pushes that the pull missed to the rows of `loaded`, and returns the
