@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 21] = [
+pub(crate) static BENCHMARKS: [Benchmark; 22] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -44,6 +44,17 @@ pub(crate) static BENCHMARKS: [Benchmark; 21] = [
         name: "quality",
         description: "the ready models against LightGBM and implicit, and one worker against many",
         prepare: |build| build.on_wheel("quality.py", &["implicit lightgbm pandas pip"]),
+    },
+    Benchmark {
+        name: "retrieval",
+        description: "SASRec against that of RecTools, and recall over a million items",
+        prepare: |build| {
+            let peer =
+                build.peer("rectools", &["rectools[torch]==0.19.0 torch==2.11.0 pyarrow"])?;
+            let mut script = build.on_wheel("retrieval.py", &["duckdb pandas pip"])?;
+            script.arg("--peer").arg(peer.python());
+            Ok(script)
+        },
     },
     Benchmark {
         name: "time-to-quality",
