@@ -123,7 +123,7 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
     seen = earlier.groupby("user")["item"].agg(list)
     test = pd.read_parquet(data.test)
     requests = [{"user": {"user": user}, "exclude": seen[user]} for user in test.user]
-    inputs = [f"--model={tmp_path}/retriever", f"--catalog={data.items}"]
+    inputs = [f"--model={tmp_path}/project/retriever", f"--catalog={data.items}"]
     served = {}
     with serve(tmp_path / "log", *inputs) as addresses:
         for user, request in zip(test.user, requests, strict=True):

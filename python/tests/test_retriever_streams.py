@@ -77,7 +77,7 @@ def test_a_stream_reaches_the_recall_of_its_files(job, tmp_path, name):
         workers[np.argmax(steps)].kill()
         wait_until(lambda: sum(steps) > 100)
         with cluster.connection.open(JOB) as running:
-            checkpoint = running.save()
+            checkpoint = running.save(tmp_path / "saved")
         for worker in workers:
             worker.kill()
         cluster.restore(tmp_path / "saved", checkpoint)
