@@ -395,6 +395,17 @@ impl Job {
         })
     }
 
+    fn open_paths(
+        &self,
+        py: Python<'_>,
+        paths: &crate::data::Paths,
+        schema: &crate::data::Schema,
+    ) -> PyResult<()> {
+        let paths = paths.get(py)?;
+        let schema = schema.0.clone();
+        self.with_job(py, move |job| job.open_paths(&paths, &schema))
+    }
+
     /// Returns the job to a checkpoint. The model must then be defined again.
     fn restore(&self, py: Python<'_>, uri: String, job: String, name: String) -> PyResult<()> {
         self.0.wait(py, |shared| {

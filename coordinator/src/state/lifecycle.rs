@@ -116,12 +116,16 @@ impl Job {
             Work::WarmStart => variables.is_empty(),
             Work::InitialRows(table) => !has(table),
             Work::Import(table) => has(table),
+            Work::Inventory => true,
         }
     }
 
     /// Returns true if the open checkpoint would get rows of `work` and still pass for whole.
     fn is_saving_without(&self, work: &Work) -> bool {
         let Some(open) = &self.checkpoints.open else { return false };
+        if *work == Work::Inventory {
+            return false;
+        }
         let work = work.to_string();
         let captured = open.claims.iter().find(|claim| claim.work == work);
         captured.is_none_or(|claim| claim.done.len() == claim.parts as usize)

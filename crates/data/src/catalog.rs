@@ -15,7 +15,8 @@ use self::attribute::{Attribute, Truth};
 use crate::encode::canonical::write_uuid;
 use crate::source::filter::Filter;
 use crate::{
-    Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Result, Schema, Spec, Split, Unlabeled,
+    Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Listed, Result, Schema, Spec, Split,
+    Unlabeled,
 };
 
 /// The names that a column of IDs is recognized by, in lower case and without separators.
@@ -39,6 +40,10 @@ pub struct Catalog {
     warnings: Vec<String>,
 }
 
+fn list(paths: &[String]) -> Result<Listed> {
+    Listed::new(paths, &FileSpec::default(), &[])
+}
+
 impl Catalog {
     /// Reads all columns of `paths`, which are as for [`open`](crate::open). Text files need a
     /// header line. `id` defaults to a column that is named like `item_id`, `item` or `id`. Of rows
@@ -49,7 +54,9 @@ impl Catalog {
     pub fn read(paths: &[String], id: Option<&str>) -> Result<Self> {
         let name = paths.join(", ");
         let failed = |error: ArrowError| Error::file(&name, error);
-        let (columns, revision) = Unlabeled::survey(paths)?;
+        let listed = list(paths)?;
+        let revision = listed.revision();
+        let columns = Unlabeled::columns(listed)?;
         let columns = Vec::from_iter(columns.iter().map(String::as_str));
         let id = id.or_else(|| default_id(&columns)).ok_or_else(|| {
             let columns = columns.join(", ");
@@ -70,7 +77,7 @@ impl Catalog {
             let arrays = arrays.collect::<std::result::Result<_, _>>().map_err(failed)?;
             batches.push(RecordBatch::try_new(schema.clone(), arrays).map_err(failed)?);
         }
-        if Unlabeled::survey(paths)?.1 != revision {
+        if list(paths)?.revision() != revision {
             return Err(Error::file(&name, "it changed while it was read; try again"));
         }
         u32::try_from(keys.len()).map_err(|_| Error::file(&name, "it has too many rows"))?;
@@ -108,9 +115,9 @@ impl Catalog {
     /// changed.
     ///
     /// # Errors
-    /// Fails if the files are missing or damaged.
+    /// Fails if the files are missing.
     pub fn latest_revision(&self) -> Result<u64> {
-        Ok(Unlabeled::survey(&self.paths)?.1)
+        Ok(list(&self.paths)?.revision())
     }
 
     /// Identifies the files that were read.

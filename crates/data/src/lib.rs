@@ -56,9 +56,11 @@ pub use schema::{
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck, SamplingRate,
     Schema, Source, Spec, Transform,
 };
+pub use source::files::listed::Listed;
 pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
 pub use source::frame::Frame;
+pub use source::inventory::Inventory;
 pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};

@@ -15,6 +15,7 @@ pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod frame;
 mod iceberg;
+pub(crate) mod inventory;
 mod json;
 mod kept;
 mod libfm;

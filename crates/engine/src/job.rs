@@ -12,6 +12,7 @@ mod every;
 mod import;
 mod in_flight;
 mod initial_rows;
+mod inventory;
 mod item_set;
 mod labels;
 mod model;
@@ -82,9 +83,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time allowed for asking the coordinators about the cause of an error.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// One in this many scheduled checkpoints is full. The others are incremental.
-const FULL_EVERY: u32 = 10;
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
 /// session.
@@ -507,7 +505,6 @@ impl Job {
         let mut schedule = v1::CheckpointSchedule {
             uri: to.clone(),
             keep: *keep,
-            full_every: FULL_EVERY,
             ..v1::CheckpointSchedule::default()
         };
         match *every {

@@ -121,6 +121,7 @@ impl Job {
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
         let opened = features.layout().and_then(|layout| {
             self.check_layout(&layout)?;
+            source.paths().iter().try_for_each(|paths| self.open_paths(paths, &layout.schema))?;
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });

@@ -6,13 +6,14 @@
 //!
 //! The labels are statics, because a constant would compile its parser into every user.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
+use downpour_data::Inventory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -23,7 +24,17 @@ use crate::{Error, ModelSpec, Result};
 /// models only one can start.
 pub static DESCRIPTION: Label<ModelSpec> = Label::json(DESCRIPTION_LABEL);
 /// The dense network of a Python model.
-pub static GRAPH: Attached<Graph> = Attached(Label::json("graph"));
+pub static GRAPH: Attached<Graph> = Attached {
+    key: "graph",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |graph| serde_json::to_vec(graph).expect("a graph serializes to JSON"),
+};
+/// What the job's workers know of the files of its large datasets.
+pub static INVENTORY: Attached<Inventory> = Attached {
+    key: "inventory",
+    decode: |content| Inventory::from_bytes(content).map_err(|error| error.to_string()),
+    encode: Inventory::to_bytes,
+};
 /// Set while the job has no network because its earlier one no longer fits the weights. A job that
 /// has merely never stored one lets a model server keep the network of its export.
 pub static GRAPH_WITHDRAWN: Label<bool> = Label::plain("graph-withdrawn");
@@ -34,7 +45,13 @@ pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-feat
 /// The Delta tables and versions of the current run, for people to read.
 pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 /// The files that the current run started with.
-pub static RUN_FILES: Label<FileIds> = Label::plain("run-files");
+pub static RUN_FILES: Attached<FileIds> = Attached {
+    key: "run-files",
+    decode: |content| {
+        FileIds::parse(&String::from_utf8_lossy(content)).map_err(|error| error.to_string())
+    },
+    encode: |ids| ids.to_string().into(),
+};
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
@@ -69,20 +86,24 @@ impl<T> Clone for Label<T> {
 impl<T> Copy for Label<T> {}
 
 /// A label for a `T` of any size. Its text is the name of an attachment, which holds the value.
-/// In checkpoints of version 0.1, the text is the value itself.
-pub struct Attached<T>(Label<T>);
+/// The text can also be the value itself, if that is short or comes from version 0.1.
+pub struct Attached<T> {
+    key: &'static str,
+    decode: fn(&[u8]) -> std::result::Result<T, String>,
+    encode: fn(&T) -> Vec<u8>,
+}
 
 impl<T> Attached<T> {
     /// Returns the label that holds the attachment's name.
     #[must_use]
     pub fn label(&self) -> Label<String> {
-        Label::plain(self.0.key)
+        Label::plain(self.key)
     }
 
     /// Converts a value to the attachment's content.
     #[must_use]
     pub fn encode(&self, value: &T) -> Vec<u8> {
-        self.0.print(Some(value)).into()
+        (self.encode)(value)
     }
 
     /// Converts the attachment's content to its value.
@@ -90,7 +111,7 @@ impl<T> Attached<T> {
     /// # Errors
     /// Fails if this version cannot read the content.
     pub fn decode(&self, content: &[u8]) -> Result<T> {
-        self.0.parse(&String::from_utf8_lossy(content))
+        (self.decode)(content).map_err(|problem| unreadable(self.key, &problem))
     }
 
     /// Returns the content in a checkpoint, or `None` if the label is not set.
@@ -102,7 +123,7 @@ impl<T> Attached<T> {
         catalog: &Catalog,
         manifest: &Manifest,
     ) -> std::result::Result<Option<Vec<u8>>, downpour_checkpoint::Error> {
-        let Some(text) = self.0.text(&manifest.labels) else { return Ok(None) };
+        let Some(text) = self.label().text(&manifest.labels) else { return Ok(None) };
         Ok(Some(match AttachmentName::parse(text) {
             Some(name) => catalog.attachment(&manifest.job.name, name).await?.into(),
             None => text.into(),
@@ -175,10 +196,7 @@ impl<T> Label<T> {
     /// # Errors
     /// Fails if this version cannot read the text.
     pub fn parse(self, text: &str) -> Result<T> {
-        (self.parse)(text).map_err(|problem| {
-            let problem = format!("{problem}; use the version of Downpour that wrote it");
-            Error::invalid(format!("the job's label {}", self.key), problem)
-        })
+        (self.parse)(text).map_err(|problem| unreadable(self.key, &problem))
     }
 
     /// Converts a value to the label's text. `None` becomes the empty text, which removes a label.
@@ -188,28 +206,68 @@ impl<T> Label<T> {
     }
 }
 
-/// The value of [`RUN_FILES`]. Its text has eight hexadecimal digits for each file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileIds(pub Vec<u32>);
+fn unreadable(key: &str, problem: &str) -> Error {
+    let problem = format!("{problem}; use the version of Downpour that wrote it");
+    Error::invalid(format!("the job's label {key}"), problem)
+}
 
-impl Display for FileIds {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.iter().try_for_each(|id| write!(f, "{id:08x}"))
+/// The value of [`RUN_FILES`]. Its text has a hexadecimal number and a comma for each file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileIds {
+    ids: BTreeSet<u64>,
+    /// The known bits. Version 0.1 stored the low eight digits of each ID, without commas.
+    mask: u64,
+}
+
+impl FileIds {
+    /// Collects the IDs of a dataset's files.
+    pub fn new(ids: impl Iterator<Item = u64>) -> Self {
+        Self { ids: ids.collect(), mask: u64::MAX }
+    }
+
+    /// Returns true if the run has the file with this ID.
+    #[must_use]
+    pub fn contains(&self, id: u64) -> bool {
+        self.ids.contains(&(id & self.mask))
+    }
+
+    /// Returns true if `present` has all files of the run, and others.
+    pub fn is_proper_subset(&self, present: impl Iterator<Item = u64>) -> bool {
+        let present = BTreeSet::from_iter(present.map(|id| id & self.mask));
+        self.ids.len() < present.len() && self.ids.is_subset(&present)
+    }
+
+    fn parse(text: &str) -> std::result::Result<Self, std::num::ParseIntError> {
+        let (numbers, mask): (Vec<_>, _) = if text.ends_with(',') {
+            (text.split_terminator(',').collect(), u64::MAX)
+        } else {
+            let digits = |start| text.get(start..start + 8).unwrap_or_default();
+            ((0..text.len()).step_by(8).map(digits).collect(), u32::MAX.into())
+        };
+        let ids = numbers.into_iter().map(|digits| u64::from_str_radix(digits, 16));
+        Ok(Self { ids: ids.collect::<std::result::Result<_, _>>()?, mask })
     }
 }
 
-impl FromStr for FileIds {
-    type Err = std::num::ParseIntError;
-
-    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
-        let id = |start| u32::from_str_radix(text.get(start..start + 8).unwrap_or_default(), 16);
-        (0..text.len()).step_by(8).map(id).collect::<std::result::Result<_, _>>().map(Self)
+impl Display for FileIds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.ids.iter().try_for_each(|id| write!(f, "{id:x},"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_ids_have_all_bits_except_in_version_0_1() {
+        let ids = FileIds::new([1 << 32 | 7, 9].into_iter());
+        assert_eq!(RUN_FILES.decode(&RUN_FILES.encode(&ids)).unwrap(), ids);
+        assert!(!ids.contains(7));
+        let old = RUN_FILES.decode(b"0000000700000009").unwrap();
+        assert!(old.is_proper_subset([1 << 32 | 7, 8, 9].into_iter()));
+        assert!(old.contains(1 << 32 | 7) && !old.contains(8));
+    }
 
     #[test]
     fn unreadable_label_is_an_error_that_names_it() {

@@ -18,12 +18,13 @@ use downpour_core::hash::salt;
 use downpour_core::model::item_set;
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
+use downpour_data::Inventory;
 use downpour_model::Network;
 use downpour_model::claims::require_finished;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::labels::{DESCRIPTION, GRAPH, LIST_FEATURES, TRAINING_DATA};
+use downpour_model::labels::{DESCRIPTION, GRAPH, INVENTORY, LIST_FEATURES, TRAINING_DATA};
 use downpour_model::signature::Signature;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -198,7 +199,13 @@ pub async fn write(
     };
     let summary = Summary { tables: written, warnings, ..Summary::default() };
     let staged = Staged { directory: directory.into(), features, options, summary };
-    blocking(move || staged.finish(trained_on)).await
+    // Without an inventory, opening the data only takes longer.
+    let inventory = INVENTORY.saved_content(catalog, &manifest).await.ok().flatten();
+    blocking(move || {
+        let inventory = inventory.and_then(|content| INVENTORY.decode(&content).ok());
+        staged.finish(trained_on, inventory.unwrap_or_default())
+    })
+    .await
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.
@@ -223,7 +230,7 @@ struct Staged {
 }
 
 impl Staged {
-    fn finish(mut self, trained_on: Option<Vec<String>>) -> Result<Summary> {
+    fn finish(mut self, trained_on: Option<Vec<String>>, inventory: Inventory) -> Result<Summary> {
         self.summary.features = self.features.model.schema.is_some();
         let exact = self.add_network()?;
         if let Some((signature, warnings)) = exact.as_ref().map(sides::complete) {
@@ -233,7 +240,8 @@ impl Staged {
         self.summary.signature = self.features.model.signature.clone();
         let is_required = self.options.data.is_some() || self.options.min_count > 0;
         let paths = self.options.data.clone().or(trained_on);
-        let opened = exact.as_ref().map(|model| sample::Data::open(model, paths, &self.options));
+        let opened =
+            exact.as_ref().map(|model| sample::Data::open(model, paths, inventory, &self.options));
         let data = match opened.transpose() {
             Err(error) if !is_required => {
                 self.summary.warnings.push(format!("the export has no drift profile: {error}"));

@@ -270,6 +270,7 @@ class Loader:
             paths = _native.Paths(source.paths, self._versions)
             if self._worker.validation_data is not None and not source.is_frame:
                 paths = self._worker.validation_data.setdefault(source.paths, paths)
+            job.open_paths(paths, self.schema.native)
         self.schema = Schema(self.schema.native.with_list_lengths(paths))
         loop = _native.Loop(job, paths, self.schema.native, asdict(self.options))
         self._versions = paths.versions()

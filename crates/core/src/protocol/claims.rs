@@ -30,6 +30,9 @@ pub enum Work {
     /// Overwriting rows of this table. Each session brings its own rows, so the sessions take
     /// turns, and the claim needs no declaration.
     Import(String),
+    /// Examining data files for all sessions. More files can always come, so a holder releases
+    /// this claim instead of finishing it.
+    Inventory,
 }
 
 impl Work {
@@ -42,6 +45,7 @@ impl fmt::Display for Work {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Work::WarmStart => write!(f, "warm-start"),
+            Work::Inventory => write!(f, "inventory"),
             Work::InitialRows(table) => write!(f, "initial-rows/{table}"),
             Work::Import(table) => write!(f, "import/{table}"),
         }
@@ -55,6 +59,7 @@ impl FromStr for Work {
         let table = |name: &str| check_name("table", name).map(|()| name.to_owned());
         match text.split_once('/') {
             None if text == "warm-start" => Ok(Work::WarmStart),
+            None if text == "inventory" => Ok(Work::Inventory),
             Some(("initial-rows", name)) => table(name).map(Work::InitialRows),
             Some(("import", name)) => table(name).map(Work::Import),
             _ => Err(InvalidSpec::new("work", "is unknown to this version")),

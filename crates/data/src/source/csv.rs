@@ -14,7 +14,7 @@ use crate::source::split::{self, batch};
 use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Split};
 
 /// The columns and the syntax of one file.
-#[derive(Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Layout {
     pub(crate) dialect: Dialect,
     has_header: bool,

@@ -9,15 +9,27 @@ use crate::source::storage::file_name;
 use crate::{Error, FileSpec, Format, Result};
 
 /// How a file writes its fields.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Dialect {
     delimiter: Vec<u8>,
     trim: bool,
     /// The characters that may escape a quote inside quotes, most likely first. Empty if quotes are
     /// ordinary characters.
-    escapes: &'static [u8],
+    #[serde(deserialize_with = "known_escapes")]
+    escapes: Escapes,
     /// Whether quotes are ordinary characters in a record that is otherwise invalid.
     lenient: bool,
+}
+
+type Escapes = &'static [u8];
+
+fn known_escapes<'de, D: serde::Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<Escapes, D::Error> {
+    const KNOWN: [Escapes; 5] = [b"", b"\\", b"\"", b"\\\"", b"\"\\"];
+    let stored: Vec<u8> = serde::Deserialize::deserialize(input)?;
+    let known = KNOWN.into_iter().find(|known| *known == stored);
+    known.ok_or_else(|| serde::de::Error::custom("unknown escape characters"))
 }
 
 /// The unquoted fields of one record.

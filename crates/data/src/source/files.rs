@@ -1,3 +1,4 @@
+pub(crate) mod listed;
 pub(crate) mod unlabeled;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -13,16 +14,16 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::source::avro_file::AvroFile;
-use crate::source::discover::{Finder, Found, Skipped};
-use crate::source::format::FileName;
+use crate::source::discover::{Finder, Found};
 use crate::source::lines::{OVERHANG, Rejects};
 use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
-use crate::source::survey::{self, Content, DataFile, Expected, Survey};
+use crate::source::survey::{self, Content, DataFile, Survey};
 use crate::source::{csv, iceberg, libfm, split};
 use crate::{
-    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Split,
+    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Inventory, Listed, Part, Result,
+    Schema, Split,
 };
 
 /// Minimum number of splits, unless they would become too small. A shuffle mixes sorted data by
@@ -59,7 +60,8 @@ struct Listing {
     storage: Storage,
     /// Sorted by path.
     files: Vec<DataFile>,
-    /// For [`unlabeled`] data, the index of the first path that reaches each file.
+    inventory: Inventory,
+    /// With several paths, the index of the first one that reaches each file.
     positions: HashMap<String, usize>,
     /// See [`Dataset::versions`].
     versions: Vec<u64>,
@@ -105,9 +107,7 @@ pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
 
 /// Like [`open`], but opens the Delta tables at these [versions](Dataset::versions).
 pub fn open_at<S: AsRef<str>>(paths: &[S], schema: &Schema, versions: &[u64]) -> Result<Files> {
-    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    let listing = Listing::new(paths, &schema.spec().file, versions.into(), None)?;
-    Ok(Files::new(listing, Some(columns_of(schema))))
+    Listed::new(paths, &schema.spec().file, versions)?.open(schema)
 }
 
 /// Returns the [versions](Dataset::versions) that [`open`] would use now, without reading any data
@@ -121,8 +121,7 @@ pub fn latest_versions<S: AsRef<str>>(paths: &[S]) -> Result<Vec<u64>> {
 /// Like [`open`], but reads every column. The fields of structs become columns with dotted names,
 /// text columns are binary, and the partition columns come last.
 pub fn open_all_columns<S: AsRef<str>>(paths: &[S], spec: &FileSpec) -> Result<Files> {
-    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    Ok(Files::new(Listing::new(paths, spec, Vec::new(), None)?, None))
+    Ok(Files::new(Listed::new(paths, spec, &[])?.finish(None)?, None))
 }
 
 fn columns_of(schema: &Schema) -> Arc<[String]> {
@@ -130,80 +129,6 @@ fn columns_of(schema: &Schema) -> Arc<[String]> {
 }
 
 impl Listing {
-    fn new(
-        paths: Vec<String>,
-        spec: &FileSpec,
-        pins: Vec<u64>,
-        expected: Option<&Expected>,
-    ) -> Result<Self> {
-        spec.check_syntax()?;
-        let no_data = |reason| Error::NoData { path: describe(&paths), reason };
-        if paths.is_empty() {
-            return Err(no_data("no files were specified".into()));
-        }
-        let storage = Storage::default();
-        let mut finder = Finder::new(storage.clone(), pins);
-        let mut positions = HashMap::new();
-        for (position, path) in paths.iter().enumerate() {
-            let before = finder.found.len();
-            finder.add(path)?;
-            for file in finder.found[before..].iter().filter(|_| expected.is_some()) {
-                positions.entry(file.object.path.clone()).or_insert(position);
-            }
-        }
-        let mut found = std::mem::take(&mut finder.found);
-        // Drop duplicates, such as a symlink `latest.csv` next to its target.
-        found.sort_by(|a, b| (&a.object.path, !a.named).cmp(&(&b.object.path, !b.named)));
-        let mut real = HashSet::new();
-        found.retain(|file| real.insert(storage::canonical(&file.object.path)));
-        if let [only] = &found[..]
-            && only.object.size == 0
-        {
-            return Err(Error::file(&only.object.path, "the file is empty"));
-        }
-        found.retain(|file| file.object.size > 0);
-        let all = HashSet::<String>::from_iter(found.iter().map(|file| file.object.path.clone()));
-        found.retain(|file| {
-            let path = &file.object.path;
-            let name = storage::file_name(&file.object.path);
-            let plain = &path[..path.len() - name.len() + FileName::new(name).plain.len()];
-            let is_copy = plain != path && all.contains(plain);
-            if is_copy {
-                finder.skip(Skipped::CompressedCopy, path);
-            }
-            !is_copy
-        });
-
-        let sample_bytes = (SAMPLE_BYTES.1 / found.len().max(1) as u64).max(SAMPLE_BYTES.0);
-        let survey = Survey { storage: &storage, spec, sample_bytes, expected };
-        // Most files have the same columns, and there may be millions of files.
-        let names = Mutex::new(HashSet::<Arc<[String]>>::new());
-        let examined = in_parallel(&found, |found| {
-            let mut file = survey.examine(found)?;
-            if let Some(DataFile { columns, .. }) = &mut file {
-                let mut names = names.lock();
-                names.insert(columns.clone());
-                *columns = names.get(columns).unwrap_or(columns).clone();
-            }
-            Ok(file)
-        })?;
-        for (unknown, _) in found.iter().zip(&examined).filter(|(_, file)| file.is_none()) {
-            finder.skip(Skipped::UnknownFormat, &unknown.object.path);
-        }
-        let mut files = Vec::from_iter(examined.into_iter().flatten());
-        survey.share_columns(&mut files)?;
-        if files.is_empty() {
-            return Err(no_data(finder.why_empty()));
-        }
-        let versions = finder.versions();
-        let summary = Summary::new(&files, finder);
-        tracing::info!("reading {}: {summary}", describe(&paths));
-        summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let spec = spec.clone();
-        let footers = LruCache::new(CACHED_FOOTERS).into();
-        Ok(Self { paths, spec, storage, files, positions, versions, summary, footers })
-    }
-
     fn index(&self, path: &str) -> Result<usize> {
         let found = self.files.binary_search_by(|file| file.path().cmp(path));
         found.map_err(|_| Error::file(path, "the file is not part of the dataset"))
@@ -312,6 +237,7 @@ impl Files {
             spec: spec.clone(),
             storage: storage.clone(),
             files,
+            inventory: Inventory::default(),
             positions: HashMap::new(),
             versions: Vec::new(),
             summary,
@@ -335,13 +261,14 @@ impl Files {
     }
 
     /// Returns the same paths as they were earlier: with their Delta tables at other
-    /// [versions](Dataset::versions), and with only the files that have these
-    /// [IDs](Files::file_ids), if any are given.
-    pub fn as_of(&self, versions: &[u64], file_ids: Option<&HashSet<u32>>) -> Result<Self> {
-        let Listing { paths, spec, .. } = &*self.listing;
-        let mut listing = Listing::new(paths.clone(), spec, versions.into(), None)?;
-        let is_new = |file: &mut DataFile| file_ids.is_some_and(|ids| !ids.contains(&file.id()));
-        for file in listing.files.extract_if(.., is_new) {
+    /// [versions](Dataset::versions), and with only the files whose
+    /// [IDs](Files::file_ids) pass `keep`.
+    pub fn as_of(&self, versions: &[u64], keep: impl Fn(u64) -> bool) -> Result<Self> {
+        let Listing { paths, spec, inventory, .. } = &*self.listing;
+        let mut listed = Listed::new(paths, spec, versions)?;
+        listed.set_inventory(inventory.clone());
+        let mut listing = listed.finish(None)?;
+        for file in listing.files.extract_if(.., |file| !keep(file.id())) {
             listing.summary.files -= 1;
             listing.summary.rows = listing.summary.rows.saturating_sub(file.rows);
             listing.summary.bytes -= file.found.object.size;
@@ -354,7 +281,7 @@ impl Files {
     }
 
     /// Returns a short ID of each file, which does not depend on where the dataset is stored.
-    pub fn file_ids(&self) -> impl ExactSizeIterator<Item = u32> {
+    pub fn file_ids(&self) -> impl ExactSizeIterator<Item = u64> {
         self.listing.files.iter().map(DataFile::id)
     }
 

@@ -4,7 +4,7 @@ use crate::Format;
 use crate::source::{avro_file, filter, tfrecord};
 
 /// The compression of a whole text or TFRecord file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Compression {
     Gzip,
     Zlib,

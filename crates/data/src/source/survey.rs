@@ -36,6 +36,7 @@ pub(crate) struct DataFile {
     pub(crate) is_followed: bool,
 }
 
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Content {
     /// `groups` has the number of rows in each row group.
     Parquet {
@@ -51,8 +52,22 @@ pub(crate) enum Content {
     /// JSON Lines or TFRecord. `lists` names the columns that hold lists.
     Records {
         format: Format,
+        #[serde(serialize_with = "write_names", deserialize_with = "read_names")]
         lists: Arc<[String]>,
     },
+}
+
+fn write_names<S: serde::Serializer>(
+    names: &[String],
+    output: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    output.collect_seq(names)
+}
+
+fn read_names<'de, D: serde::Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<Arc<[String]>, D::Error> {
+    serde::Deserialize::deserialize(input).map(Vec::<String>::into)
 }
 
 /// Options for examining the files of one dataset.
@@ -315,10 +330,10 @@ impl DataFile {
     }
 
     /// Returns a hash of the file's name, partitions and fingerprint.
-    pub(crate) fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u64 {
         let values = self.found.partitions.iter().filter_map(|(_, value)| value.as_deref());
         let texts = values.chain([file_name(self.path())]);
-        mix64(texts.map(str::as_bytes).fold(self.hash, fnv1a)) as u32
+        mix64(texts.map(str::as_bytes).fold(self.hash, fnv1a))
     }
 
     pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {

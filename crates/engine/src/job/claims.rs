@@ -23,7 +23,7 @@ pub(super) fn of(status: &v1::JobStatus) -> Result<Claims> {
 }
 
 impl Job {
-    fn claim(&self, work: Work) -> Claim {
+    pub(super) fn claim(&self, work: Work) -> Claim {
         self.session().claim(work, PATIENCE)
     }
 

@@ -10,6 +10,9 @@ use downpour_model::labels::{Attached, Label};
 use super::{Job, resume};
 use crate::Result;
 
+/// A text of up to this length is stored in its label, where it needs no server.
+const INLINE_BYTES_MAX: usize = 256;
+
 /// The labels of a job. Every call asks the coordinators, and blocks.
 #[derive(Clone, Copy)]
 pub(crate) struct Labels<'a> {
@@ -74,8 +77,13 @@ impl Labels<'_> {
     /// Like [`Labels::set`], for a value in an attachment.
     pub(crate) fn set_attached<T>(self, attached: &Attached<T>, value: Option<&T>) -> Result<()> {
         let Some(value) = value else { return self.set(attached.label(), None) };
-        let session = self.job.session();
-        let request = session.attach(attached.label().key(), attached.encode(value).into());
+        let content = attached.encode(value);
+        if content.len() <= INLINE_BYTES_MAX
+            && let Ok(text) = str::from_utf8(&content)
+        {
+            return self.set(attached.label(), Some(&text.into()));
+        }
+        let request = self.job.session().attach(attached.label().key(), content.into());
         self.block_on(async { Ok(request.await.map(drop)?) })
     }
 

@@ -2,9 +2,7 @@
 //!
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
 //! set atomically by the run's first worker, and are in every checkpoint. The list of files is too
-//! long for that. It is a label, which is used only if it leads to the same data ID.
-
-use std::collections::HashSet;
+//! long for that. It is an attachment, which is used only if it leads to the same data ID.
 
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, Files, permanent_path};
@@ -16,9 +14,6 @@ use crate::spec::Paths;
 
 /// Maximum length of [`TRAINING_DATA`]. Every manifest repeats the job's labels.
 const DATA_BYTES_MAX: usize = 32 << 10;
-
-/// Maximum number of files in [`RUN_FILES`], for the same reason.
-const RUN_FILES_MAX: usize = 4096;
 
 /// Returns the ID of the data, followed by the versions of its tables.
 pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
@@ -44,16 +39,14 @@ impl Paths {
         let versions =
             Vec::from_iter(id.split('@').skip(1).filter_map(|version| version.parse().ok()));
         let latest = self.opened()?;
-        let file_ids: Option<HashSet<u32>> = file_ids.map(|ids| ids.0.into_iter().collect());
-        let present: HashSet<u32> = latest.file_ids().collect();
-        let has_new_files = file_ids
-            .as_ref()
-            .is_some_and(|ids| ids.len() < present.len() && ids.is_subset(&present));
+        let has_new_files =
+            file_ids.as_ref().is_some_and(|ids| ids.is_proper_subset(latest.file_ids()));
         let has_new_version = versions != latest.versions();
         if versions.len() != latest.versions().len() || !(has_new_version || has_new_files) {
             return None;
         }
-        let files = latest.as_of(&versions, file_ids.as_ref()).inspect_err(|error| {
+        let keep = |id| file_ids.as_ref().is_none_or(|ids| ids.contains(id));
+        let files = latest.as_of(&versions, keep).inspect_err(|error| {
             tracing::warn!("cannot return to the data of the job's current run: {error}");
         });
         let files = files
@@ -83,21 +76,18 @@ impl Job {
         };
         // A program that has only looked at a batch may go on to train on more files.
         let has_begun = queue.samples > 0 || queue.leased > 0;
-        let file_ids = RUN_FILES.get(&status.labels)?.filter(|_| has_begun);
-        Ok(queue.plan.and_then(|plan| paths.pin(&plan.data, file_ids)).is_some())
+        let (Some(plan), Some(latest)) = (queue.plan, paths.opened()) else { return Ok(false) };
+        if versioned_id(&latest).is_ok_and(|id| id == plan.data) {
+            return Ok(false);
+        }
+        let file_ids = if has_begun { self.labels().get_attached(&RUN_FILES)? } else { None };
+        Ok(paths.pin(&plan.data, file_ids).is_some())
     }
 
     /// Records the files and the Delta tables of the run that has just been joined.
     pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
-        let listed = files.filter(|files| files.summary().files <= RUN_FILES_MAX);
-        if files.is_some() && listed.is_none() {
-            tracing::warn!("the run has over {RUN_FILES_MAX} files, so add none until it ends");
-        }
-        let file_ids = listed.map(|files| FileIds(files.file_ids().collect()));
-        let recorded = self.labels().update(RUN_FILES, |label| {
-            label.clone_from(&file_ids);
-            Ok(())
-        });
+        let file_ids = files.map(|files| FileIds::new(files.file_ids()));
+        let recorded = self.labels().set_attached(&RUN_FILES, file_ids.as_ref());
         if let (Err(error), false) = (recorded, self.stopping()) {
             tracing::warn!("cannot record the run's files, so add none until it ends: {error}");
         }

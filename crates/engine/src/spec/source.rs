@@ -1,7 +1,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use downpour_data::{CheckOptions, DataCheck, Dataset, Encoded, Files, LabelUse, Schema, Spec};
+use downpour_data::{
+    CheckOptions, DataCheck, Dataset, Encoded, Files, LabelUse, Listed, Schema, Spec,
+};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -164,6 +166,14 @@ impl Paths {
         // Evaluation data may lack the weight column.
         let files = self.files(&Schema::new(Spec { weight: None, ..schema.spec().clone() })?)?;
         Ok(schema.with_list_lengths(&files)?)
+    }
+
+    /// Lists the files, unless they are open or those of a stream.
+    pub(crate) fn list_if_closed(&self, schema: &Schema) -> Result<Option<Listed>> {
+        if self.is_stream() || self.opened().is_some() {
+            return Ok(None);
+        }
+        Ok(Some(Listed::new(&self.paths, &schema.spec().file, &self.versions)?))
     }
 
     /// Returns the paths as they were given.

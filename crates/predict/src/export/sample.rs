@@ -8,8 +8,8 @@ use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
 use downpour_data::{
-    Chunk, Dataset, Encoded, Encoder, Files, SamplingCheck, SamplingRate, Schema, Split,
-    prefetching,
+    Chunk, Dataset, Encoded, Encoder, Files, Inventory, Listed, SamplingCheck, SamplingRate,
+    Schema, Split, prefetching,
 };
 
 use super::Options;
@@ -34,6 +34,7 @@ impl Data {
     pub(super) fn open(
         model: &Predictor,
         paths: Option<Vec<String>>,
+        inventory: Inventory,
         options: &Options,
     ) -> Result<Option<Self>> {
         let unreadable = |cause: String| match options.data {
@@ -45,7 +46,7 @@ impl Data {
         };
         match paths.ok_or_else(|| unreadable("the job did not record its path".into()))? {
             paths if paths.is_empty() => Ok(None),
-            paths => match Self::read_weighted(model, &paths, options) {
+            paths => match Self::read_weighted(model, &paths, inventory, options) {
                 Ok(data) if data.sample.is_empty() => Err(unreadable("there are no rows".into())),
                 read => read.map(Some).map_err(|error| unreadable(error.to_string())),
             },
@@ -53,9 +54,16 @@ impl Data {
     }
 
     /// Opens `paths` with the columns that weigh their rows. Held-out data often lacks them.
-    fn read_weighted(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
+    fn read_weighted(
+        model: &Predictor,
+        paths: &[String],
+        inventory: Inventory,
+        options: &Options,
+    ) -> Result<Self> {
         let mut schema = model.shared.trained.for_profile();
-        let files = downpour_data::open(paths, &schema)?;
+        let mut listed = Listed::new(paths, &schema.spec().file, &[])?;
+        listed.set_inventory(inventory);
+        let files = listed.open(&schema)?;
         let has_column = |column: &&String| {
             files.files().all(|file| files.present(file).is_ok_and(|names| names.contains(column)))
         };

@@ -1,7 +1,6 @@
 //! Reads the rows that a trained model scores, with the columns to copy into its predictions.
 
 use std::collections::BTreeSet;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, new_empty_array};
@@ -13,7 +12,7 @@ use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
 use crate::source::survey::{Content, DataFile, Expected};
 use crate::source::{kept, libfm, nested};
-use crate::{Chunk, Dataset as _, Error, FileSpec, Result, Schema, Split, prefetching};
+use crate::{Chunk, Dataset as _, Error, FileSpec, Listed, Result, Schema, Split, prefetching};
 
 /// A dataset that needs no labels, and that is read once and in order.
 pub struct Unlabeled {
@@ -83,16 +82,11 @@ impl Unlabeled {
         Ok(Self { files, kept: kept.into() })
     }
 
-    /// Returns the names of all columns, and a hash that changes when a file does.
-    pub(crate) fn survey(paths: &[String]) -> Result<(Vec<String>, u64)> {
-        let files = Listing::new(paths.into(), &FileSpec::default(), Vec::new(), None)?.files;
-        let mut hasher = DefaultHasher::new();
-        for DataFile { found, hash, .. } in &files {
-            (&found.object.path, found.object.modified, &found.object.e_tag, hash)
-                .hash(&mut hasher);
-        }
+    /// Returns the names of all columns.
+    pub(crate) fn columns(listed: Listed) -> Result<Vec<String>> {
+        let files = listed.finish(None)?.files;
         let columns = BTreeSet::from_iter(files.iter().flat_map(names));
-        Ok((columns.into_iter().map(String::from).collect(), hasher.finish()))
+        Ok(columns.into_iter().map(String::from).collect())
     }
 
     /// Returns those of `columns` that at least one of the files has.
@@ -176,8 +170,7 @@ fn list<S: AsRef<str>>(
     partial: bool,
 ) -> Result<Listing> {
     let expected = Expected { inputs, partial, labels: schema.label_columns() };
-    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    Listing::new(paths, file, Vec::new(), Some(&expected))
+    Listed::new(paths, file, &[])?.finish(Some(&expected))
 }
 
 impl Files {
