@@ -183,7 +183,8 @@ class Cluster:
             checkpoints: A directory or an `s3://` URI that servers and coordinators can write to.
                 With it, `model.state_dict()` saves a checkpoint too (docs/guides/state-dicts.md).
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
-            keep_checkpoints: The number of checkpoints to keep. 0 keeps all.
+            keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job
+                on a stream also keeps up to nine from earlier minutes, hours and days.
             fresh: Whether to delete an existing job of this name and ignore its checkpoints. Do not
                 use it for workers that are restarted after a failure.
             warm_start: A job, checkpoint location or export whose matching variables initialize a

@@ -10,6 +10,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::claim::Takeover;
 use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::schedule::is_full_due;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, ShardId, list};
@@ -302,7 +303,7 @@ fn due(
         || (lacks_restore && !failed_recently(&location, now_ms))
         || is_epoch_checkpoint_due(job, task_queue, schedule.every_epochs, now_ms)
         || (schedule.is_enabled() && is_final_checkpoint_due(job, task_queue, now_ms));
-    let begin = Action::Start { incremental: schedule.full_every > 1 };
+    let begin = Action::Start { incremental: schedule.full_every != 1 };
     (due && !job.view.variables.is_empty()).then_some(begin)
 }
 
@@ -557,18 +558,20 @@ async fn base(
     };
     // A full checkpoint would wait for the servers that have stopped.
     let is_needed = job.checkpoints.unchanged_shards(base.as_str()).next().is_some();
-    let chain_max = match job.checkpoints.schedule.as_ref().map(|schedule| schedule.full_every) {
-        _ if is_needed => CHAIN_MAX,
-        _ if !incremental => return Ok(None),
-        None | Some(0 | 1) => CHAIN_MAX,
-        Some(full_every) => full_every as usize,
-    };
-    match catalog.base(&job.view.spec.name, &base).await {
-        Ok(manifest) if was_skipped(job, &manifest) => Ok(None),
-        Ok(manifest) => Ok((manifest.chain.len() + 1 < chain_max).then_some(manifest)),
-        Err(error) if error.is_damage() => Ok(None),
-        Err(error) => Err(error),
+    if !incremental && !is_needed {
+        return Ok(None);
     }
+    let mut chain = match catalog.base(&job.view.spec.name, &base).await {
+        Err(error) if error.is_damage() => return Ok(None),
+        chain => chain?,
+    };
+    let schedule = job.checkpoints.schedule.as_ref().filter(|_| !is_needed);
+    let is_full = match schedule.map(|schedule| schedule.full_every) {
+        Some(0) => is_full_due(&Vec::from_iter(chain.iter().map(Manifest::bytes))),
+        None | Some(1) => chain.len() >= CHAIN_MAX,
+        Some(full_every) => chain.len() >= full_every as usize,
+    };
+    Ok(chain.pop().filter(|manifest| !is_full && !was_skipped(job, manifest)))
 }
 
 /// Returns true if a later rollback had to use an older checkpoint, so that this one is damaged.

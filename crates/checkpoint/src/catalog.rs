@@ -17,6 +17,7 @@ use crate::name::{
 };
 use crate::progress::Tracker;
 use crate::read::ShardReader;
+use crate::schedule::restore_points;
 use crate::store::{Store, Stored};
 use crate::write::ShardFile;
 use crate::{Error, Malformed, blocking};
@@ -25,6 +26,8 @@ use crate::{Error, Malformed, blocking};
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 /// The number of shard files that a verification or an export reads at the same time.
 pub(crate) const CONCURRENT_READS: usize = 4;
+/// The total size of the files that are opened together. A small file is downloaded when it opens.
+const OPENED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of checkpoints that one sweep inspects for leftover files.
 const SWEPT_MAX: usize = 100;
 
@@ -154,7 +157,7 @@ impl Catalog {
         self.store.exists(&self.object(job, name, DELETED)?).await
     }
 
-    async fn manifest_even_if_marked(
+    pub(crate) async fn manifest_even_if_marked(
         &self,
         job: &str,
         name: &CheckpointName,
@@ -260,18 +263,16 @@ impl Catalog {
         // This writer may have been paused while another one wrote and deleted the same checkpoint.
         // A base may also be gone: deletion writes its marker first and only then looks for
         // dependents.
-        for one in [checkpoint].into_iter().chain(&manifest.chain) {
-            if self.is_deleted(&job.name, one).await? {
-                // Only clean up our own manifest. One from another writer may already be committed,
-                // which is decided elsewhere.
-                if created.is_ok() {
-                    self.mark(&job.name, checkpoint).await?;
-                    self.erase(&job.name, checkpoint).await?;
-                }
-                return Err(Error::Missing(
-                    self.store.full_name(&self.checkpoint_dir(&job.name, one)?),
-                ));
+        if let Some(one) = self.first_deleted(manifest).await? {
+            // Only clean up our own manifest. One from another writer may already be committed,
+            // which is decided elsewhere.
+            if created.is_ok() {
+                self.mark(&job.name, checkpoint).await?;
+                self.erase(&job.name, checkpoint).await?;
             }
+            return Err(Error::Missing(
+                self.store.full_name(&self.checkpoint_dir(&job.name, one)?),
+            ));
         }
         created
     }
@@ -282,10 +283,26 @@ impl Catalog {
     /// # Errors
     /// Fails if a manifest is missing or damaged, or the manifests do not form a chain.
     pub async fn chain(&self, manifest: Manifest) -> Result<Vec<Manifest>, Error> {
-        let mut chain = Vec::with_capacity(manifest.chain.len() + 1);
-        for name in &manifest.chain {
-            let base = self.manifest_even_if_marked(&manifest.job.name, name).await?;
-            let complete = base.chain == manifest.chain[..chain.len()];
+        self.chain_from(manifest, 0).await
+    }
+
+    /// Like [`Catalog::chain`], but leaves out the oldest `skipped` bases.
+    ///
+    /// # Errors
+    /// See [`Catalog::chain`].
+    pub async fn chain_from(
+        &self,
+        manifest: Manifest,
+        skipped: usize,
+    ) -> Result<Vec<Manifest>, Error> {
+        let names = manifest.chain.iter().skip(skipped);
+        let reads = Vec::from_iter(
+            names.map(|name| self.manifest_even_if_marked(&manifest.job.name, name)),
+        );
+        let mut chain = self.look_up(reads).await?;
+        for (position, base) in (skipped..).zip(&chain) {
+            let name = &base.checkpoint;
+            let complete = base.chain == manifest.chain[..position];
             if !complete
                 || base.job.shards != manifest.job.shards
                 || base.job.seed != manifest.job.seed
@@ -297,23 +314,64 @@ impl Catalog {
                     Malformed::new("chain", problem).in_object(self.store.full_name(&object))
                 );
             }
-            chain.push(base);
         }
         chain.push(manifest);
         Ok(chain)
     }
 
-    /// Returns the manifest of a checkpoint if it can be the base of an incremental checkpoint.
+    /// Returns the chain of a checkpoint if it can be the base of an incremental checkpoint.
     ///
     /// # Errors
     /// Fails if the checkpoint or one of its bases is missing, marked for deletion or damaged.
-    pub async fn base(&self, job: &str, name: &CheckpointName) -> Result<Manifest, Error> {
-        let base = self.manifest(job, name).await?;
-        for one in &base.chain {
-            self.manifest(job, one).await?;
+    pub async fn base(&self, job: &str, name: &CheckpointName) -> Result<Vec<Manifest>, Error> {
+        let base = self.manifest_even_if_marked(job, name).await?;
+        let chain = self.chain(base.clone()).await?;
+        if let Some(deleted) = self.first_deleted(&base).await? {
+            return Err(Error::Missing(self.store.full_name(&self.checkpoint_dir(job, deleted)?)));
         }
-        self.check_files(&base).await?;
-        Ok(base)
+        self.check_chain(&chain).await?;
+        Ok(chain)
+    }
+
+    /// Returns the checkpoint or one of its bases, if that is marked for deletion.
+    async fn first_deleted<'a>(
+        &self,
+        manifest: &'a Manifest,
+    ) -> Result<Option<&'a CheckpointName>, Error> {
+        let names = Vec::from_iter([&manifest.checkpoint].into_iter().chain(&manifest.chain));
+        let checks =
+            Vec::from_iter(names.iter().map(|name| self.is_deleted(&manifest.job.name, name)));
+        let marks = self.look_up(checks).await?;
+        Ok(names.into_iter().zip(marks).find_map(|(name, is_deleted)| is_deleted.then_some(name)))
+    }
+
+    /// Runs small requests concurrently, and returns their results in order.
+    async fn look_up<T>(
+        &self,
+        requests: Vec<impl Future<Output = Result<T, Error>>>,
+    ) -> Result<Vec<T>, Error> {
+        stream::iter(requests).buffered(self.store.concurrent_lookups()).try_collect().await
+    }
+
+    /// Opens the first of `files`, and with it as many of the next ones as fit a budget. This hides
+    /// the latency of a bucket from a reader of small increments.
+    ///
+    /// # Errors
+    /// See [`Catalog::open_file`].
+    pub async fn open_some(
+        &self,
+        files: &[(&Manifest, ShardId)],
+    ) -> Result<Vec<ShardReader>, Error> {
+        let mut bytes: u64 = 0;
+        let mut requests = Vec::new();
+        for &(manifest, shard) in files.iter().take(self.store.concurrent_lookups()) {
+            let entry = manifest.files.get(shard.0 as usize);
+            bytes = bytes.saturating_add(entry.map_or(0, |entry| entry.bytes));
+            if bytes <= OPENED_BYTES_MAX || requests.is_empty() {
+                requests.push(self.open_file(manifest, shard));
+            }
+        }
+        self.look_up(requests).await
     }
 
     /// Opens a shard file of a checkpoint and verifies its size and header. The reader verifies
@@ -361,11 +419,14 @@ impl Catalog {
     /// # Errors
     /// Fails if a file is missing or has the wrong size.
     pub async fn check_files(&self, manifest: &Manifest) -> Result<(), Error> {
-        let chain = self.chain(manifest.clone()).await?;
+        self.check_chain(&self.chain(manifest.clone()).await?).await
+    }
+
+    async fn check_chain(&self, chain: &[Manifest]) -> Result<(), Error> {
         let mut files = Vec::new();
-        for shard in (0..manifest.job.shards).map(ShardId) {
+        for shard in (0..chain.last().map_or(0, |last| last.job.shards)).map(ShardId) {
             for (owner, chain_file) in
-                chain_files(&chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?
+                chain_files(chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?
             {
                 files.push(self.file(owner, shard, &chain_file.entry)?);
             }
@@ -459,6 +520,9 @@ impl Catalog {
         if !self.names(job).await?.contains(name) {
             return Err(Error::Missing(self.store.full_name(&self.checkpoint_dir(job, name)?)));
         }
+        if let Some(reference) = self.referenced(job).await?.remove(name) {
+            return Err(Error::Referenced { object: name.to_string(), reference });
+        }
         for (other, manifest) in self.list(job).await? {
             if manifest.is_ok_and(|manifest| manifest.chain.contains(name)) {
                 return Err(Error::Needed { object: name.to_string(), by: other.to_string() });
@@ -473,6 +537,9 @@ impl Catalog {
     /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, the
     /// best one, and their bases. All others are surplus. Checkpoints after `latest` may still be
     /// aborted, so they are retained in addition to `count`. So are those of other lives than its.
+    ///
+    /// Referenced checkpoints stay too. If `latest` is from a stream and `count` is above 1, so do
+    /// some older ones, because bad records are often noticed late.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -499,9 +566,17 @@ impl Catalog {
             recent.flat_map(|manifest| [manifest.best(), manifest.approved()]).flatten().collect();
         // Abandoned checkpoints and those of an unfinished import must not displace a usable one.
         let whole = self.whole_models(job, count).await?;
-        let used = used.iter().chain(&best).chain(&whole).filter_map(|name| complete.get(name));
+        let referenced = self.referenced(job).await?;
+        let used = used.iter().chain(&best).chain(&whole).chain(referenced.keys());
+        let used = used.filter_map(|name| complete.get(name));
+        let is_stream = latest.and_then(|latest| complete.get(latest)?.stream()).is_some();
+        let older = complete.values().filter(|_| is_stream && count > 1);
+        let older =
+            Vec::from_iter(older.map(|manifest| (manifest.created_ms, manifest.chain.len())));
+        let times = restore_points(&older);
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
+            .chain(complete.values().filter(|manifest| times.contains(&manifest.created_ms)))
             .flat_map(|manifest| manifest.chain.iter().chain([&manifest.checkpoint]))
             .cloned()
             .collect();
@@ -566,8 +641,13 @@ impl Catalog {
         // List only after marking. The writer of an incremental checkpoint checks for markers after
         // writing its manifest, so at least one side sees the other.
         let listed = self.list(job).await?;
+        // A later sweep erases a checkpoint that a reader has protected just before its marker.
+        let referenced = self.referenced(job).await?;
         let mut needed = Vec::new();
         for name in names {
+            if referenced.contains_key(name) {
+                continue;
+            }
             let builds_on = |manifest: &Manifest| manifest.chain.contains(name);
             let mut others = listed.iter();
             match others.find(|(_, manifest)| manifest.as_ref().is_ok_and(builds_on)) {
@@ -577,7 +657,9 @@ impl Catalog {
                 Some((by, _)) => needed.push((name.clone(), by.clone())),
             }
         }
-        self.delete_unused_attachments(job, &listed).await?;
+        if referenced.is_empty() {
+            self.delete_unused_attachments(job, &listed).await?;
+        }
         Ok(needed)
     }
 
@@ -609,8 +691,10 @@ impl Catalog {
             return Ok(());
         }
         let listed = self.list(job).await?;
+        let referenced = self.referenced(job).await?;
         let complete = listed.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
-        let bases: BTreeSet<&CheckpointName> = complete.flat_map(|one| &one.chain).collect();
+        let bases =
+            BTreeSet::from_iter(complete.flat_map(|one| &one.chain).chain(referenced.keys()));
         for name in leftovers.iter().filter(|name| !bases.contains(name)) {
             // Remove the manifest first and the marker last, so that an interrupted sweep leaves
             // nothing that looks like a complete checkpoint.

@@ -107,6 +107,8 @@ pub struct ChainReader {
     /// The number of the shard's files that are still to be opened, which are the oldest ones.
     unopened: usize,
     file: Option<ShardReader>,
+    /// The next files, which were opened together with an earlier one.
+    ahead: std::vec::IntoIter<ShardReader>,
     /// The keys that the files read so far hold or removed, by variable.
     newer: BTreeMap<VariableId, HashSet<u64>>,
     /// The removals of the current file.
@@ -129,6 +131,7 @@ impl ChainReader {
             with_slots: true,
             unopened: files.len(),
             file: None,
+            ahead: Vec::new().into_iter(),
             newer: BTreeMap::new(),
             removals: Vec::new(),
         })
@@ -151,10 +154,16 @@ impl ChainReader {
         for (variable, keys) in self.removals.drain(..) {
             self.newer.entry(variable).or_default().extend(keys);
         }
-        let files = chain_files(&self.chain, self.shard)
-            .map_err(|bad| bad.in_object(self.catalog.store().uri()))?;
-        let file = self.catalog.open_file(files[position].0, self.shard).await?;
-        self.file = Some(if self.with_slots { file } else { file.without_slots() });
+        if self.ahead.as_slice().is_empty() {
+            let files = chain_files(&self.chain, self.shard)
+                .map_err(|bad| bad.in_object(self.catalog.store().uri()))?;
+            let files = Vec::from_iter(
+                files[..=position].iter().rev().map(|(manifest, _)| (*manifest, self.shard)),
+            );
+            self.ahead = self.catalog.open_some(&files).await?.into_iter();
+        }
+        let file = self.ahead.next();
+        self.file = if self.with_slots { file } else { file.map(ShardReader::without_slots) };
         Ok(true)
     }
 

@@ -33,6 +33,8 @@ pub mod manifest;
 pub mod name;
 mod progress;
 pub mod read;
+pub mod reference;
+pub mod schedule;
 mod sort;
 pub mod store;
 pub mod write;
@@ -93,6 +95,16 @@ pub enum Error {
         object: String,
         /// The checkpoint that is based on it.
         by: String,
+    },
+    /// A reference protects the checkpoint.
+    #[error(
+        "{object} is being read, as by an export; wait for that, or delete {reference} if its reader has died"
+    )]
+    Referenced {
+        /// The checkpoint's name.
+        object: String,
+        /// The URI of the reference's file.
+        reference: String,
     },
     /// An operation on the directory or bucket failed.
     #[error("{object}: {problem}")]

@@ -6,6 +6,7 @@
 //! <store>/<job>/<checkpoint>/deleted                             deletion marker
 //! <store>/<job>/downpour-writer-000004.json                      claim of writer epoch 4
 //! <store>/<job>/downpour-attachment-sha256-9f86…0a08-4           attachment of 4 bytes
+//! <store>/<job>/downpour-reference-<checkpoint>.<expiry>         protects a checkpoint
 //! ```
 //!
 //! A file name includes the primary epoch, so a stale primary never writes to the same name as its

@@ -229,7 +229,7 @@ impl Store {
         Ok(())
     }
 
-    async fn delete_quietly(&self, object: &str) -> Result<(), Error> {
+    pub(crate) async fn delete_quietly(&self, object: &str) -> Result<(), Error> {
         match self.objects.delete(&self.path(object)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(self.map_error(object, source)),

@@ -389,7 +389,7 @@ async fn marked_base_stays_readable_for_existing_dependents() {
     let catalog = Catalog::new(store_in(dir.path()));
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
-    assert_eq!(catalog.base(JOB, &one.checkpoint).await.unwrap(), one);
+    assert_eq!(catalog.base(JOB, &one.checkpoint).await.unwrap().last(), Some(&one));
     let marker = format!("{JOB}/{}/deleted", full.checkpoint);
     catalog.store().create(&marker, 0, std::io::empty()).await.unwrap();
     catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
@@ -512,4 +512,29 @@ async fn checkpoint_that_may_be_aborted_does_not_count_as_retained() {
     }
     let plan = catalog.plan_retention(JOB, 2, &[], Some(&names[2])).await.unwrap();
     assert_eq!(plan.kept, names[1..]);
+}
+
+#[tokio::test]
+async fn reference_keeps_a_chain_until_it_is_released() {
+    let directory = tempfile::tempdir().unwrap();
+    let catalog = Catalog::new(store_in(directory.path()));
+    let full = checkpoint(&catalog, 1, &[], 40).await;
+    let read = checkpoint(&catalog, 2, &[&full], 4).await;
+    let latest = checkpoint(&catalog, 3, &[], 40).await.checkpoint;
+    let reference = catalog.protect(&read).await.unwrap();
+    assert_eq!(catalog.prune(JOB, 1, &[]).await.unwrap().deleted, []);
+    assert!(matches!(catalog.delete(JOB, &read.checkpoint).await, Err(Error::Referenced { .. })));
+
+    // This deletion was decided before the reference existed.
+    catalog.delete_all(JOB, &[read.checkpoint.clone(), full.checkpoint]).await.unwrap();
+    catalog.sweep(JOB, &latest, &[]).await.unwrap();
+    catalog.verify(read.clone(), |_, _| {}).await.unwrap();
+    assert!(matches!(catalog.protect(&read).await, Err(Error::Missing(_))));
+
+    reference.release().await;
+    let expired = format!("{JOB}/downpour-reference-{}.1", read.checkpoint);
+    catalog.store().create(&expired, 0, std::io::empty()).await.unwrap();
+    catalog.sweep(JOB, &latest, &[]).await.unwrap();
+    assert_eq!(catalog.names(JOB).await.unwrap(), [latest]);
+    assert!(!catalog.store().exists(&expired).await.unwrap());
 }

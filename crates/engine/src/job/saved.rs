@@ -206,8 +206,12 @@ impl SavedModel {
         let variables = match &self.storage {
             Storage::Export(export) => return read_export(export, wanted, each),
             Storage::Checkpoint(catalog, chain) => {
-                self.read_checkpoint(catalog, chain, &wanted, &mut add)?;
-                chain.last().map(|manifest| manifest.variables.clone()).unwrap_or_default()
+                let Some(manifest) = chain.last() else { return Ok(()) };
+                let reference = self.cluster.block_on_interruptible(catalog.protect(manifest))?;
+                let outcome = self.read_checkpoint(catalog, chain, &wanted, &mut add);
+                self.cluster.block_on(reference.release())?;
+                outcome?;
+                manifest.variables.clone()
             }
             Storage::Job(session) => {
                 let variables = session.state().view.variables.clone();

@@ -71,7 +71,10 @@ impl Exporter {
         let job = manifest.job.name.clone();
         let checkpoint = manifest.checkpoint.to_string();
         let stop = self.options.stop.clone();
+        let reference = stop.run_until_cancelled(Box::pin(catalog.protect(&manifest))).await;
+        let reference = reference.ok_or(Error::Interrupted)??;
         let staged = stop.run_until_cancelled(Box::pin(self.stage(catalog, manifest))).await;
+        reference.release().await;
         let (origin, summary) = staged.ok_or(Error::Interrupted)??;
         let interrupted = stop.clone();
         let files = self.destination.publish(move || interrupted.is_cancelled()).await?;

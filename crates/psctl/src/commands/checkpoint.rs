@@ -57,7 +57,7 @@ impl Command {
             Self::List(args) => list::run(args, format).await,
             Self::Describe(args) => describe::run(args, format).await,
             Self::Verify(args) => verify::run(args, format).await,
-            Self::Restore(args) => restore::run(args, format).await,
+            Self::Restore(args) => Box::pin(restore::run(args, format)).await,
             Self::Delete(args) => delete::run(args, format).await,
         }
     }

@@ -32,7 +32,7 @@ Examples:
 An export holds everything that `psctl predict`, `downpour-serve` and `downpour.load` need. It appears only once it \
 is complete and its ONNX graph has reproduced results of the training model. See `docs/guides/export.md`.
 
-The retention limit of scheduled checkpoints may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
+Retention keeps the checkpoint meanwhile, if this command may write to its location.")]
 pub(crate) struct Args {
     /// Job name
     job: String,

@@ -36,9 +36,10 @@ pub(crate) struct Args {
     /// Keep the latest COUNT checkpoints and those they depend on; 0 keeps all
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     keep: u32,
-    /// Write a full checkpoint every COUNT checkpoints; the others are incremental
-    #[arg(long, value_name = "COUNT", default_value_t = 1)]
-    full_every: u32,
+    /// Write a full checkpoint every COUNT checkpoints [default: when the incremental ones outweigh
+    /// the last full one]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    full_every: Option<u32>,
     /// Disable automatic checkpoints and automatic deletion
     #[arg(long, conflicts_with_all = ["to", "every", "every_steps"])]
     off: bool,
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         every_ms: args.every.map_or(0, |every| every.as_millis() as u64),
         every_steps: args.every_steps.unwrap_or(0),
         keep: if args.off { 0 } else { args.keep },
-        full_every: args.full_every,
+        full_every: args.full_every.unwrap_or(0),
         by_operator: true,
         every_epochs: 0,
     };

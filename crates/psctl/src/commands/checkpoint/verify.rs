@@ -17,7 +17,7 @@ Examples:
 
 Reads the checkpoint and all those it depends on, and checks sizes, checksums and every tensor, key, LSN and value. Without --checkpoint, the command also fails if a newer checkpoint is damaged.
 
-The retention limit of scheduled checkpoints may delete the checkpoint during a long read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
+Retention keeps the checkpoint meanwhile, if this command may write to its location.")]
 pub(crate) struct Args {
     #[command(flatten)]
     selector: CheckpointSelector,
@@ -49,5 +49,9 @@ pub(super) async fn verify_chain(
     format: Format,
 ) -> anyhow::Result<()> {
     let bar = Progress::new(format);
-    Ok(catalog.verify(manifest, move |done, total| bar.set("verified", done, total, BYTES)).await?)
+    let reference = catalog.protect(&manifest).await?;
+    let outcome =
+        catalog.verify(manifest, move |done, total| bar.set("verified", done, total, BYTES)).await;
+    reference.release().await;
+    Ok(outcome?)
 }
