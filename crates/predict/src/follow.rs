@@ -216,7 +216,7 @@ impl Follower {
         };
         let mut chain = match &self.manifest {
             Some(current) if at + 1 == target.chain.len() => vec![current.clone(), target.clone()],
-            _ => catalog.chain(target.clone()).await?.split_off(at),
+            _ => catalog.chain_from(target.clone(), at).await?,
         };
         let layout = |variable: &Variable| {
             (variable.id, variable.spec.name.clone(), variable.spec.shape.clone())
@@ -240,16 +240,23 @@ impl Follower {
         steps: &[Manifest],
     ) -> Result<Predictor> {
         let mut delta = Delta::new(current.clone())?;
+        let mut files = Vec::new();
         for manifest in steps {
             delta.variables.clone_from(&manifest.variables);
-            (delta.version, delta.created_ms) =
-                (manifest.checkpoint.to_string(), manifest.created_ms);
-            for (shard, file) in (0..).map(ShardId).zip(&manifest.files) {
-                if file.lsn > file.newer_than {
-                    let reader = catalog.open_file(manifest, shard).await?.without_slots();
-                    delta = blocking(move || delta.read(reader)).await?;
-                }
-            }
+            delta.version = manifest.checkpoint.to_string();
+            delta.created_ms = manifest.created_ms;
+            let all = (0..).map(ShardId).zip(&manifest.files);
+            let changed = all.filter(|(_, file)| file.lsn > file.newer_than);
+            files.extend(changed.map(|(shard, _)| (manifest, shard)));
+        }
+        let mut unread = files.as_slice();
+        while !unread.is_empty() {
+            let readers = catalog.open_some(unread).await?;
+            unread = &unread[readers.len()..];
+            delta = blocking(move || {
+                readers.into_iter().map(ShardReader::without_slots).try_fold(delta, Delta::read)
+            })
+            .await?;
         }
         blocking(move || delta.finish()).await
     }
@@ -286,7 +293,7 @@ impl Follower {
                 return Err(Error::model(object, problem));
             }
             model.profile = current.profile.clone();
-            model.reserve_like(&current)?;
+            model.reserve_like(&current);
             Ok(model)
         })
         .await
@@ -392,7 +399,7 @@ impl Delta {
             ids,
             profile,
         };
-        model.reserve_like(&base)?;
+        model.reserve_like(&base);
         Ok(model)
     }
 }

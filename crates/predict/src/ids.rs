@@ -64,11 +64,6 @@ impl IdNetwork {
         })))
     }
 
-    /// See [`Network::reserve`].
-    pub(crate) fn reserve(&self, callers: usize) -> Result<()> {
-        self.network.reserve(callers)
-    }
-
     /// Returns the first value from which the graph would compute the ID of something else.
     pub(crate) fn refusal(&self, batch: &Encoded) -> Option<Refusal> {
         let numbers = self.schema.numbers();

@@ -201,12 +201,9 @@ impl Predictor {
             && self.profile.fits(&other.profile)
     }
 
-    /// Prepares for as many concurrent callers as `other` has had.
-    pub(crate) fn reserve_like(&self, other: &Self) -> Result<()> {
-        let callers = other.network.callers();
-        self.ids.iter().try_for_each(|ids| ids.reserve(callers))?;
+    /// Prepares for the kinds of requests that `other` has had.
+    pub(crate) fn reserve_like(&self, other: &Self) {
         self.splits.reserve_like(&self.network, &other.splits);
-        self.network.reserve(callers)
     }
 
     /// Hashes the keys and converts the numbers of `batch`, as training does. Other columns are

@@ -1,15 +1,16 @@
 //! Finds ONNX Runtime and runs graphs on it.
 
+use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::ptr::{self, NonNull};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
+use ort::AsPointer as _;
 use ort::environment::Environment;
 use ort::logging::LogLevel;
-use ort::session::{Session, SessionInputValue};
-use ort::value::{PrimitiveTensorElementType, Tensor};
-use parking_lot::Mutex;
+use ort::session::Session;
+use ort::value::{DynValue, PrimitiveTensorElementType, Tensor};
 
 use crate::{Error, Result};
 
@@ -74,17 +75,17 @@ pub(crate) struct Port {
     sample: Vec<usize>,
 }
 
-/// A loaded ONNX file. Each concurrent caller gets a single-threaded session of its own.
+/// A loaded ONNX file. Concurrent callers share its weights, and each computes on its own thread.
 pub(crate) struct Network {
     file: Vec<u8>,
     inputs: Vec<Port>,
-    idle: Mutex<Vec<Session>>,
-    sessions: AtomicUsize,
+    input_names: Vec<CString>,
+    session: Session,
 }
 
 impl Network {
     pub(crate) fn new(file: Vec<u8>) -> Result<Self> {
-        let idle = vec![session(&file)?];
+        let session = session(&file)?;
         let port = |input: &ort::value::Outlet| {
             let shape = input.dtype().tensor_shape().and_then(|shape| shape.get(1..));
             let fixed =
@@ -95,8 +96,9 @@ impl Network {
             })?;
             Ok(Port { name: input.name().into(), width: sample.iter().product(), sample })
         };
-        let inputs = idle[0].inputs().iter().map(port).collect::<Result<_>>()?;
-        Ok(Self { file, inputs, sessions: idle.len().into(), idle: idle.into() })
+        let inputs = session.inputs().iter().map(port).collect::<Result<_>>()?;
+        let input_names = c_strings(session.inputs().iter().map(ort::value::Outlet::name))?;
+        Ok(Self { file, inputs, input_names, session })
     }
 
     pub(crate) fn file(&self) -> &[u8] {
@@ -107,25 +109,6 @@ impl Network {
         &self.inputs
     }
 
-    /// Returns the largest number of concurrent callers so far.
-    pub(crate) fn callers(&self) -> usize {
-        self.sessions.load(Ordering::Relaxed)
-    }
-
-    /// Creates the sessions for `callers` concurrent callers, so that none has to wait for that.
-    pub(crate) fn reserve(&self, callers: usize) -> Result<()> {
-        while self.callers() < callers {
-            let session = self.add_session()?;
-            self.idle.lock().push(session);
-        }
-        Ok(())
-    }
-
-    fn add_session(&self) -> Result<Session> {
-        self.sessions.fetch_add(1, Ordering::Relaxed);
-        session(&self.file)
-    }
-
     /// Runs a batch of `rows` samples. `feed` has the order of [`Network::inputs`].
     pub(crate) fn run<T: PrimitiveTensorElementType + Clone>(
         &self,
@@ -133,27 +116,54 @@ impl Network {
         feed: Vec<Values>,
         outputs: &[String],
     ) -> Result<Vec<Vec<T>>> {
-        let tensor = |(port, values): (&Port, Values)| -> ort::Result<SessionInputValue> {
+        let tensor = |(port, values): (&Port, Values)| -> ort::Result<DynValue> {
             let shape = [&[rows], port.sample.as_slice()].concat();
             Ok(match values {
-                Values::Floats(values) => Tensor::from_array((shape, values))?.into(),
-                Values::Keys(values) => Tensor::from_array((shape, values))?.into(),
+                Values::Floats(values) => Tensor::from_array((shape, values))?.into_dyn(),
+                Values::Keys(values) => Tensor::from_array((shape, values))?.into_dyn(),
             })
         };
         let feed = self.inputs.iter().zip(feed).map(tensor).collect::<ort::Result<Vec<_>>>();
-        let feed = feed.map_err(failed)?;
-        let idle = self.idle.lock().pop();
-        let mut session = idle.map_or_else(|| self.add_session(), Ok)?;
-        let results = session.run(feed.as_slice()).map_err(failed).and_then(|results| {
-            let read = |name: &String| {
-                let value = results.get(name).ok_or_else(|| failed(format!("no output {name:?}")));
-                Ok(value?.try_extract_tensor::<T>().map_err(failed)?.1.to_vec())
-            };
-            outputs.iter().map(read).collect()
-        });
-        self.idle.lock().push(session);
-        results
+        let names = c_strings(outputs.iter().map(String::as_str))?;
+        let results = self.run_shared(&feed.map_err(failed)?, &names)?;
+        let read =
+            |value: &DynValue| Ok(value.try_extract_tensor::<T>().map_err(failed)?.1.to_vec());
+        results.iter().map(read).collect()
     }
+
+    /// Calls the C API, because `ort` demands exclusive access for the sake of other devices.
+    fn run_shared(&self, feed: &[DynValue], outputs: &[CString]) -> Result<Vec<DynValue>> {
+        let pointers = |names: &[CString]| Vec::from_iter(names.iter().map(|name| name.as_ptr()));
+        let input_names = pointers(&self.input_names[..feed.len()]);
+        let output_names = pointers(outputs);
+        let inputs = Vec::from_iter(feed.iter().map(DynValue::ptr));
+        let mut results = vec![ptr::null_mut(); outputs.len()];
+        // SAFETY: each array has the stated length and outlives the call. ONNX Runtime supports
+        // concurrent calls of `Run` on a session that uses only the CPU.
+        let outcome = unsafe {
+            ort::Error::result_from_status((ort::api().Run)(
+                self.session.ptr().cast_mut(),
+                ptr::null(),
+                input_names.as_ptr(),
+                inputs.as_ptr(),
+                inputs.len(),
+                output_names.as_ptr(),
+                output_names.len(),
+                results.as_mut_ptr(),
+            ))
+        };
+        outcome.map_err(failed)?;
+        let own = |result| {
+            let value = NonNull::new(result).ok_or_else(|| failed("an output has no value"))?;
+            // SAFETY: `Run` has created the value for its caller, who drops it before the session.
+            Ok(unsafe { DynValue::from_ptr(value, Some(self.session.allocator())) })
+        };
+        results.into_iter().map(own).collect()
+    }
+}
+
+fn c_strings<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<CString>> {
+    names.map(|name| CString::new(name).map_err(failed)).collect()
 }
 
 fn session(file: &[u8]) -> Result<Session> {
