@@ -100,7 +100,7 @@ fn open(model: &Predictor, texts: [&str; 3]) -> Result<Recommender> {
 }
 
 const INTERACTIONS: &str = "user,tags\nalan,b\nada,a\nalan,b\n,c\n";
-const SEPARATE: [&str; 3] = ["user\nalan\nada\n", "tags\nb\na\nc\n", INTERACTIONS];
+const SEPARATE: [&str; 3] = ["user\nada\nalan\n", "tags\nb\na\nc\n", INTERACTIONS];
 
 #[tokio::test]
 async fn interactions_and_separate_files_give_the_same_items() {
@@ -117,7 +117,8 @@ async fn interactions_and_separate_files_give_the_same_items() {
                 pair.score
             )
         });
-        let expected = ["alan c 0.0000", "alan a -1.4524", "ada b 1.5476", "ada c 0.0000"];
+        // A user has the place of the last row.
+        let expected = ["ada b 1.5476", "ada c 0.0000", "alan c 0.0000", "alan a -1.4524"];
         assert_eq!(Vec::from_iter(top), expected);
         assert!(
             found
