@@ -24,8 +24,9 @@ _log = logging.getLogger("downpour")
 #: All counts halve once their sum exceeds this many per item, and the minimum.
 _WINDOW_PER_ITEM = 32
 _WINDOW_MIN = 1 << 17
-#: A worker reads a full set again after this many steps, and after one sample per so many items.
+#: The usual number of steps between two reads of the item set by a worker.
 _READ_STEPS = 64
+#: The maximum number of items that a worker reads per trained sample.
 _READ_ITEMS_PER_SAMPLE = 4
 #: The keys that an item's lists without a `max_len` can have together, besides one each.
 _SPARE_KEYS = 32

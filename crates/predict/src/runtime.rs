@@ -155,7 +155,7 @@ impl Network {
         outcome.map_err(failed)?;
         let own = |result| {
             let value = NonNull::new(result).ok_or_else(|| failed("an output has no value"))?;
-            // SAFETY: `Run` has created the value for its caller, who drops it before the session.
+            // SAFETY: `Run` transfers ownership of the value, and the session outlives it.
             Ok(unsafe { DynValue::from_ptr(value, Some(self.session.allocator())) })
         };
         results.into_iter().map(own).collect()

@@ -111,7 +111,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns the items by how often they were chosen of late, if the model has an item set.
+    /// Returns the items in descending order of their decayed counts, if the model has an item set.
     pub(super) fn by_popularity(&self, model: &Predictor) -> Option<Vec<u32>> {
         let table = ItemSet::of(model).filter(|_| !self.keys.is_empty())?.counts;
         let mut samples = NormalSamples::default();
