@@ -212,13 +212,14 @@ impl Catalog {
         }
     }
 
-    /// Returns the items by descending value of a numeric column. Missing values come last.
-    pub fn sorted_by(&self, column: &str) -> std::result::Result<Vec<u32>, String> {
-        let numbers = self.attribute(column)?.numbers();
-        let numbers = numbers.ok_or_else(|| format!("column {column:?} must hold numbers"))?;
+    /// Returns the positions of `values` by descending value, or `None` if they are not numbers.
+    /// Missing values come last.
+    #[must_use]
+    pub fn descending(values: &ArrayRef) -> Option<Vec<u32>> {
+        let numbers = Attribute::new(values).ok()?.numbers()?;
         let mut items = Vec::from_iter(0..numbers.len() as u32);
         items.sort_by(|&a, &b| numbers[b as usize].total_cmp(&numbers[a as usize]));
-        Ok(items)
+        Some(items)
     }
 
     fn attribute(&self, name: &str) -> std::result::Result<&Attribute, String> {

@@ -35,6 +35,7 @@ use foldhash::HashMap;
 pub use downpour_data::Catalog;
 
 pub use self::index::Index;
+use self::index::{POPULARITY, by_popularity};
 use self::known::Survey;
 pub use self::known::UnseenKeys;
 pub use self::request::{Fallback, Item, Request, Response};
@@ -75,6 +76,8 @@ pub struct Entities {
     pub field: Field,
     /// The IDs, as the data has them.
     pub ids: ArrayRef,
+    /// The column [`POPULARITY`], if these are items that have one.
+    popularity: Option<ArrayRef>,
     /// Row-major, with shape `[ids.len(), dim]`.
     vectors: Vec<f32>,
     /// The position of each ID's hash.
@@ -98,7 +101,7 @@ pub struct Recommender {
     excluded: Vec<(u32, u32)>,
     /// Whether the model can use any value of each user.
     is_usable: Vec<bool>,
-    /// The order of the items for the other users, if the model has an item set.
+    /// The order of the items for the other users, from their data or the item set.
     popular: Option<Vec<u32>>,
 }
 
@@ -140,7 +143,10 @@ impl Recommender {
         let mut items = read(1, &mut |items| survey.add(model, items, blank))?;
         // The items may be only the new ones, which the model knows by their other features.
         survey.check(model, None)?;
-        let popular = survey.by_popularity(model);
+        let popular = match &items.popularity {
+            Some(column) => Some(by_popularity(column)?),
+            None => survey.by_popularity(model),
+        };
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
         }
@@ -244,10 +250,14 @@ impl Reader<'_> {
         id: &str,
         inspect: &mut dyn FnMut(&Encoded),
     ) -> Result<Entities> {
-        let data = self.open(paths, columns, &[id])?;
+        let mut keep = vec![id];
+        if side == 1 {
+            keep.extend(Unlabeled::present(paths, self.model.schema(), self.file, &[POPULARITY])?);
+        }
+        let data = self.open(paths, columns, &keep)?;
         let hasher = IdHasher::new(self.model, id)?;
         let failed = |error: ArrowError| Error::model(format!("column {id:?}"), error);
-        let mut ids = Vec::new();
+        let mut kept = vec![Vec::new(); keep.len()];
         let mut vectors = Vec::new();
         let mut positions = HashMap::default();
         let mut missing = 0;
@@ -283,14 +293,16 @@ impl Reader<'_> {
             let numbers = numbers.collect();
             let mask = BooleanArray::from(is_last);
             let batch = filter_record_batch(&rows.chunk.batch, &mask).map_err(failed)?;
-            let new = filter(&rows.kept[0], &mask).map_err(failed)?;
-            // The dictionaries of all chunks together may not fit the type of their indices.
-            ids.push(match new.as_any_dictionary_opt() {
-                Some(dictionary) => {
-                    take(dictionary.values(), dictionary.keys(), None).map_err(failed)?
-                }
-                None => new,
-            });
+            for (column, chunks) in rows.kept.iter().zip(&mut kept) {
+                let new = filter(column, &mask).map_err(failed)?;
+                // The dictionaries of all chunks together may not fit the type of their indices.
+                chunks.push(match new.as_any_dictionary_opt() {
+                    Some(dictionary) => {
+                        take(dictionary.values(), dictionary.keys(), None).map_err(failed)?
+                    }
+                    None => new,
+                });
+            }
             let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
             let (inputs, computed) = towers.vectors(side, &rows, &mut tally)?;
             inspect(&inputs);
@@ -315,9 +327,12 @@ impl Reader<'_> {
             DataType::Dictionary(_, values) => Field::new(id, DataType::clone(values), true),
             _ => Field::clone(&data.kept()[0]),
         };
-        ids.push(new_empty_array(field.data_type()));
-        let ids = concat(&Vec::from_iter(ids.iter().map(AsRef::as_ref))).map_err(failed)?;
-        Ok(Entities { field, ids, vectors, positions })
+        kept[0].push(new_empty_array(field.data_type()));
+        let join = |chunks: &Vec<ArrayRef>| {
+            concat(&Vec::from_iter(chunks.iter().map(AsRef::as_ref))).map_err(failed)
+        };
+        let popularity = kept.get(1).filter(|chunks| !chunks.is_empty()).map(join).transpose()?;
+        Ok(Entities { field, ids: join(&kept[0])?, popularity, vectors, positions })
     }
 
     fn pairs(&mut self, paths: &[String], sides: [&Entities; 2]) -> Result<Vec<(u32, u32)>> {

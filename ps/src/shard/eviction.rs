@@ -214,7 +214,9 @@ impl Shard {
             for (part, items) in self.state.find_items(variable, keys) {
                 self.evict(part, &items, reason);
             }
-            self.effects.evicted_rows[reason as usize] += keys.len() as u64;
+            if !self.state.is_item_set(variable) {
+                self.effects.evicted_rows[reason as usize] += keys.len() as u64;
+            }
             let keys = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
             self.append(Body::Evict(v1::Evict { variable: variable.0, keys }));
         }

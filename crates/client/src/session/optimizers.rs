@@ -158,7 +158,10 @@ fn changes_at<E: From<Error>>(
 /// embedding table, because negatives keep an embedding in use while its item is in the set.
 fn item_set_storage(owner: &Variable) -> Storage {
     let max_rows = owner.spec.row_budget();
-    Storage { precision: RowFormat::F32, max_rows, max_bytes: None, ..owner.spec.storage() }
+    let storage = owner.spec.storage();
+    // A frozen table keeps its rows.
+    let expire_after = storage.expire_after.filter(|_| !owner.spec.optimizer.frozen);
+    Storage { precision: RowFormat::F32, expire_after, max_rows, max_bytes: None, ..storage }
 }
 
 /// Fails if larger rows might exceed the memory limit of a server, which cannot refuse the change.

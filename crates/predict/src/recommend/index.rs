@@ -21,6 +21,12 @@ use crate::{Encoded, Error, Predictions, Predictor, Result};
 /// The catalog's column that orders the items for a user without any usable input.
 pub(super) const POPULARITY: &str = "popularity";
 
+/// Returns the items by descending value of their column [`POPULARITY`].
+pub(super) fn by_popularity(column: &arrow_array::ArrayRef) -> Result<Vec<u32>> {
+    Catalog::descending(column)
+        .ok_or_else(|| in_catalog(format!("column {POPULARITY:?} must hold numbers")))
+}
+
 /// Answers [requests](super::Request) for one version of a model and of a catalog.
 ///
 /// The model's columns that the catalog has belong to the item, and all others to the user. For a
@@ -93,7 +99,7 @@ impl Index {
         }
         index.popular = match (unchanged, index.catalog.column(POPULARITY)) {
             (Some(earlier), Ok(_)) => earlier.popular.clone(),
-            (None, Ok(_)) => Some(index.catalog.sorted_by(POPULARITY).map_err(in_catalog)?.into()),
+            (None, Ok(column)) => Some(by_popularity(index.catalog.items().column(column))?.into()),
             (_, Err(_)) => index.survey.by_popularity(&index.model).map(Arc::from),
         };
         if towers.is_none() {

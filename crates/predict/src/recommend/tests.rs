@@ -132,6 +132,17 @@ async fn interactions_and_separate_files_give_the_same_items() {
 }
 
 #[tokio::test]
+async fn unknown_user_gets_the_items_by_their_popularity_column() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let model = model(directory.path(), "in.user").await;
+    let items = "tags,popularity\na,99\nb,9\nc,10\na,\n";
+    let found = open(&model, ["user\nstranger\n", items, INTERACTIONS]).expect("a retriever");
+    let ids = found.items.ids.as_string::<i32>();
+    let top = found.top(0..1, 5, NonZeroUsize::MIN);
+    assert!(top.iter().map(|pair| ids.value(pair.item as usize)).eq(["c", "b", "a"]));
+}
+
+#[tokio::test]
 async fn other_models_are_refused() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let entangled = model(directory.path(), "in.tags").await;

@@ -20,6 +20,10 @@ impl ShardState {
         })
     }
 
+    pub(crate) fn is_item_set(&self, id: VariableId) -> bool {
+        self.variable(id).is_some_and(|state| item_set::owner(&state.variable.spec.name).is_some())
+    }
+
     /// Returns the tables of the item set that belongs to `owner`, each with the `keys` it has.
     pub(crate) fn find_items(
         &self,
