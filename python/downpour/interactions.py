@@ -33,11 +33,15 @@ _PARTS = ("train", "validation", "test")
 _DESCRIPTION = "prepared.json"
 _SEQUENCE_HISTORY = 50
 _NEGATIVES = 4
+#: DuckDB cannot move the lists of a window function to disk, so users are taken in groups.
+_GROUP_EVENTS = 100_000
+_GROUPS_MAX = 256
 _TEXT_SUFFIXES = {".csv", ".tsv"}
 #: The types of times in text, each with the pattern that all values must match.
 _TIME_PATTERNS = {
     "BIGINT": r"-?\d+",
     "DOUBLE": r"-?[\d.]+([eE][-+]?\d+)?",
+    "TIMESTAMP_NS": r"\d{4}-\d\d-\d\d[ T][\d:]+\.\d{7,9}Z?",
     "TIMESTAMP WITH TIME ZONE": r"\d{4}-\d\d-\d\d.*",
 }
 #: Floats can tell the integers below these apart.
@@ -224,6 +228,8 @@ def _open(database: Any, log: Data, columns: Mapping[str, str]) -> Any:
     if is_frame(log):
         return database.from_arrow(pa.table(_frames.select(log, list(columns.values()), "log")))
     files = _files(log)
+    if len({frozenset(_TEXT_SUFFIXES.intersection(file.suffixes)) for file in files}) > 1:
+        raise DataError("log has files of several formats; pass only Parquet, only CSV or only TSV")
     names = [glob.escape(str(file)) for file in files]
     # Without a union, all files would be cast to the types of the first.
     options = {"union_by_name": True, "hive_partitioning": False}
@@ -260,6 +266,9 @@ def _column(source: Any, role: str, name: str) -> str:
     if role != "time":
         if kind in _EXACT_INTEGERS and occurs(f"abs({value}) >= {_EXACT_INTEGERS[kind]}"):
             raise DataError(f"log: column {name!r} has rounded its IDs to floats; use integers")
+        if kind == "VARCHAR":
+            # pandas writes 7.0 if any ID is missing, and the model gives that the key of 7.
+            return rf"regexp_replace({value}, '^(0|-?[1-9]\d*)\.0+$', '\1')"
         # DuckDB would write 128-bit integers as floats.
         return f"{value}::text" if kind.endswith("HUGEINT") else value
     if not kind.startswith(("VARCHAR", "BLOB", "ENUM")):
@@ -267,7 +276,12 @@ def _column(source: Any, role: str, name: str) -> str:
     for parsed, pattern in _TIME_PATTERNS.items():
         if not occurs(f"not regexp_full_match({value}::text, '{pattern}')"):
             return f"{value}::text::{parsed}"
-    raise DataError(f"log: column {name!r} has text that is no time; write 2026-01-31, or numbers")
+    is_odd = f"not regexp_full_match({value}::text, '{'|'.join(_TIME_PATTERNS.values())}')"
+    odd = source.filter(is_odd).project(f"{value}::text").limit(1).fetchall()
+    example = f", such as {odd[0][0]!r}" if odd else ""
+    raise DataError(
+        f"log: column {name!r} has text that is no time{example}; write 2026-01-31, or numbers"
+    )
 
 
 def _bound(value: Time) -> float | datetime:
@@ -293,6 +307,11 @@ def _split(database: Any, split_at: tuple[Time, Time] | None, keep_repeats: bool
     if split_at is None:
         part = "if(total < 3, 0, greatest(0, place - total + 2))"
     else:
+        kind = str(database.sql("select time from log").types[0])
+        has_dates = kind.startswith(("DATE", "TIMESTAMP"))
+        if any(isinstance(bound, datetime) != has_dates for bound in split_at):
+            wanted = "dates" if has_dates else "numbers"
+            raise DataError(f"log: its times have the type {kind}; pass {wanted} as `split_at`")
         part = "case when time >= $2 then 2 when time >= $1 then 1 else 0 end"
     database.execute(
         f"""
@@ -348,7 +367,7 @@ def _write(
     database.sql(catalog).write_parquet(str(output / "items.parquet"))
     columns = "user, item, time, history" if history else "user, item, time"
     for part, name in enumerate(_PARTS):
-        samples = _samples(task, part, history)
+        samples = _samples(database, task, part, history)
         if task == "clicks":
             samples = _with_negatives(samples, part, negatives, seed)
             query = f"select {columns}, click from ({samples}) order by time, line, draw"
@@ -360,7 +379,7 @@ def _write(
             raise DataError("log: no user has two training events; pass task='pairs'")
 
 
-def _samples(task: Task, part: int, history: int) -> str:
+def _samples(database: Any, task: Task, part: int, history: int) -> str:
     """Returns the query for the events of a part that become samples."""
     query = f"from events where part = {part}"
     if task == "sequences" and part == 0:
@@ -370,14 +389,21 @@ def _samples(task: Task, part: int, history: int) -> str:
         """
     if not history:
         return query
-    return f"""
-        from ({query}) join (
-            select line, coalesce(list(item) over earlier, []) as history from events
-            window earlier as (
-                partition by user order by place rows between {history} preceding and 1 preceding
-            )
-        ) using (line)
-    """
+    events = _counts(database, "select count(*) as events from events")["events"]
+    groups = min(events // _GROUP_EVENTS + 1, _GROUPS_MAX)
+    for group in range(groups):
+        database.execute(f"""
+            {"insert into histories" if group else "create or replace table histories as"}
+            with events as (from main.events where hash(user) % {groups} = {group})
+            from ({query}) join (
+                select line, coalesce(list(item) over earlier, []) as history from events
+                window earlier as (
+                    partition by user order by place
+                    rows between {history} preceding and 1 preceding
+                )
+            ) using (line)
+        """)
+    return "from histories"
 
 
 def _with_negatives(samples: str, part: int, negatives: int, seed: int) -> str:

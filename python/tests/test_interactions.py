@@ -51,7 +51,8 @@ def expected_parts(split_at=None, keep_repeats=False):
 
 @pytest.mark.parametrize("keep_repeats", [False, True])
 @pytest.mark.parametrize("split_at", [None, (20, 25.5)])
-def test_pairs_have_only_earlier_items(tmp_path, split_at, keep_repeats):
+def test_pairs_have_only_earlier_items(tmp_path, monkeypatch, split_at, keep_repeats):
+    monkeypatch.setattr("downpour.interactions._GROUP_EVENTS", 300)
     data = prepare(LOG, tmp_path / "data", history=4, split_at=split_at, keep_repeats=keep_repeats)
     train, _, test = expected = expected_parts(split_at, keep_repeats)
     assert parts(data) == expected
@@ -122,6 +123,16 @@ def test_split_respects_time_zones(tmp_path, zone):
     assert list(map(len, parts(prepare(log, tmp_path / "data", split_at=split_at)))) == [4, 4, 4]
 
 
+def test_text_has_whole_floats_and_nanoseconds(tmp_path):
+    events = [("7.0", 3), ("7", 1), ("7.0", 2)]
+    lines = [f"{user},{item},2026-01-01 00:00:00.00000000{item}" for user, item in events]
+    (tmp_path / "log.csv").write_text("\n".join(["user,item,time", *lines]))
+    found = parts(prepare(tmp_path / "log.csv", tmp_path / "data"))
+    assert [row[:2] for [row] in found] == [("7", "1"), ("7", "2"), ("7", "3")]
+    with pytest.raises(downpour.DataError, match="several formats"):
+        prepare([tmp_path / "log.csv", tmp_path / "data/test.parquet"], tmp_path / "mixed")
+
+
 def test_signed_and_unsigned_files_keep_large_ids(tmp_path):
     for kind, times in (("int64", [0]), ("uint64", [1, 2])):
         log = pd.DataFrame({"user": 1, "item": np.array(times, kind) + 2**60, "time": times})
@@ -141,6 +152,7 @@ def test_files_with_different_types_keep_their_times(tmp_path):
     [
         (LOG, {"time": "when"}, "'when'"),
         (LOG.assign(time="01/02/26"), {}, "'time' has text"),
+        (LOG, {"split_at": ("2026-01-01", "2026-01-02")}, "pass numbers"),
         (LOG.assign(item=2.0**60), {}, "rounded its IDs"),
         (LOG.assign(time=np.nan), {}, "no row with a user, an item and a time"),
         (LOG.drop_duplicates("user"), {}, "no user has three events"),
