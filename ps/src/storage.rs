@@ -7,6 +7,7 @@ pub(crate) mod attachments;
 pub(crate) mod averaging;
 pub(crate) mod dense;
 pub(crate) mod index;
+pub(crate) mod interner;
 pub(crate) mod memory;
 pub(crate) mod pool;
 pub(crate) mod pull_cache;

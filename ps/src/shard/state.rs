@@ -16,6 +16,7 @@ mod rounds;
 mod tests;
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use downpour_checkpoint::write::VariableSize;
@@ -40,6 +41,7 @@ use crate::storage::attachments::Attachments;
 use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
+use crate::storage::interner::Interner;
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
@@ -87,7 +89,7 @@ pub struct ShardState {
 
 #[derive(Debug)]
 struct VariableState {
-    variable: Variable,
+    variable: Arc<Variable>,
     partition: Partition,
     /// Number of updates applied so far.
     steps: u64,
@@ -95,10 +97,9 @@ struct VariableState {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each request a cache miss")]
 enum Parameters {
     Table(Table),
-    Dense(Dense),
+    Dense(Box<Dense>),
 }
 
 /// Statistics from applying a record, for metrics.
@@ -330,7 +331,7 @@ impl ShardState {
             let (table, parts) = table.unwrap_or_default();
             let named = |part| v1::SnapshotKeys { variable: variable.id.0, ..part };
             keys.extend(parts.into_iter().map(named));
-            v1::SnapshotVariable { variable: Some(variable.into()), steps: *steps, table }
+            v1::SnapshotVariable { variable: Some(variable.as_ref().into()), steps: *steps, table }
         };
         let variables = self.variables.iter().map(variable).collect();
         let metadata = MetadataSource {
@@ -426,7 +427,7 @@ impl ShardState {
     ) -> bool {
         let known = self.variables.iter().zip(&variables);
         let same = known.into_iter().all(|(local, (variable, _))| {
-            local.variable == *variable || redefine::is_revision(&local.variable, variable)
+            *local.variable == *variable || redefine::is_revision(&local.variable, variable)
         });
         if !same || variables.len() < self.variables.len() {
             return false;
@@ -451,7 +452,8 @@ impl ShardState {
                 }
                 Parameters::Dense(dense) => dense.set_optimizer(variable.spec.optimizer, None),
             }
-            (state.variable, state.steps) = (variable, steps);
+            state.variable = shared(&variable);
+            state.steps = steps;
         }
         (self.dedup_table, self.lineage) = (dedup_table, lineage);
         self.changed = self.last();
@@ -810,6 +812,11 @@ enum UninitializedBlocks {
     Rejected,
 }
 
+fn shared(variable: &Variable) -> Arc<Variable> {
+    static SHARED: Interner<Variable> = Interner::new();
+    SHARED.intern(salt(&variable.spec.name), variable)
+}
+
 impl VariableState {
     fn new(variable: &Variable, identity: ShardIdentity) -> Self {
         let ShardIdentity { shard, shards, seed } = identity;
@@ -826,10 +833,10 @@ impl VariableState {
                 Parameters::Table(table)
             }
             Shape::Dense(dense) => {
-                Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, partition))
+                Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, partition).into())
             }
         };
-        VariableState { variable: variable.clone(), partition, steps: 0, parameters }
+        VariableState { variable: shared(variable), partition, steps: 0, parameters }
     }
 
     /// Returns the bytes of this variable that are saved for a snapshot.

@@ -16,8 +16,8 @@ const WORD_BYTES: usize = size_of::<u32>();
 /// With small slabs, each size is used this many times as often.
 const SMALL_SLABS_SLOWDOWN: usize = 32;
 
-/// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab and never
-/// copies rows.
+/// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab, and
+/// copies rows only while they take less than a page.
 ///
 /// A row's floats directly follow its header so that both share a memory page, because on a virtual
 /// machine a TLB miss costs more than the read itself. A row number encodes the slab and the offset
@@ -85,11 +85,7 @@ impl Arena {
     /// Panics when the row numbers are exhausted, at about 2^32 rows.
     pub(crate) fn push(&mut self) -> u32 {
         if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
-            let slowdown = if self.has_small_slabs { SMALL_SLABS_SLOWDOWN } else { 1 };
-            let new = || Slab::new(slab_bytes(self.slabs.len() / slowdown, self.width));
-            let slab = self.spare.take().unwrap_or_else(new);
-            let capacity = capacity(slab.bytes(), self.width);
-            self.slabs.push(RowSlab { slab, len: 0, capacity });
+            self.grow();
         }
         let last = self.slabs.len() - 1;
         let rows = &mut self.slabs[last];
@@ -101,6 +97,32 @@ impl Arena {
             .ok()
             .filter(|&row| row < u32::MAX)
             .expect("a table has fewer than 2^32 rows per shard")
+    }
+
+    #[inline(never)]
+    fn grow(&mut self) {
+        let outgrown = self.slabs.pop_if(|rows| rows.slab.bytes() < PAGE_BYTES);
+        let small_bytes = (self.len + 1 + self.len / 4) * self.row_bytes();
+        let slowdown = if self.has_small_slabs { SMALL_SLABS_SLOWDOWN } else { 1 };
+        let mut slab = match self.spare.take() {
+            Some(spare) => spare,
+            None if self.slabs.is_empty() && small_bytes < PAGE_BYTES => Slab::small(small_bytes),
+            None => Slab::new(slab_bytes(self.slabs.len() / slowdown, self.width)),
+        };
+        let mut len = 0;
+        if let Some(rows) = outgrown {
+            slab.words_mut()[..rows.slab.words().len()].copy_from_slice(rows.slab.words());
+            len = rows.len;
+        }
+        if self.slabs.is_empty() {
+            self.slabs.reserve_exact(1);
+        }
+        let capacity = capacity(slab.bytes(), self.width);
+        self.slabs.push(RowSlab { slab, len, capacity });
+        // A page may have room for no more rows than the small slab had.
+        if len == capacity {
+            self.grow();
+        }
     }
 
     /// Removes a row by moving the last row to its place.
@@ -312,7 +334,7 @@ mod tests {
     fn memory_overhead_is_low_for_small_and_large_tables() {
         let mut arena = Arena::new(16);
         arena.push();
-        assert_eq!(arena.bytes(), PAGE_BYTES);
+        assert_eq!(arena.bytes(), (HEADER_WORDS + 16) * WORD_BYTES);
         while arena.len() < 100_000 {
             arena.push();
         }

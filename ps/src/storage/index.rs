@@ -21,11 +21,15 @@
 //!
 //! The hash must be a bijection of the key, because it stands in for the key in `spilled`.
 
+mod adaptive;
+
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use downpour_core::simd::find_bytes::find_bytes;
 use downpour_core::simd::prefetch::Prefetcher;
+
+pub(crate) use adaptive::{Index, lookup_hints_in_each};
 
 use crate::storage::pool::{Line as Bucket, PAGE_BYTES, PAGE_LINES as BUCKETS, Page};
 
@@ -64,7 +68,7 @@ static EMPTY: [Bucket; BUCKETS] = [[0; _]; _];
 
 /// A map from key hashes to row numbers.
 #[derive(Debug)]
-pub(crate) struct Index {
+pub(crate) struct PagedIndex {
     /// Base-2 logarithm of the number of groups.
     depth: u32,
     pages_each: usize,
@@ -78,9 +82,9 @@ pub(crate) struct Index {
     spilled: HashMap<u64, u32>,
 }
 
-impl Default for Index {
+impl Default for PagedIndex {
     fn default() -> Self {
-        Index {
+        PagedIndex {
             depth: 0,
             pages_each: 1,
             frontier: 0,
@@ -92,7 +96,7 @@ impl Default for Index {
     }
 }
 
-impl Index {
+impl PagedIndex {
     /// Returns the memory used by the pages, the page list and the spill map, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let pages = self.pages.iter().flatten().count() * PAGE_BYTES;
@@ -108,8 +112,8 @@ impl Index {
     }
 
     /// Writes to `rows` the most likely row for each of `hashes`, or [`NONE`]. Only the tag is
-    /// matched, so the caller must check the key and fall back to [`Index::find`] on a mismatch.
-    /// Accepts at most [`BATCH`] hashes.
+    /// matched, so the caller must check the key and fall back to [`PagedIndex::find`] on a
+    /// mismatch. Accepts at most [`BATCH`] hashes.
     #[inline(always)]
     pub(crate) fn lookup_hints(
         &self,
@@ -320,27 +324,6 @@ impl Index {
     }
 }
 
-/// Like [`Index::lookup_hints`], but each hash is looked up in its own index.
-#[inline(always)]
-pub(crate) fn lookup_hints_in_each<'a>(
-    hashes: impl Iterator<Item = (&'a Index, u64)>,
-    rows: &mut [u32],
-) {
-    let mut pages = [&None; BATCH];
-    let mut homes = [0u8; BATCH];
-    let mut tags = [0u32; BATCH];
-    let tags = &mut tags[..rows.len()];
-    let prefetcher = Prefetcher::best();
-    for (at, (index, hash)) in (0..tags.len()).zip(hashes) {
-        pages[at] = index.pages.get(index.page_number(hash)).unwrap_or(&None);
-        prefetcher.line(pages[at]);
-        (homes[at], tags[at]) = (home(hash) as u8, tag(hash));
-    }
-    search(tags, rows, |at, probe| {
-        &pages[at].as_ref().map_or(&EMPTY, Page::lines)[position(homes[at].into(), probe)]
-    });
-}
-
 /// Writes the first row that matches each of `tags`, or [`NONE`]. `bucket(at, probe)` returns the
 /// buckets of item `at` in probe order.
 ///
@@ -467,7 +450,7 @@ mod tests {
     /// An index together with the hash of each row.
     #[derive(Default)]
     struct Model {
-        index: Index,
+        index: PagedIndex,
         hashes: Vec<u64>,
     }
 

@@ -117,7 +117,7 @@ impl Memory {
     /// Returns true if the rows and the program alone reach the limit. This ignores peaks, which
     /// are temporary and which loading a shard itself causes.
     pub(crate) fn is_persistently_full(&self) -> bool {
-        self.limit.is_some_and(|limit| pool::mapped_bytes() + self.program >= limit)
+        self.limit.is_some_and(|limit| pool::total_bytes() + self.program >= limit)
     }
 
     /// Returns the resident bytes of the process as reported by the OS, or 0 if unavailable.
@@ -184,7 +184,7 @@ impl Memory {
 
 /// Returns the memory that is counted exactly, in bytes.
 fn counted_bytes() -> u64 {
-    pool::mapped_bytes() + admission::total_bytes()
+    pool::total_bytes() + admission::total_bytes()
 }
 
 /// Returns the current resident memory of the process, in bytes.
@@ -214,14 +214,14 @@ mod tests {
     fn memory_peak_outside_slabs_decays_slowly() {
         let memory = limited();
         let peak = 1 << 38;
-        memory.sample(peak + pool::mapped_bytes());
+        memory.sample(peak + pool::total_bytes());
         let after_peak = memory.headroom(0);
-        memory.sample(pool::mapped_bytes());
+        memory.sample(pool::total_bytes());
         assert!(
             memory.headroom(0) - after_peak < peak / HEADROOM_DIVISOR / 100,
             "one sample does not erase the peak"
         );
-        (0..2000).for_each(|_| memory.sample(pool::mapped_bytes()));
+        (0..2000).for_each(|_| memory.sample(pool::total_bytes()));
         assert!(memory.headroom(0) > (1 << 40) / HEADROOM_DIVISOR - 1024 * MIB);
     }
 
@@ -230,7 +230,7 @@ mod tests {
         let memory = limited();
         assert!(memory.headroom(0) > 0 && !memory.is_full());
         assert_eq!(memory.records_max(), usize::MAX);
-        memory.sample((1 << 40) + pool::mapped_bytes() + 1024 * MIB);
+        memory.sample((1 << 40) + pool::total_bytes() + 1024 * MIB);
         assert_eq!(memory.headroom(0), 0);
         assert!(memory.is_full());
         // With backups, some records are always waiting for acknowledgment.

@@ -15,6 +15,7 @@ mod chunk;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::NonNull;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -57,6 +58,13 @@ impl Slab {
         Slab { start: allocate(bytes).cast(), bytes }
     }
 
+    /// Allocates a slab of less than a page from the heap.
+    pub(crate) fn small(bytes: usize) -> Slab {
+        assert!((1..PAGE_BYTES).contains(&bytes), "a small slab is a part of a page");
+        SMALL_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+        Slab { start: allocate(bytes).cast(), bytes }
+    }
+
     /// Returns the slab's size, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -71,7 +79,7 @@ impl Slab {
     /// Returns the slab's contents.
     #[inline]
     pub(crate) fn words(&self) -> &[u32] {
-        // SAFETY: `start` points to `bytes` initialized, page-aligned bytes that `self` owns
+        // SAFETY: `start` points to `bytes` initialized, aligned bytes that `self` owns
         // exclusively.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes / size_of::<u32>()) }
     }
@@ -126,8 +134,18 @@ impl Drop for Page {
     }
 }
 
+static SMALL_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the memory of all chunks and small slabs, in bytes.
+pub(crate) fn total_bytes() -> u64 {
+    mapped_bytes() + SMALL_BYTES.load(Ordering::Relaxed)
+}
+
 impl Drop for Slab {
     fn drop(&mut self) {
+        if self.bytes < PAGE_BYTES {
+            SMALL_BYTES.fetch_sub(self.bytes as u64, Ordering::Relaxed);
+        }
         // SAFETY: `new` allocated exactly this range, and no reference outlives `self`.
         unsafe { free(self.start.cast(), self.bytes) };
     }
@@ -138,15 +156,18 @@ impl Drop for Slab {
 const ON_HEAP: bool = cfg!(any(downpour_asan, fuzzing));
 
 fn heap_layout(bytes: usize) -> Layout {
-    Layout::from_size_align(bytes, PAGE_BYTES).expect("a slab is a valid layout")
+    let alignment = if bytes < PAGE_BYTES { align_of::<u64>() } else { PAGE_BYTES };
+    Layout::from_size_align(bytes, alignment).expect("a slab is a valid layout")
 }
 
-/// Allocates initialized, page-aligned memory. `bytes` must be a result of [`slab_bytes`].
+/// Allocates initialized memory. `bytes` must be less than a page, or a result of [`slab_bytes`].
 fn allocate(bytes: usize) -> NonNull<u8> {
-    match SizeClass::for_size(bytes) {
+    if ON_HEAP || bytes < PAGE_BYTES {
         // SAFETY: the layout has a nonzero size.
-        _ if ON_HEAP => NonNull::new(unsafe { alloc_zeroed(heap_layout(bytes)) })
-            .unwrap_or_else(|| handle_alloc_error(heap_layout(bytes))),
+        let start = unsafe { alloc_zeroed(heap_layout(bytes)) };
+        return NonNull::new(start).unwrap_or_else(|| handle_alloc_error(heap_layout(bytes)));
+    }
+    match SizeClass::for_size(bytes) {
         Some(class) => class.pool().lock().allocate(class),
         None => Mapping::new(bytes, PageSize::Small).into_start(),
     }
@@ -157,7 +178,9 @@ fn allocate(bytes: usize) -> NonNull<u8> {
 unsafe fn free(start: NonNull<u8>, bytes: usize) {
     match SizeClass::for_size(bytes) {
         // SAFETY: guaranteed by the caller.
-        _ if ON_HEAP => unsafe { dealloc(start.as_ptr(), heap_layout(bytes)) },
+        _ if ON_HEAP || bytes < PAGE_BYTES => unsafe {
+            dealloc(start.as_ptr(), heap_layout(bytes));
+        },
         Some(class) => class.pool().lock().free(class, start),
         // SAFETY: guaranteed by the caller.
         None => drop(unsafe { Mapping::from_start(start, bytes) }),

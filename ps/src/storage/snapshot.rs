@@ -98,6 +98,7 @@ impl RowSnapshots {
     pub(crate) fn open(&mut self, range: SnapshotRange, end: u32, rows: u64) {
         // A full snapshot has all of the table's rows.
         let (uncounted, rows) = if range.newer_than == Lsn::ZERO { (end, rows) } else { (0, 0) };
+        self.0.reserve_exact(1);
         self.0.push(RowSnapshot { range, next: 0, end, saved: Vec::new(), uncounted, rows });
     }
 
@@ -122,6 +123,7 @@ impl RowSnapshots {
 
     pub(crate) fn close(&mut self, id: SnapshotId) {
         self.0.retain(|snapshot| snapshot.range.id != id);
+        self.0.shrink_to_fit();
     }
 
     pub(crate) fn saved_bytes(&self, id: SnapshotId) -> usize {

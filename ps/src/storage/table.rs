@@ -14,15 +14,17 @@
 mod assignment;
 mod eviction;
 mod row_hints;
+mod settings;
 mod stale;
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::hash::mix64;
 use downpour_core::id::{Lsn, RowStamp};
-use downpour_core::model::init::{Init, Initializer, NormalSamples};
+use downpour_core::model::init::{Initializer, NormalSamples};
 use downpour_core::model::optimizer::{OptimizerSpec, StepScalars, Update};
 use downpour_core::model::storage::{RowLayout, Storage};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
@@ -30,10 +32,12 @@ use downpour_core::sim_bugs::{Bug, planted};
 use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
-use eviction::Lifecycle;
+use eviction::{LazyLifecycle, Lifecycle};
 pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
 pub(crate) use row_hints::RowHints;
+use settings::Settings;
+pub(crate) use settings::TableConfig;
 pub(crate) use stale::StaleRows;
 
 use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
@@ -45,62 +49,32 @@ use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, Snapshot
 /// The rows of one table on one shard.
 #[derive(Debug)]
 pub(crate) struct Table {
-    dim: usize,
-    initializer: Initializer,
-    optimizer: OptimizerSpec,
-    salt: u64,
+    settings: Arc<Settings>,
     index: Index,
     arena: Arena,
     snapshots: RowSnapshots,
     pull_cache: RefCell<PullCache>,
-    layout: RowLayout,
-    /// This shard's share of the table's budget, or `u64::MAX`.
-    rows_max: u64,
-    /// Whether keys are counted before they get a row.
-    admits: bool,
     /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
     /// so that they cannot expire the other rows of a frozen or paused table.
     written: bool,
     /// The number of gradients that were dropped before admission, since it was last taken.
     unadmitted: u64,
-    /// Boxed, because a request prefetches the whole struct.
-    lifecycle: Box<Lifecycle>,
-}
-
-/// The dimension, initializer and optimizer of a table.
-pub(crate) struct TableConfig {
-    /// Number of weights per row.
-    pub dim: usize,
-    /// Initializer of new rows.
-    pub init: Init,
-    /// Optimizer that pushes apply.
-    pub optimizer: OptimizerSpec,
-    /// Seed of the job.
-    pub seed: u64,
-    /// Salt of the variable's name.
-    pub salt: u64,
+    lifecycle: LazyLifecycle,
 }
 
 impl Table {
     /// Creates an empty table with the default storage.
     pub(crate) fn new(config: TableConfig) -> Self {
-        let TableConfig { dim, init, optimizer, seed, salt } = config;
-        let layout = Storage::default().layout(dim, &optimizer);
+        let settings = Arc::new(Settings::new(config));
         Table {
-            dim,
-            initializer: Initializer::new(init, seed, salt),
-            optimizer,
-            salt,
             index: Index::default(),
-            arena: Arena::new(layout.words()),
+            arena: Arena::new(settings.layout.words()),
+            settings,
             snapshots: RowSnapshots::default(),
             pull_cache: RefCell::default(),
-            layout,
-            rows_max: u64::MAX,
-            admits: false,
             written: false,
             unadmitted: 0,
-            lifecycle: Box::default(),
+            lifecycle: LazyLifecycle::default(),
         }
     }
 
@@ -116,12 +90,13 @@ impl Table {
         resets: bool,
         lsn: Lsn,
     ) -> bool {
-        let dim = self.dim;
-        let layout = storage.layout(self.dim, &optimizer);
-        let old_layout = std::mem::replace(&mut self.layout, layout);
-        (self.optimizer, self.admits) = (optimizer, storage.admit_after > 1);
-        self.rows_max = storage.shard_rows_max(layout, shards).unwrap_or(u64::MAX);
-        self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
+        let dim = self.settings.dim;
+        let old_layout = self.settings.layout;
+        self.settings = self.settings.with(optimizer, storage, shards);
+        let layout = self.settings.layout;
+        if self.lifecycle.is_used() || storage != Storage::default() {
+            self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
+        }
         self.arena.has_small_slabs = storage.max_bytes.is_some();
         if !resets && layout == old_layout {
             return false;
@@ -146,15 +121,17 @@ impl Table {
     /// Removes all rows, without recording an eviction.
     pub(crate) fn take_rows(&mut self) -> Arena {
         (self.index, self.pull_cache) = Default::default();
-        self.lifecycle.imported_rows = 0;
-        let mut arena = Arena::new(self.layout.words());
+        if self.lifecycle.is_used() {
+            self.lifecycle.imported_rows = 0;
+        }
+        let mut arena = Arena::new(self.settings.layout.words());
         arena.has_small_slabs = self.arena.has_small_slabs;
         std::mem::replace(&mut self.arena, arena)
     }
 
     /// Returns the number of weights per row.
     pub(crate) fn dim(&self) -> usize {
-        self.dim
+        self.settings.dim
     }
 
     pub(crate) fn rows(&self) -> u64 {
@@ -168,14 +145,14 @@ impl Table {
 
     /// Returns the size of the rows in a snapshot, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
-        let row_bytes = (HEADER_WORDS + self.layout.values()) * FLOAT_BYTES;
+        let row_bytes = (HEADER_WORDS + self.settings.layout.values()) * FLOAT_BYTES;
         self.rows() * row_bytes as u64 + self.lifecycle.counters.bytes() as u64
     }
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
     /// values without creating a row. Returns true if every key has a row.
     pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
-        out.reserve(keys.len() * self.dim * FLOAT_BYTES);
+        out.reserve(keys.len() * self.settings.dim * FLOAT_BYTES);
         if let Some((rows, samples)) = hints.take(keys) {
             return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
         }
@@ -203,7 +180,7 @@ impl Table {
         out: &mut BytesMut,
     ) -> bool {
         let mut batch = Batch::<_, N>::new(&self.arena);
-        let prefetch_floats = samples.is_none().then_some(self.dim);
+        let prefetch_floats = samples.is_none().then_some(self.settings.dim);
         if !self.finder().resolve(&mut batch, keys, rows, prefetch_floats) {
             match samples {
                 Some(samples) => self.put_with_new(&batch, keys, samples, out),
@@ -211,8 +188,8 @@ impl Table {
             }
             return false;
         }
-        match self.dim {
-            _ if self.layout.is_packed() => {
+        match self.settings.dim {
+            _ if self.settings.layout.is_packed() => {
                 self.put_with_new(&batch, keys, &mut NormalSamples::default(), out);
             }
             // A copy of constant length is inlined. For a short row, a call to `memcpy` costs more
@@ -232,15 +209,15 @@ impl Table {
         samples: &mut NormalSamples,
         out: &mut BytesMut,
     ) {
-        let mut weights = vec![0.0; self.dim];
+        let mut weights = vec![0.0; self.settings.dim];
         for (words, key) in batch.floats(self.arena.width()).zip(keys.iter()) {
             match words {
-                Some(words) if !self.layout.is_packed() => {
-                    put_floats(out, &words[..self.dim]);
+                Some(words) if !self.settings.layout.is_packed() => {
+                    put_floats(out, &words[..self.settings.dim]);
                     continue;
                 }
-                Some(words) => self.layout.decode(words, &mut weights),
-                None => self.initializer.write(key, samples, &mut weights),
+                Some(words) => self.settings.layout.decode(words, &mut weights),
+                None => self.settings.initializer.write(key, samples, &mut weights),
             }
             put_floats(out, &weights);
         }
@@ -248,28 +225,31 @@ impl Table {
 
     /// Returns the stored form of the row of `key`, if it has one.
     pub(crate) fn words(&self, key: u64) -> Option<&[f32]> {
-        let row = self.index.find(hash(key, self.salt), |row| self.arena.key(row) == key)?;
+        let row =
+            self.index.find(hash(key, self.settings.salt), |row| self.arena.key(row) == key)?;
         Some(self.arena.floats(row))
     }
 
     /// Appends the optimizer slots of a row from [`Table::words`], or those of a new row.
     pub(crate) fn put_slots(&self, words: Option<&[f32]>, out: &mut BytesMut) {
-        if let Some(words) = words.filter(|_| !self.layout.is_packed()) {
-            return put_floats(out, &words[self.dim..self.width()]);
+        if let Some(words) = words.filter(|_| !self.settings.layout.is_packed()) {
+            return put_floats(out, &words[self.settings.dim..self.width()]);
         }
-        let mut values = vec![0.0; self.layout.values()];
+        let mut values = vec![0.0; self.settings.layout.values()];
         match words {
-            Some(words) => self.layout.decode(words, &mut values),
-            None => self.optimizer.init_state(&mut values),
+            Some(words) => self.settings.layout.decode(words, &mut values),
+            None => self.settings.optimizer.init_state(&mut values),
         }
-        put_floats(out, &values[self.dim..self.width()]);
+        put_floats(out, &values[self.settings.dim..self.width()]);
     }
 
     /// Precomputes the samples for the initial values of the keys without a row.
     #[inline(never)]
     fn presample(&self, keys: Keys<'_>, rows: &[u32]) -> NormalSamples {
         let new = keys.iter().zip(rows).filter(|&(_, &row)| row == NONE);
-        Initializer::presample(new.map(|(key, _)| (&self.initializer, key, self.dim)))
+        Initializer::presample(
+            new.map(|(key, _)| (&self.settings.initializer, key, self.settings.dim)),
+        )
     }
 
     /// Applies one gradient to each of `keys`, which must be ascending. `gradients` holds `dim`
@@ -282,12 +262,12 @@ impl Table {
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
-        let update = self.optimizer.update(scalars);
+        let update = self.settings.optimizer.update(scalars);
         self.written = true;
-        if self.admits {
+        if self.settings.admits {
             let dropped = self.admit(keys, lsn);
             let keys = remove_items(keys.as_bytes(), KEY_BYTES, &dropped);
-            let gradients = remove_items(gradients, self.dim * FLOAT_BYTES, &dropped);
+            let gradients = remove_items(gradients, self.settings.dim * FLOAT_BYTES, &dropped);
             return self.push_batches(Keys::trusted(&keys), &gradients, &update, lsn);
         }
         if let Some((rows, samples)) = hints.take(keys) {
@@ -331,7 +311,7 @@ impl Table {
 
     #[inline(always)]
     fn push_batches(&mut self, keys: Keys<'_>, gradients: &[u8], update: &Update, lsn: Lsn) -> u64 {
-        let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
+        let gradients = gradients.chunks(BATCH * self.settings.dim * FLOAT_BYTES);
         let mut rows = [NONE; BATCH];
         let mut skipped = 0;
         for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
@@ -359,7 +339,7 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let seed = self.rounding_seed(lsn);
-        let finder = Finder { index: &self.index, salt: self.salt };
+        let finder = Finder { index: &self.index, salt: self.settings.salt };
         let prefetch_floats = samples.is_none().then_some(self.arena.width());
         let mut batch = Batch::<_, N>::new(&mut self.arena);
         if !finder.resolve(&mut batch, keys, rows, prefetch_floats) || !self.snapshots.is_empty() {
@@ -374,19 +354,22 @@ impl Table {
             batch.locate(rows);
         }
         batch.change(lsn, |rows| {
-            if self.layout.is_plain() {
-                return update.apply_all(self.dim, rows, gradients);
+            if self.settings.layout.is_plain() {
+                return update.apply_all(self.settings.dim, rows, gradients);
             }
-            let mut gradients = gradients.chunks_exact(self.dim * FLOAT_BYTES);
-            apply_encoded((self.dim, self.layout), (keys, rows), seed, |weights, state| {
-                update.apply(weights, state, gradients.next().unwrap_or_default())
-            })
+            let mut gradients = gradients.chunks_exact(self.settings.dim * FLOAT_BYTES);
+            apply_encoded(
+                (self.settings.dim, self.settings.layout),
+                (keys, rows),
+                seed,
+                |weights, state| update.apply(weights, state, gradients.next().unwrap_or_default()),
+            )
         })
     }
 
     fn rounding_seed(&self, lsn: Lsn) -> u64 {
         let local = if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
-        mix64(lsn.0 ^ local) ^ self.salt
+        mix64(lsn.0 ^ local) ^ self.settings.salt
     }
 
     /// Creates the missing rows, and saves the existing ones for open snapshots.
@@ -401,7 +384,7 @@ impl Table {
 
     /// Returns the memory cost of a new row including its index entry, in bytes.
     pub(crate) fn row_cost(&self) -> u64 {
-        self.layout.row_bytes()
+        self.settings.layout.row_bytes()
     }
 
     /// Returns the bytes that pushing `keys` would allocate.
@@ -432,7 +415,7 @@ impl Table {
     fn for_each_new(&self, keys: Keys<'_>, admission: Admission, mut each: impl FnMut(usize)) {
         let is_admitted = |key| {
             let Lifecycle { counters, storage, .. } = &*self.lifecycle;
-            !self.admits
+            !self.settings.admits
                 || admission == Admission::Always
                 || counters.get(key) >= storage.admit_after - 1
         };
@@ -490,15 +473,15 @@ impl Table {
     }
 
     fn finder(&self) -> Finder<'_> {
-        Finder { index: &self.index, salt: self.salt }
+        Finder { index: &self.index, salt: self.settings.salt }
     }
 
     fn create(&mut self, key: u64, samples: &mut NormalSamples) -> u32 {
         let row = self.add(key);
-        let floats = self.layout.floats;
-        overwrite(self.layout, self.arena.row_mut(row).1, |values| {
-            self.initializer.write(key, samples, &mut values[..self.dim]);
-            self.optimizer.init_state(&mut values[self.dim..floats]);
+        let floats = self.settings.layout.floats;
+        overwrite(self.settings.layout, self.arena.row_mut(row).1, |values| {
+            self.settings.initializer.write(key, samples, &mut values[..self.settings.dim]);
+            self.settings.optimizer.init_state(&mut values[self.settings.dim..floats]);
             values[floats..].fill(0.0);
         });
         row
@@ -511,7 +494,7 @@ impl Table {
         put_key(header, key);
         put_stamp(header, RowStamp::default());
         let arena = &self.arena;
-        let salt = self.salt;
+        let salt = self.settings.salt;
         let prefetch_row = |row| arena.prefetch_header(row);
         self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(arena.key(row), salt));
         row
@@ -519,8 +502,11 @@ impl Table {
 
     /// Replaces the stamp of a row, and returns its words.
     fn restamp(&mut self, row: u32, stamp: RowStamp) -> &mut [f32] {
-        self.lifecycle.imported_rows += u64::from(stamp.is_imported());
-        self.lifecycle.imported_rows -= u64::from(self.is_imported(row));
+        match (self.is_imported(row), stamp.is_imported()) {
+            (false, true) => self.lifecycle.imported_rows += 1,
+            (true, false) => self.lifecycle.imported_rows -= 1,
+            _ => {}
+        }
         let (header, words) = self.arena.row_mut(row);
         put_stamp(header, stamp);
         words
@@ -532,12 +518,12 @@ impl Table {
 
     /// Returns the number of floats per row, including the optimizer slots.
     pub(crate) fn width(&self) -> usize {
-        self.layout.floats
+        self.settings.layout.floats
     }
 
     /// Returns the number of floats per row in a snapshot.
     pub(crate) fn snapshot_width(&self) -> usize {
-        self.layout.values()
+        self.settings.layout.values()
     }
 
     /// Sizes the index of an empty table for `rows` rows, because growing it step by step takes a
@@ -574,7 +560,7 @@ impl Table {
                     Some(row) => row,
                     None => self.add(key),
                 };
-                overwrite(self.layout, self.restamp(row, RowStamp(lsn)), |values| {
+                overwrite(self.settings.layout, self.restamp(row, RowStamp(lsn)), |values| {
                     values.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
                 });
             }
@@ -601,7 +587,8 @@ impl Table {
 
     /// Returns the next rows of a snapshot, and whether they are the last.
     pub(crate) fn read_snapshot(&mut self, id: SnapshotId, bytes_max: usize) -> (RowsOut, bool) {
-        let mut out = RowsOut::with_capacity(bytes_max, self.layout);
+        let bytes = bytes_max.min(self.snapshot_bytes() as usize);
+        let mut out = RowsOut::with_capacity(bytes, self.settings.layout);
         let end = self.snapshots.read(id, &self.arena, bytes_max, &mut out);
         (out, end)
     }
@@ -751,6 +738,8 @@ mod tests {
     use downpour_core::model::optimizer::Sgd;
     use downpour_core::model::tensor_bytes::floats;
     use proptest::prelude::*;
+
+    use downpour_core::model::init::Init;
 
     use super::*;
     use crate::storage::pool::LARGE_BYTES;

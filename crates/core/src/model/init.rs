@@ -74,7 +74,7 @@ impl Init {
 }
 
 /// Generates the initial values of one variable's rows.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Initializer {
     init: Init,
     /// Hash of the job's seed and the variable's salt.

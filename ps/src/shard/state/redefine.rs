@@ -56,7 +56,7 @@ impl ShardState {
                 resets
             }
         };
-        state.variable = variable.clone();
+        state.variable = super::shared(variable);
         if resets {
             state.steps = 0;
         }

@@ -147,7 +147,7 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
 fn key_of_another_shard_is_neither_read_nor_written() {
     let variable = halving().variables.remove(0).variable;
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 2, seed: 1 });
-    log(&mut state, Body::Define(Box::new(variable)));
+    log(&mut state, Body::Define(Box::new(Variable::clone(&variable))));
     let id = VariableId(1);
     let partition = state.variables[0].partition;
     let own = (0..).find(|&key| partition.contains(key)).expect("half of the keys are local");

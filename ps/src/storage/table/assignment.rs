@@ -5,7 +5,7 @@ use downpour_core::id::RowStamp;
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{Keys, put_floats};
 
-use super::{Table, overwrite};
+use super::{Settings, Table, overwrite};
 use crate::storage::index::{BATCH, NONE};
 
 impl Table {
@@ -19,7 +19,7 @@ impl Table {
         values: &[u8],
         stamp: RowStamp,
     ) {
-        let Table { dim, layout, optimizer, .. } = *self;
+        let Settings { dim, layout, optimizer, .. } = *self.settings;
         let width = values.len() / FLOAT_BYTES / keys.len();
         let mut values = values.chunks_exact(width * FLOAT_BYTES);
         let mut batch = [NONE; BATCH];
@@ -58,7 +58,7 @@ impl Table {
         let mut out = BytesMut::with_capacity(rows.len() * self.width() * FLOAT_BYTES);
         let mut values = vec![0.0; self.width()];
         for &(_, row) in &rows {
-            self.layout.decode(self.arena.floats(row), &mut values);
+            self.settings.layout.decode(self.arena.floats(row), &mut values);
             put_floats(&mut out, &values);
         }
         (rows.into_iter().map(|(key, _)| key).collect(), out, range.end().checked_add(1))

@@ -9,7 +9,8 @@
 //! so they are never selected.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
+use std::ops::{Deref, DerefMut, RangeInclusive};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use downpour_core::id::Lsn;
@@ -58,6 +59,31 @@ pub(super) struct Lifecycle {
     /// The LSN of the last eviction.
     evicted: Lsn,
     pub(super) local: Local,
+}
+
+/// A [`Lifecycle`] that takes no memory until it is first changed, which in most tables is never.
+#[derive(Debug, Default)]
+pub(super) struct LazyLifecycle(Option<Box<Lifecycle>>);
+
+impl LazyLifecycle {
+    pub(super) fn is_used(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
+impl Deref for LazyLifecycle {
+    type Target = Lifecycle;
+
+    fn deref(&self) -> &Lifecycle {
+        static UNUSED: LazyLock<Lifecycle> = LazyLock::new(Lifecycle::default);
+        self.0.as_deref().unwrap_or_else(|| &UNUSED)
+    }
+}
+
+impl DerefMut for LazyLifecycle {
+    fn deref_mut(&mut self) -> &mut Lifecycle {
+        self.0.get_or_insert_default()
+    }
 }
 
 /// The part of [`Lifecycle`] that is not replicated.
@@ -135,11 +161,11 @@ impl Lifecycle {
 impl Table {
     /// Returns true if keys are counted before they get a row.
     pub(crate) fn admits(&self) -> bool {
-        self.admits
+        self.settings.admits
     }
 
     pub(crate) fn is_trainable(&self) -> bool {
-        self.optimizer.is_trainable()
+        self.settings.optimizer.is_trainable()
     }
 
     pub(crate) fn counter_limit(&self) -> Option<u64> {
@@ -147,7 +173,7 @@ impl Table {
     }
 
     pub(crate) fn set_counter_limit(&mut self, bytes: Option<u64>) {
-        self.lifecycle.counter_limit = bytes.filter(|_| self.admits);
+        self.lifecycle.counter_limit = bytes.filter(|_| self.settings.admits);
     }
 
     /// Returns the limit under which counting `keys` keys fits into `headroom` bytes, and subtracts
@@ -179,29 +205,29 @@ impl Table {
     }
 
     fn is_pinned(&self, row: u32) -> bool {
-        self.optimizer.frozen || self.is_imported(row)
+        self.settings.optimizer.frozen || self.is_imported(row)
     }
 
     fn pinned_rows(&self) -> u64 {
-        if self.optimizer.frozen { self.rows() } else { self.lifecycle.imported_rows }
+        if self.settings.optimizer.frozen { self.rows() } else { self.lifecycle.imported_rows }
     }
 
     /// Returns true if more memory would not let the table grow.
     pub(crate) fn is_at_budget(&self) -> bool {
-        self.rows() >= self.rows_max - self.rows_max / BATCH_DIVISOR
+        self.rows() >= self.settings.rows_max - self.settings.rows_max / BATCH_DIVISOR
     }
 
     /// Returns true if rows must be evicted. Pinned rows may exceed the shard's share, because keys
     /// are not spread exactly evenly.
     pub(crate) fn is_over_budget(&self) -> bool {
-        self.rows() > self.rows_max && self.rows() > self.pinned_rows()
+        self.rows() > self.settings.rows_max && self.rows() > self.pinned_rows()
     }
 
     /// Returns the ascending keys of the next rows to evict from a table that is over its budget.
     pub(crate) fn select_excess(&mut self, lineage: &Lineage) -> Vec<u64> {
-        let unpinned_max = self.rows_max.saturating_sub(self.pinned_rows());
+        let unpinned_max = self.settings.rows_max.saturating_sub(self.pinned_rows());
         let batch = (unpinned_max / BATCH_DIVISOR).min(PAGE_ROWS_MAX / SAMPLES);
-        let excess = self.rows().saturating_sub(self.rows_max);
+        let excess = self.rows().saturating_sub(self.settings.rows_max);
         self.select_least_used(excess.max(batch), &[], lineage)
     }
 
@@ -229,7 +255,7 @@ impl Table {
         let ages: Vec<f64> = rows.iter().map(age).collect();
         let half_life = 1.0 + HALF_LIFE * ages.iter().sum::<f64>() / ages.len().max(1) as f64;
         let rank = |(&row, age): (&u32, f64)| {
-            let updates = self.arena.floats(row).last().filter(|_| self.layout.counted);
+            let updates = self.arena.floats(row).last().filter(|_| self.settings.layout.counted);
             let frequency = updates.map_or(0.0, |&updates| f64::from(updates.max(1.0)).log2());
             (frequency - age / half_life, self.arena.key(row))
         };
@@ -247,7 +273,7 @@ impl Table {
     /// is left.
     pub(crate) fn select_expired(&mut self) -> Option<Vec<u64>> {
         let expired = self.lifecycle.expired_at(self.lifecycle.storage.expire_after);
-        if expired <= self.lifecycle.local.swept || self.optimizer.frozen {
+        if expired <= self.lifecycle.local.swept || self.settings.optimizer.frozen {
             return None;
         }
         let (target, cursor) = self.lifecycle.local.sweep.unwrap_or((expired, 0));
@@ -301,9 +327,9 @@ impl Table {
     /// Returns the rows whose hash has its low word in `range`.
     pub(super) fn rows_in(&self, range: RangeInclusive<u32>) -> Vec<u32> {
         // Prefetch all rows before reading any, because pushes to the shard are blocked meanwhile.
-        let mut rows: Vec<u32> = self.index.rows_near(range.clone()).collect();
+        let mut rows = self.index.rows_near(range.clone());
         rows.iter().for_each(|&row| self.arena.prefetch_header(row));
-        rows.retain(|&row| range.contains(&(hash(self.arena.key(row), self.salt) as u32)));
+        rows.retain(|&row| range.contains(&(hash(self.arena.key(row), self.settings.salt) as u32)));
         rows
     }
 
@@ -368,14 +394,14 @@ impl Table {
     fn remove(&mut self, rows: Vec<u32>) {
         self.lifecycle.imported_rows -=
             rows.iter().filter(|&&row| self.is_imported(row)).count() as u64;
-        let Table { arena, index, snapshots, salt, .. } = self;
+        let Table { arena, index, snapshots, settings, .. } = self;
         rows.iter().for_each(|&row| snapshots.before_write(arena, row));
-        index.remove(&rows, |row| hash(arena.key(row), *salt));
+        index.remove(&rows, |row| hash(arena.key(row), settings.salt));
         for gap in rows.into_iter().rev() {
             let last = arena.end() - 1;
             if last != gap {
                 snapshots.before_move(arena, last, gap);
-                index.renumber(hash(arena.key(last), *salt), last, gap);
+                index.renumber(hash(arena.key(last), settings.salt), last, gap);
             }
             arena.swap_remove(gap);
         }
@@ -423,6 +449,9 @@ impl Table {
         state: Option<v1::TableState>,
         (newer_than, lineage): (Lsn, &Lineage),
     ) -> Result<(), Invalid> {
+        if state.is_none() && !self.lifecycle.is_used() {
+            return Ok(());
+        }
         let rows = state.as_ref().map(|state| state.rows);
         let v1::TableState { evicted_lsn, removed, marks, counters, counter_limit, .. } =
             state.unwrap_or_default();

@@ -49,7 +49,7 @@ impl RowHints {
         }
         let mut bytes = 0;
         // A push looks up only the keys that it has admitted.
-        let lists = lists.filter(|(table, _)| access == Access::Pull || !table.admits);
+        let lists = lists.filter(|(table, _)| access == Access::Pull || !table.settings.admits);
         let few =
             lists.filter(|(_, keys)| keys.len() <= HINTED_KEYS_MAX).take_while(|(table, keys)| {
                 bytes += keys.len() * table.arena.row_bytes();
@@ -61,6 +61,7 @@ impl RowHints {
         }
         let mut wanted = Vec::with_capacity(lists.iter().map(|(_, keys)| keys.len()).sum());
         for &(table, keys) in &lists {
+            table.index.prefetch_root();
             wanted.extend(keys.iter().map(|key| (table, key)));
         }
         let mut rows = vec![NONE; wanted.len()];
@@ -76,7 +77,8 @@ impl RowHints {
         let (found, new) = found_and_new(&rows);
         for at in found {
             let (table, _) = wanted[at];
-            let floats = if access == Access::Pull { table.dim } else { table.arena.width() };
+            let floats =
+                if access == Access::Pull { table.settings.dim } else { table.arena.width() };
             table.arena.prefetch_row(rows[at], floats);
         }
         if access == Access::Push {
@@ -88,8 +90,9 @@ impl RowHints {
             }
         }
         let new = new.into_iter().map(|at| wanted[at]);
-        let samples =
-            Initializer::presample(new.map(|(table, key)| (&table.initializer, key, table.dim)));
+        let samples = Initializer::presample(
+            new.map(|(table, key)| (&table.settings.initializer, key, table.settings.dim)),
+        );
         RowHints { rows, taken: 0, samples }
     }
 
@@ -106,7 +109,7 @@ impl RowHints {
 #[inline(always)]
 fn lookup_hints(wanted: &[(&Table, u64)], rows: &mut [u32]) {
     index::lookup_hints_in_each(
-        wanted.iter().map(|&(table, key)| (&table.index, hash(key, table.salt))),
+        wanted.iter().map(|&(table, key)| (&table.index, hash(key, table.settings.salt))),
         rows,
     );
     for ((table, _), &row) in wanted.iter().zip(&*rows) {

@@ -51,9 +51,9 @@ impl Table {
         let StaleRows { mut gradients, mut summaries, pulled_as, mut averager, lead_bytes_max } =
             stale;
         self.written = true;
-        let row_bytes = self.dim * FLOAT_BYTES;
+        let row_bytes = self.settings.dim * FLOAT_BYTES;
         let admitted;
-        let (keys, mut hinted) = if self.admits {
+        let (keys, mut hinted) = if self.settings.admits {
             let dropped = self.admit(keys, lsn);
             admitted =
                 [(keys.as_bytes(), KEY_BYTES), (gradients, row_bytes), (summaries, FLOAT_BYTES)]
@@ -65,7 +65,7 @@ impl Table {
             (keys, hints.take(keys))
         };
         // Most rows miss far fewer updates than the table, so they keep their momentum.
-        let update = self.optimizer.update(&StepScalars { missed_steps: 0, ..*scalars });
+        let update = self.settings.optimizer.update(&StepScalars { missed_steps: 0, ..*scalars });
         let seed = self.rounding_seed(lsn);
         let missed_steps = scalars.missed_steps;
         let mut inputs = keys.iter().zip(gradients.chunks(row_bytes).zip(floats(summaries)));
@@ -95,7 +95,7 @@ impl Table {
             batch.locate(numbers);
             skipped += batch.change(lsn, |rows| {
                 apply_encoded(
-                    (self.dim, self.layout),
+                    (self.settings.dim, self.settings.layout),
                     (keys, rows),
                     seed,
                     #[inline(always)]
@@ -134,7 +134,7 @@ impl Table {
         if let Some(row) = self.finder().find(&self.arena, key) {
             self.snapshots.before_write(&self.arena, row);
             let stamp = RowStamp::new(lsn, self.is_imported(row));
-            overwrite(self.layout, self.restamp(row, stamp), |values| lead.add_to(values));
+            overwrite(self.settings.layout, self.restamp(row, stamp), |values| lead.add_to(values));
         }
     }
 }
