@@ -146,6 +146,14 @@ def test_items_leave_with_their_rows(cluster, job):
     assert model.item_set.sample(100)[0]["item"].tolist() == stored(job, "item")
 
 
+def test_a_frozen_table_with_a_budget_gets_no_new_items(cluster, job):
+    job.fit(model := shop(), sales())
+    psctl(cluster, "table", "set", job.name, "item", "--max-rows=1000", "--yes")
+    psctl(cluster, "job", "set", job.name, "--tables", "--freeze")
+    job.fit(model, newer := sales(seed=1).eval("item = item + 7"))
+    assert_describes(job, model, pd.concat([sales(), newer[newer["item"].isin(sales()["item"])]]))
+
+
 def test_negatives_do_not_keep_an_item_alive(cluster, job):
     job.optimizer(model := TwoTower(PAIRS, "item"))
     psctl(cluster, "table", "set", job.name, "item", "--expire-after=1run")

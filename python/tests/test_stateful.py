@@ -6,6 +6,7 @@ the user's own files must be untouched. `STATEFUL_SEQUENCES` sets the length of 
 
 import copy
 import itertools
+import json
 import os
 import shutil
 import tempfile
@@ -38,6 +39,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from support import stored
 
 import downpour
 from downpour import _signature
@@ -205,12 +207,19 @@ class Lifecycle(RuleBasedStateMachine):
         self.arrived.append(keys * 3)
         return downpour.Stream(folder, follow=False, **options)
 
+    def is_bounded(self):
+        tables = json.loads(self.cluster.psctl("table", "list", JOB, "-o", "json").stdout)
+        [storage] = [table["storage"] for table in tables if table["name"] == "t"]
+        return {storage["max_rows"], storage["expire_after"]} != {"none"}
+
     def catch_up(self, stream, batch_size):
+        admitted = stored(self.job) if self.is_frozen and self.is_bounded() else KEYS
         for batch in self.job.loader(stream, SCHEMA, batch_size):
             self.counter.learn(batch)
         for key in itertools.chain(*self.arrived[self.live.streamed :]):
             self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
-            self.live = replace(self.live, items=sorted([*self.live.items, key]))
+            if key in admitted:
+                self.live = replace(self.live, items=sorted([*self.live.items, key]))
         self.live = replace(self.live, streamed=len(self.arrived))
 
     @rule(

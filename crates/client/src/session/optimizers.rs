@@ -157,9 +157,9 @@ fn changes_at<E: From<Error>>(
 /// Returns the settings of an item set, which has none of its own. It cannot leave expiry to its
 /// embedding table, because negatives keep an embedding in use while its item is in the set.
 fn item_set_storage(owner: &Variable) -> Storage {
-    let max_rows = owner.spec.row_budget();
     let storage = owner.spec.storage();
-    // A frozen table keeps its rows.
+    // A frozen table keeps its rows, and the servers limit its set to those.
+    let max_rows = owner.spec.row_budget().filter(|_| !owner.spec.optimizer.frozen);
     let expire_after = storage.expire_after.filter(|_| !owner.spec.optimizer.frozen);
     Storage { precision: RowFormat::F32, expire_after, max_rows, max_bytes: None, ..storage }
 }

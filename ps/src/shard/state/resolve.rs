@@ -1,6 +1,7 @@
 //! Resolves a push on the primary into a self-contained record (docs/internals/protocol.md 2.3).
 
 use downpour_core::id::VariableId;
+use downpour_core::model::item_set;
 use downpour_core::model::optimizer::StepScalars;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -8,7 +9,7 @@ use downpour_proto::tensor::{KEY_BYTES, Keys};
 
 use super::{FiniteCheck, RejectedNewKeys, ShardState};
 use crate::storage::record::{Change, Push, ReadVersion, Update};
-use crate::storage::table::{Admission, remove_items};
+use crate::storage::table::{Admission, Table, remove_items};
 
 /// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
 /// over several pushes, and a push with an implausible clock cannot run every learning rate
@@ -76,6 +77,7 @@ impl ShardState {
                 update.scalars = StepScalars { missed_steps, ..scalars };
             }
         }
+        push.updates.retain_mut(|update| self.drop_refused_items(update));
         let late = self.drop_late(&mut push);
         if let Some(variable) = self.oversized_contribution(&push) {
             return rejected(push, RejectionReason::RoundTooLarge, variable);
@@ -83,6 +85,32 @@ impl ShardState {
         let rejected_keys = self.admit(&mut push, headroom, freed);
         push.rejection = late.or(push.rejection);
         (push, rejected_keys)
+    }
+
+    /// Returns the table that an item set belongs to, if that is frozen and has a limit.
+    fn bounded_frozen_owner(&self, id: VariableId) -> Option<&Table> {
+        let spec = &self.variable(id)?.variable.spec;
+        if spec.optimizer.is_trainable() {
+            return None;
+        }
+        let name = item_set::owner(&spec.name)?;
+        let owner = &self.variables.iter().find(|state| state.variable.spec.name == name)?.variable;
+        let is_bounded =
+            owner.spec.row_budget().is_some() || owner.spec.storage().expire_after.is_some();
+        self.table(owner.id).filter(|_| owner.spec.optimizer.frozen && is_bounded)
+    }
+
+    /// Keeps an item set within the rows of a frozen table. Returns false if no item is left.
+    fn drop_refused_items(&self, update: &mut Update) -> bool {
+        let owner =
+            self.bounded_frozen_owner(update.variable).filter(|_| update.change.is_gradient());
+        let Some((owner, (keys, rows))) = owner.zip(update.change.rows_mut()) else { return true };
+        let is_refused = |(at, key)| owner.words(key).is_none().then_some(at);
+        let refused = Vec::from_iter(Keys::trusted(keys).iter().enumerate().filter_map(is_refused));
+        *rows = remove_items(rows, rows.len() / (keys.len() / KEY_BYTES).max(1), &refused);
+        *keys = remove_items(keys, KEY_BYTES, &refused);
+        update.summaries = remove_items(&update.summaries, FLOAT_BYTES, &refused);
+        !keys.is_empty()
     }
 
     /// Returns true if a push would fit into `headroom` even if all its keys were new.
