@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 63] = [
+const IN_CHECKPOINTS: &[&str] = &[
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -38,6 +38,7 @@ const IN_CHECKPOINTS: [&str; 63] = [
     "Rejection",
     "TaskQueueRecord",
     "TaskQueuePlan",
+    "WindowShape",
     "TaskQueueHolder",
     "PositionRange",
     "TaskOffset",
@@ -68,8 +69,9 @@ const IN_CHECKPOINTS: [&str; 63] = [
 ];
 
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
-const OMITTED_IF_UNSET: [&str; 17] = [
+const OMITTED_IF_UNSET: &[&str] = &[
     "DenseSpec.striped",
+    "TaskQueuePlan.shape",
     "TableSpec.row_format",
     "SnapshotMetadata.marks",
     "TaskQueueRecord.stream",

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from downpour._convert import convert, to_torch
     from downpour._environment import worker_count, worker_index
     from downpour._job import Job
-    from downpour._predict import Model, Recommender, load
+    from downpour._predict import Model, Recommender, assist_export, load
     from downpour._signature import Signature
     from downpour._storage import Storage
     from downpour._table import Table
@@ -75,6 +75,7 @@ __all__ = [
     "UsageError",
     "Validation",
     "__version__",
+    "assist_export",
     "connect",
     "convert",
     "hash_ids",
@@ -110,6 +111,7 @@ _DEFINED_IN = {
     "Stream": "data._stream",
     "TrainerSupport": "_trainer",
     "Validation": "data._loader",
+    "assist_export": "_predict",
     "connect": "_cluster",
     "convert": "_convert",
     "hash_ids": "data._keys",
@@ -122,6 +124,7 @@ _DEFINED_IN = {
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
 _WITHOUT_TORCH |= {"Recommender", "Signature", "interactions", "worker_count", "worker_index"}
+_WITHOUT_TORCH |= {"assist_export"}
 
 
 def __dir__() -> list[str]:

@@ -273,6 +273,7 @@ class Cluster:
         else:
             native = self._native.join(name, options, _environment.integer("DOWNPOUR_REPLICAS"))
             new = self._add(native, name, int(worker), location)
+            new.worker.session.keeps_all = keep == 0
         for old in here:
             if old is not new:
                 # The new handle may have replaced an empty job by its checkpoint.

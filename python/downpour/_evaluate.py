@@ -1,9 +1,10 @@
 """Scores a model on the batches of a loader, for `Job.evaluate`."""
 
+import hashlib
 import json
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -15,14 +16,40 @@ from downpour._model import AttachedModel
 from downpour._outputs import Outputs, Reading
 from downpour._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._loader import Loader, ScoredLoader
-from downpour.data._source import Source
+from downpour.data._loader import Loader, ScoredLoader, Sharing, Validation
+from downpour.data._source import Data, Source
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
 BATCH_SIZE = 4096
 _CUTOFF_DEFAULT = 10
+
+
+class _IsRetrieverError(Exception):
+    """The model's first result has shown that its evaluation cannot be divided by rows."""
+
+
+def validator(
+    worker: Worker, given: Validation, trained_on: Data | None, load: Callable[[Data], Loader]
+) -> Callable[[Sharing | None], Mapping[str, Any]]:
+    """Returns the function with which a training loader validates."""
+    subject = given.evaluate
+    if callable(subject):
+        return lambda sharing: subject()
+    # The result of `Path.glob` can be read only once.
+    plain = load(list(subject) if isinstance(subject, Iterator) else subject)
+    options = _retrieval.Options(seen=_retrieval.Seen(trained_on))
+    return lambda sharing: evaluate(worker, plain, options, given.predict, sharing=sharing)
+
+
+def as_peer(worker: Worker, predict: Callable[[Batch], Any] | None, outputs: Outputs) -> Sharing:
+    """Identifies a shared evaluation, so that only the same call of each worker joins it."""
+    version = worker.state_dicts.current(worker.require_model()).version
+    worker.shared_evaluations[version] += 1
+    line = getattr(getattr(predict, "__code__", None), "co_firstlineno", predict is None)
+    call = repr((version, worker.shared_evaluations[version], line, outputs))
+    return {"peer": int(hashlib.sha256(call.encode()).hexdigest()[:15], 16)}
 
 
 def evaluate(
@@ -33,14 +60,25 @@ def evaluate(
     outputs: Outputs = None,
     k: int | Sequence[int] | None = None,
     sampled: bool = False,
+    sharing: Sharing | None = None,
 ) -> dict[str, Any]:
     """Returns the report for the data of a loader, with the model in evaluation mode."""
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
-    loader = ScoredLoader(worker, plain.source, plain.schema, options)
+    # Rankings need all rows of a user, and other workers cannot have this one's own dense weights.
+    is_divisible = k is None and model.shares_dense
     modes = [(module, module.training) for module in model.module.modules()]
     model.module.eval()
     try:
+        if sharing and is_divisible:
+            loader = ScoredLoader(
+                worker, plain.source, plain.schema, replace(options, sharing=sharing)
+            )
+            with suppress(_IsRetrieverError):
+                return _report(model, loader, predict, outputs, k, retrieval)
+        if sharing and "assistant" in sharing:
+            return {}
+        loader = ScoredLoader(worker, plain.source, plain.schema, options)
         return _report(model, loader, predict, outputs, k, retrieval)
     finally:
         for module, mode in modes:
@@ -72,6 +110,8 @@ def _report(
             with reading.recording() if index == 0 else nullcontext():
                 results = function(batch)
             if index == 0 and _outputs.is_retrieval(results):
+                if loader.options.sharing:
+                    raise _IsRetrieverError
                 size = loader.options.batch_size
                 retrieval = _retrieval.Retrieval(model, loader.schema, predict, options, size)
                 retrieval.add(read, results)

@@ -1,11 +1,9 @@
 """The training loop of `Job.fit`, and the loss that a schema defines."""
 
-import dataclasses
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -14,14 +12,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _evaluate, _export, _outputs, _retrieval, _signature, _torch_private
+from downpour import _export, _outputs, _signature, _torch_private
 from downpour._model import AttachedModel
 from downpour._signature import Output, Signature
 from downpour._step import Step
 from downpour._worker import Worker
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
-from downpour.data._loader import Loader, Validation, ValidationOptions
+from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
@@ -57,9 +55,8 @@ def fit(
     if loss is not None and outputs is not None:
         raise ValueError("outputs applies only to the schema's loss; pass it to job.evaluate")
     schema = getattr(module, "schema", None) if schema is None else schema
-    # Both are read more than once, which the result of `Path.glob` does not allow.
+    # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
-    validation = list(validation) if isinstance(validation, Iterator) else validation
     optimizer = _optimizer(job, worker.model, module)
     model = worker.require_model()
     run = Run(model.step)
@@ -68,15 +65,13 @@ def fit(
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
         if not isinstance(validation, Validation):
             every = "10m" if isinstance(data, Stream) else "1epoch"
-            seen = _retrieval.Seen(None if isinstance(data, Stream) else data)
-            evaluate = partial(_validate, job, worker, validation, schema, seen)
-            validation = Validation(evaluate, every, patience=_PATIENCE if has_no_end else None)
+            validation = Validation(validation, every, patience=_PATIENCE if has_no_end else None)
         is_open_ended = has_no_end and validation.patience is not None
-        validation = run.recording(validation)
     if is_open_ended:
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
     loader = job.loader(data, schema, train=True, validation=validation, **options)
+    loader.on_validated = run.record_validation
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
@@ -95,13 +90,6 @@ def fit(
         for batch in islice(Dataset(data, loader.schema, shard=False), 1):
             model.batch = batch
     return history
-
-
-def _validate(
-    job: "Job", worker: Worker, data: Data, schema: SchemaSource | None, seen: _retrieval.Seen
-) -> dict[str, Any]:
-    loader = job.loader(data, schema, _evaluate.BATCH_SIZE, train=False)
-    return _evaluate.evaluate(worker, loader, _retrieval.Options(seen=seen))
 
 
 def _optimizer(job: "Job", model: AttachedModel | None, module: torch.nn.Module) -> Optimizer:
@@ -132,17 +120,8 @@ class Run:
     def validated_epochs(self) -> int:
         return max((entry["epoch"] for entry in self._validations), default=0)
 
-    def recording(self, validation: Validation) -> Validation:
-        """Returns a validation like the given one, whose results are recorded."""
-        ValidationOptions.checked(validation)
-
-        def evaluate() -> Mapping[str, Any]:
-            metrics = validation.evaluate()
-            if isinstance(metrics, Mapping):
-                self._validations.append({**metrics, "epoch": self._epoch})
-            return metrics
-
-        return dataclasses.replace(validation, evaluate=evaluate)
+    def record_validation(self, metrics: Mapping[str, Any]) -> None:
+        self._validations.append({**metrics, "epoch": self._epoch})
 
     def train(
         self,

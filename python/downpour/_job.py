@@ -2,7 +2,8 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal, SupportsFloat
 
 import torch
@@ -288,7 +289,7 @@ class Job:
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
         Each iteration lists the files and checks them before its first batch. An unfinished run
-        of up to 4,096 files keeps those that it started with, and a Delta table stays at the
+        keeps the files that it started with, and a Delta table stays at the
         version of the first iteration. Each problem of the data or the loss is logged once, to the
         logger "downpour" (docs/operations/troubleshooting.md).
 
@@ -335,7 +336,7 @@ class Job:
             raise ValueError(f"schema is required, because job {self.name!r} has none yet")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
-        data = as_stream(data) or data
+        data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
         if isinstance(data, Stream) and not train:
             raise ValueError("a stream can only be trained on; evaluate on finished data")
         if isinstance(data, Stream) and drop_last:
@@ -358,8 +359,16 @@ class Job:
             log_every=_check.instance("log_every", log_every, str),
             log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
             progress=progress,
+            assists=validation is not None and not callable(validation.evaluate),
         )
-        return Loader(self._worker, source, resolved, options, validation)
+        evaluate = None
+        if validation is not None:
+            load = partial(
+                self.loader, schema=resolved, batch_size=_evaluate.BATCH_SIZE, train=False
+            )
+            trained_on = None if isinstance(data, Stream) else data
+            evaluate = _evaluate.validator(self._worker, validation, trained_on, load)
+        return Loader(self._worker, source, resolved, options, evaluate)
 
     def prefetch(
         self,
@@ -413,6 +422,7 @@ class Job:
         items: Data | ArrayLike | None = None,
         exclude: Data | ArrayLike | None = None,
         item_feature: str | None = None,
+        shared: bool = False,
         batch_size: int = _evaluate.BATCH_SIZE,
         progress: bool | None = None,
     ) -> dict[str, Any]:
@@ -437,6 +447,8 @@ class Job:
                 pairs, or data with those columns, usually the training data.
             item_feature: The feature with the item's ID. Default: the one in the job's `signature`,
                 or else the feature "item", or the only one besides the schema's `user`.
+            shared: Whether to divide the rows among all workers that make this call at the same
+                time. Each gets the metrics of all rows. Rankings are not divided.
 
         The other arguments are those of `loader`.
 
@@ -453,8 +465,9 @@ class Job:
         self._worker.require_model()
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         retrieval = _retrieval.Options(items, exclude, item_feature)
+        sharing = _evaluate.as_peer(self._worker, predict, outputs) if shared else None
         return _evaluate.evaluate(
-            self._worker, loader, retrieval, predict, outputs, k, bool(sampled)
+            self._worker, loader, retrieval, predict, outputs, k, bool(sampled), sharing
         )
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:

@@ -230,3 +230,32 @@ def _reload(path: str, version: str) -> Model:
             "call downpour.load again"
         )
     return model
+
+
+def assist_export(path: _check.Path, timeout: float = 900.0) -> int:
+    """Writes parts of the export that another process makes, and waits until it is complete.
+
+    Call it on the other workers of a job, or in Spark or Ray tasks, while one process runs
+    `job.export(path)` or `psctl export`. It needs neither a cluster nor PyTorch, but must be able
+    to read the checkpoint (docs/guides/export.md#large-models).
+
+    Args:
+        path: The export's directory or `s3://` URI, which all processes must share.
+        timeout: How long to wait while nothing changes at `path`, in seconds.
+
+    Returns:
+        The number of parts that this call has written. A small model has none to share.
+
+    Raises:
+        CheckpointError: The time is up, or a file cannot be read or written.
+
+    Examples:
+        >>> job = cluster.job("assisted")
+        >>> optimizer = job.optimizer(downpour.nn.Embedding("item", 1))
+        >>> if job.is_chief:
+        ...     summary = job.export("assisted", weights_only=True)
+        >>> downpour.assist_export("assisted")
+        0
+    """
+    uri = _check.location("path", path).uri()
+    return _native.assist_export(uri, _check.number("timeout", timeout, 0))

@@ -86,6 +86,8 @@ class Session:
         self.checkpoints = checkpoints
         self.is_worker = is_worker
         self.is_on_this_machine = is_on_this_machine
+        #: Whether the job was opened with `keep_checkpoints=0`.
+        self.keeps_all = False
         #: Whether a trainer makes the workers wait for each other between their steps.
         self.is_lockstep = False
         self.saves = Saves(checkpoints)

@@ -12,17 +12,20 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from downpour import _native
 from downpour._session import Session
 from downpour._stamp import Checkpoint, Stamp, checksum
-from downpour.errors import ClusterError, NotFoundError, UsageError
+from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     from downpour._model import AttachedModel
 
 _log = logging.getLogger("downpour")
 
-#: The number of checkpoints for state dicts at which a process warns of their size.
-_SAVES_QUIET_MAX = 20
+#: The number of state dicts whose rows a job keeps.
+_KEPT_MAX = 50
+#: How long retention spares the final checkpoint of a job, once a state dict names it.
+_FINAL_SECONDS = 30 * 24 * 3600
 _WARM_START = "To start from a part of another model, use cluster.job(warm_start=...)"
 
 
@@ -50,7 +53,7 @@ class StateDicts:
         self._session = session
         self._restore_job = restore
         own = session.checkpoints
-        # This is a location of its own, so that `keep_checkpoints` does not apply to it.
+        # This is a location of its own, so that scheduled checkpoints do not displace these.
         self.default_location = own and f"{own.rstrip('/')}/state-dicts"
         self._location = self.default_location
         #: New locations by their last component, for a trainer's checkpoint that may have moved.
@@ -59,7 +62,8 @@ class StateDicts:
         self._final = Stamp(session.name)
         #: The key and the value of the last entry that was made.
         self._entry: tuple[str, Tensor] | None = None
-        self._saves = 0
+        self._has_warned = False
+        self._is_final_kept = False
 
     @contextmanager
     def saving_to(self, location: str | None) -> Iterator[None]:
@@ -108,6 +112,7 @@ class StateDicts:
             stamp = self._take(model)
         elif model.step.is_attached:
             stamp = self._session.saves.with_checkpoint(self._final)
+            self._keep_final(stamp.checkpoint)
         checksums = [checksum(path, tensor) for path, tensor in model.mirror.tensors().items()]
         destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
         self._entry = (key, destination[key])
@@ -118,16 +123,37 @@ class StateDicts:
         stamp = self.current(model)
         if self._location is None or not self._session.saves.is_due_for(stamp, self._location):
             return stamp
-        if self._location == self.default_location:
-            self._saves += 1
-            if self._saves == _SAVES_QUIET_MAX:
-                _log.warning(
-                    "state_dict() has saved %d checkpoints in %s, which keep_checkpoints does not "
-                    "limit; call it less often, or remove old ones with `psctl checkpoint delete`",
-                    self._saves,
-                    self._location,
+        checkpoint = self._session.save(stamp, self._location)
+        if self._location == self.default_location and not self._session.keeps_all:
+            self._prune(checkpoint)
+        return replace(stamp, checkpoint=checkpoint)
+
+    def _prune(self, latest: Checkpoint) -> None:
+        try:
+            if _native.prune_checkpoints(latest.uri, latest.job, _KEPT_MAX):
+                self._warn_once(
+                    f"{latest.uri} keeps the rows of the latest {_KEPT_MAX} state dicts, so older "
+                    "ones can no longer be loaded; to keep all, pass keep_checkpoints=0"
                 )
-        return replace(stamp, checkpoint=self._session.save(stamp, self._location))
+        except CheckpointError as error:
+            self._warn_once(
+                f"this worker cannot delete the rows of old state dicts ({error}); remove them "
+                "with `psctl checkpoint delete`"
+            )
+
+    def _keep_final(self, checkpoint: Checkpoint | None) -> None:
+        if self._is_final_kept or not checkpoint or checkpoint.uri != self._session.checkpoints:
+            return
+        self._is_final_kept = True
+        try:
+            _native.keep_checkpoint(checkpoint, _FINAL_SECONDS)
+        except CheckpointError as error:
+            self._warn_once(f"a later run may delete the rows of this state dict: {error}")
+
+    def _warn_once(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", message)
 
     def _checkpoint_for(
         self, model: "AttachedModel", stamps: list[Stamp], dense: Mapping[str, Tensor]

@@ -1,6 +1,7 @@
 """A session together with the one model that it has at a time. `Job` is its public face."""
 
 import logging
+from collections import Counter
 
 from downpour import _native
 from downpour._model import AttachedModel
@@ -25,6 +26,8 @@ class Worker:
         self.training_source: Source | Stream | None = None
         #: The inputs to reuse while a loader validates.
         self.validation_data: dict[tuple[str, ...], _native.Paths] | None = None
+        #: The number of this worker's shared evaluations of each version of the model.
+        self.shared_evaluations: Counter[int | None] = Counter()
         self._model: AttachedModel | None = None
 
     @property

@@ -325,8 +325,12 @@ impl Reader {
             let mut own = Vec::from_iter(order.into_iter().skip(share.0).step_by(share.1));
             own.sort_unstable();
             let own = own.into_iter().map(|index| splits[index].clone()).collect();
-            let batches =
-                read_epoch(dataset, schema, own, EpochOptions { batch_size, seed, epoch })?;
+            let batches = read_epoch(
+                dataset,
+                schema,
+                own,
+                EpochOptions { batch_size, seed, epoch, row_bytes: check.row_bytes() },
+            )?;
             Ok(Self { batches: Local::new((Mutex::new(batches), check, in_data)), epoch })
         })
     }

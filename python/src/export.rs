@@ -1,4 +1,4 @@
-//! Exports a checkpoint, for `Job.export`.
+//! Exports a checkpoint, for `Job.export`, and keeps the checkpoints of state dicts.
 
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -9,7 +9,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_engine::{CancellationToken, Error};
 use downpour_mlflow::Registry;
-use downpour_predict::export::{Exported, Exporter, Options};
+use downpour_predict::export::{Destination, Exported, Exporter, Options, assist};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use serde_json::{from_str, from_value, json};
@@ -39,11 +39,6 @@ impl Scratch {
             std::io::Error::new(error.kind(), problem)
         })?;
         Ok(Self { path: directory.path().into(), directory: Some(directory) })
-    }
-
-    #[staticmethod]
-    fn sweep(parent: PathBuf) {
-        downpour_predict::Scratch::sweep(&parent);
     }
 
     fn close(&mut self) {
@@ -109,6 +104,66 @@ pub(crate) fn export(
             Err(interruption)
         }
     }
+}
+
+/// Returns true if an export may be written to this existing directory.
+#[pyfunction]
+pub(crate) fn is_free_for_export(directory: PathBuf) -> bool {
+    Destination::is_free(&directory).unwrap_or(false)
+}
+
+/// Runs requests to a store, and raises their failure as a `CheckpointError`.
+fn in_store<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl AsyncFnOnce() -> Result<T, Failure> + Send + 'static,
+) -> PyResult<T> {
+    let outcome = wait(py, move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        Ok(runtime.map_err(Error::Runtime)?.block_on(Box::pin(work())))
+    });
+    outcome?.map_err(|error| exception(py, "CheckpointError", error.to_string()))
+}
+
+#[pyfunction]
+pub(crate) fn assist_export(py: Python<'_>, path: String, seconds: f64) -> PyResult<usize> {
+    let options = Options::default();
+    let _stop_after_interruption = options.stop.clone().drop_guard();
+    let timeout = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
+    in_store(py, async move || Ok(assist(&path, timeout, options).await?))
+}
+
+/// Deletes all but the latest `count` checkpoints and their bases. Returns how many it deleted.
+#[pyfunction]
+pub(crate) fn prune_checkpoints(
+    py: Python<'_>,
+    uri: String,
+    job: String,
+    count: usize,
+) -> PyResult<usize> {
+    in_store(py, async move || {
+        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
+        if catalog.names(&job).await?.len() <= count {
+            return Ok(0);
+        }
+        Ok(catalog.prune(&job, count, &[]).await?.deleted.len())
+    })
+}
+
+/// Protects a checkpoint from retention for some time.
+#[pyfunction]
+pub(crate) fn keep_checkpoint(
+    py: Python<'_>,
+    checkpoint: (String, String, String),
+    seconds: u64,
+) -> PyResult<()> {
+    let (uri, job, name) = checkpoint;
+    in_store(py, async move || {
+        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
+        Ok(catalog
+            .keep(&job, &CheckpointName::new(name)?, Duration::from_secs(seconds))
+            .await
+            .map(drop)?)
+    })
 }
 
 impl Request {

@@ -77,7 +77,11 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
+    module.add_function(wrap_pyfunction!(export::assist_export, module)?)?;
     module.add_function(wrap_pyfunction!(export::export, module)?)?;
+    module.add_function(wrap_pyfunction!(export::is_free_for_export, module)?)?;
+    module.add_function(wrap_pyfunction!(export::keep_checkpoint, module)?)?;
+    module.add_function(wrap_pyfunction!(export::prune_checkpoints, module)?)?;
     module.add_function(wrap_pyfunction!(location::restore_slashes, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use downpour_engine::options::{TrainOptions, ValidationOptions};
 use downpour_engine::{
     BatchRows, CheckOptions, DenseValues, Error, Evaluation, Event, Features, Feed, Paths, Result,
-    Step, StepState, Steps,
+    Sharing, Step, StepState, Steps, Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -44,6 +44,8 @@ struct Options {
     log_every: String,
     restart_schedule: bool,
     validation: Option<Json<ValidationOptions>>,
+    assists: bool,
+    sharing: Option<Json<Sharing>>,
 }
 
 enum Running {
@@ -118,6 +120,7 @@ impl Running {
                 .evaluation(paths, features)
                 .checks(checks)
                 .sampled(options.sampled)
+                .shared(options.sharing.map(|Json(sharing)| sharing))
                 .batch_size(options.batch_size);
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
@@ -137,7 +140,8 @@ impl Running {
                 log_every: options.log_every,
             })?;
         if let Some(Json(validation)) = options.validation {
-            builder = builder.validation(validation.validation()?);
+            builder = builder
+                .validation(Validation { assists: options.assists, ..validation.validation()? });
         }
         let Some(steps) =
             shared.passes.lock().start(builder, options.first_epoch, options.epochs)?
@@ -340,6 +344,14 @@ impl Loop {
         self.with(py, move |running, shared| {
             let Running::Training(steps) = running else { return Ok(false) };
             shared.state.lock().postpone_validation(steps, held)
+        })
+    }
+
+    /// Returns, as JSON, this worker's role in the validation that is due.
+    fn sharing(&self, py: Python<'_>) -> PyResult<String> {
+        self.with(py, |running, _| {
+            let Running::Training(steps) = running else { return Ok("null".into()) };
+            Ok(json!(steps.sharing()).to_string())
         })
     }
 

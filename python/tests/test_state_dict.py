@@ -273,3 +273,32 @@ def test_a_loader_resumes_at_an_epoch(cluster, job, tmp_path, has_state):
         loader = resumed.loader(clicks, SCHEMA, 10)
         loader.load_state_dict(state) if has_state else loader.set_epoch(2)
         assert epochs(loader) + epochs(loader) == [2, 2, 3, 3]
+
+
+def test_only_the_latest_state_dicts_keep_their_rows(saved, monkeypatch, caplog):
+    monkeypatch.setattr("downpour._state_dict._KEPT_MAX", 2)
+    model, optimizer = trained(saved)
+    states = []
+    for _ in range(8):
+        states.append((kept(model), scores(model)))
+        train(model, optimizer)
+    assert caplog.text.count("latest 2 state dicts") == 1
+    with pytest.raises(downpour.DownpourError):
+        model.load_state_dict(states[0][0])
+    for state, expected in states[-2:]:
+        model.load_state_dict(state)
+        assert scores(model) == expected
+
+
+def test_retention_spares_the_state_dict_of_a_closed_job(cluster, saved):
+    model, _ = trained(saved)
+    expected = scores(model)
+    saved.close()
+    state = kept(model)
+    with cluster.job(saved.name, checkpoints=saved.checkpoints, keep_checkpoints=1) as later:
+        model, optimizer = trained(later)
+        for _ in range(6):
+            train(model, optimizer)
+            later.save()
+        model.load_state_dict(state)
+        assert scores(model) == expected

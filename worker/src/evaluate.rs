@@ -41,6 +41,7 @@ forward!(EvaluateBuilder {
     setters {
         fn objective(objective: Objective);
         fn sampled(is_sampled: bool);
+        fn shared(sharing: Option<engine::Sharing>);
         fn batch_size(samples: usize);
     }
 });
@@ -71,7 +72,7 @@ impl EvaluateBuilder {
     /// Fails if a training step is still open, if reading or pulling fails, or with
     /// [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
-        let inner = self.inner.checks(CheckOptions::PREDICTION);
+        let inner = self.inner.checks(CheckOptions::PREDICTION).shared(None);
         Self { inner, ..self }.drive(|step, _| each(step)).map(drop)
     }
 

@@ -75,7 +75,7 @@ pub use downpour_engine::{
     Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
     LabelUse, Length, LoopReport, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite,
     OptimizerSpec, OutputKind, Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack,
-    RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Signature, Source, Staleness, Start,
+    RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Sharing, Signature, Source, Staleness, Start,
     StartPosition, Storage, StreamOptions, Streaming, Table, TableHandle, Targets, Timing,
     Transport, Validation, ValidationSummary, WarmStart, signature,
 };

@@ -193,6 +193,13 @@ impl Steps {
         }
     }
 
+    /// Returns how to [share](crate::EvaluateBuilder::shared) the evaluation that
+    /// [`Event::Validate`] asks for.
+    #[must_use]
+    pub fn sharing(&self) -> Option<crate::Sharing> {
+        self.inner.sharing()
+    }
+
     /// Answers [`Event::Validate`] with a [`Report`](crate::Report) or another map from names to
     /// numbers. See [`downpour_engine::Steps::validated`].
     ///

@@ -27,7 +27,7 @@ const VARIABLES_MAX: usize = 4096;
 /// is defined.
 const BLOCKS_MAX: u64 = 4 << 20;
 /// Maximum number of labels per job.
-const LABELS_MAX: usize = 256;
+const LABELS_MAX: usize = 1024;
 /// Maximum total size of a job's labels, in bytes. A restore or rollback must fit them into one
 /// command.
 const LABELS_BYTES_MAX: usize = COMMAND_BYTES_MAX / 4;

@@ -36,10 +36,20 @@ impl State {
                     job.view.spec.name
                 )));
             }
-            self.check_size_limit(bytes - saved_claims_bytes(&job.claims) + CLAIMANT_BYTES)?;
+            self.check_size_limit(
+                bytes.saturating_sub(saved_claims_bytes(&job.claims)) + CLAIMANT_BYTES,
+            )?;
         }
         self.job_mut(id).claims = Arc::new(claims);
+        self.free_results(id);
         Ok(Reply::Done)
+    }
+
+    /// Removes the results of the evaluations that have ended.
+    pub(super) fn free_results(&mut self, id: JobId) {
+        let job = self.job_mut(id);
+        job.labels.retain(|key, _| !job.claims.has_outlived_claim(key));
+        self.reconcile_attachments(id);
     }
 
     /// Evicts a holder, unless it has sent another request since the leader found it stalled.
@@ -116,14 +126,14 @@ impl Job {
             Work::WarmStart => variables.is_empty(),
             Work::InitialRows(table) => !has(table),
             Work::Import(table) => has(table),
-            Work::Inventory => true,
+            Work::Inventory | Work::Evaluation(_) => true,
         }
     }
 
     /// Returns true if the open checkpoint would get rows of `work` and still pass for whole.
     fn is_saving_without(&self, work: &Work) -> bool {
         let Some(open) = &self.checkpoints.open else { return false };
-        if *work == Work::Inventory {
+        if !work.changes_model() {
             return false;
         }
         let work = work.to_string();

@@ -61,7 +61,7 @@ impl State {
             }
             view.version = version;
             self.no_longer_awaited(id, session);
-            self.reconcile_attachments(id);
+            self.free_results(id);
         }
         Ok(Reply::Done)
     }

@@ -400,6 +400,29 @@ impl Catalog {
         Ok(reader)
     }
 
+    /// Returns a `full` checkpoint as an increment on the `previous` one, if all shards have a
+    /// [file of changes](ShardEntry::changes_attempt). Only their weights have a checksum.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be listed.
+    pub async fn as_increment(
+        &self,
+        mut full: Manifest,
+        previous: &Manifest,
+    ) -> Result<Option<Manifest>, Error> {
+        let directory = self.checkpoint_dir(&full.job.name, &full.checkpoint)?;
+        let sizes = self.store.list_sizes(&directory).await?;
+        for ((shard, entry), before) in (0..).zip(&mut full.files).zip(&previous.files) {
+            entry.attempt = ShardEntry::changes_attempt(entry.attempt);
+            entry.newer_than = before.lsn;
+            let Some(&bytes) = sizes.get(&entry.object(ShardId(shard))) else { return Ok(None) };
+            entry.bytes = bytes;
+        }
+        let is_continued =
+            (&full.life, full.writer_epoch) == (&previous.life, previous.writer_epoch);
+        Ok(is_continued.then_some(full))
+    }
+
     /// Returns the total size of the files that restore the last checkpoint of `chain`.
     ///
     /// # Errors
@@ -422,7 +445,11 @@ impl Catalog {
         self.check_chain(&self.chain(manifest.clone()).await?).await
     }
 
-    async fn check_chain(&self, chain: &[Manifest]) -> Result<(), Error> {
+    /// Like [`Catalog::check_files`], for the result of [`Catalog::chain`].
+    ///
+    /// # Errors
+    /// See [`Catalog::check_files`].
+    pub async fn check_chain(&self, chain: &[Manifest]) -> Result<(), Error> {
         let mut files = Vec::new();
         for shard in (0..chain.last().map_or(0, |last| last.job.shards)).map(ShardId) {
             for (owner, chain_file) in

@@ -10,10 +10,11 @@ use downpour_core::id::{RowStamp, ShardId, VariableId};
 use downpour_core::model::tensor_bytes;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
-use crate::Error;
 use crate::catalog::{Catalog, chain_files};
+use crate::layout::Scope;
 use crate::manifest::Manifest;
 use crate::read::ShardReader;
+use crate::{Error, blocking};
 
 /// What a shard file records about a variable.
 #[derive(Clone, Debug)]
@@ -103,9 +104,9 @@ pub struct ChainReader {
     catalog: Catalog,
     chain: Arc<[Manifest]>,
     shard: ShardId,
-    with_slots: bool,
-    /// The number of the shard's files that are still to be opened, which are the oldest ones.
-    unopened: usize,
+    scope: Scope,
+    /// The positions in `chain` of the shard's files that are still to be opened, oldest first.
+    unopened: Vec<usize>,
     file: Option<ShardReader>,
     /// The next files, which were opened together with an earlier one.
     ahead: std::vec::IntoIter<ShardReader>,
@@ -121,15 +122,22 @@ impl ChainReader {
     ///
     /// # Errors
     /// Fails if the shard's files do not continue each other.
-    pub fn new(catalog: &Catalog, chain: &Arc<[Manifest]>, shard: ShardId) -> Result<Self, Error> {
+    pub fn new(
+        catalog: &Catalog,
+        chain: &Arc<[Manifest]>,
+        shard: ShardId,
+        scope: Scope,
+    ) -> Result<Self, Error> {
         let files =
             chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
+        let files = files.iter().filter(|(_, file)| scope != Scope::Dense || file.entry.blocks > 0);
+        let position = |owner| chain.iter().position(|manifest| std::ptr::eq(manifest, owner));
         Ok(Self {
             catalog: catalog.clone(),
             chain: Arc::clone(chain),
             shard,
-            with_slots: true,
-            unopened: files.len(),
+            scope,
+            unopened: files.filter_map(|&(owner, _)| position(owner)).collect(),
             file: None,
             ahead: Vec::new().into_iter(),
             newer: BTreeMap::new(),
@@ -137,10 +145,26 @@ impl ChainReader {
         })
     }
 
-    /// Makes the rows contain only weights.
-    #[must_use]
-    pub fn without_slots(self) -> Self {
-        Self { with_slots: false, ..self }
+    /// Passes all rows to `add` on a blocking thread, and returns the final `state`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or is damaged, or with the error of `add`.
+    pub async fn fold<T: Send + 'static, E: From<Error> + Send + 'static>(
+        mut self,
+        mut state: T,
+        add: fn(&mut T, Rows) -> Result<(), E>,
+    ) -> Result<T, E> {
+        while self.open_next().await? {
+            let name = format!("shard {}", self.shard);
+            let read = move || {
+                while let Some(rows) = self.next_rows()? {
+                    add(&mut state, rows)?;
+                }
+                Ok::<_, E>((self, state))
+            };
+            (self, state) = blocking(name, || Ok(read())).await??;
+        }
+        Ok(state)
     }
 
     /// Opens the next file, from the newest to the oldest. Returns false if there is none.
@@ -149,21 +173,19 @@ impl ChainReader {
     /// See [`Catalog::open_file`].
     pub async fn open_next(&mut self) -> Result<bool, Error> {
         self.file = None;
-        let Some(position) = self.unopened.checked_sub(1) else { return Ok(false) };
-        self.unopened = position;
+        if self.unopened.is_empty() {
+            return Ok(false);
+        }
         for (variable, keys) in self.removals.drain(..) {
             self.newer.entry(variable).or_default().extend(keys);
         }
         if self.ahead.as_slice().is_empty() {
-            let files = chain_files(&self.chain, self.shard)
-                .map_err(|bad| bad.in_object(self.catalog.store().uri()))?;
-            let files = Vec::from_iter(
-                files[..=position].iter().rev().map(|(manifest, _)| (*manifest, self.shard)),
-            );
+            let files = self.unopened.iter().rev().map(|&at| (&self.chain[at], self.shard));
+            let files = Vec::from_iter(files);
             self.ahead = self.catalog.open_some(&files).await?.into_iter();
         }
-        let file = self.ahead.next();
-        self.file = if self.with_slots { file } else { file.map(ShardReader::without_slots) };
+        self.unopened.pop();
+        self.file = self.ahead.next().map(|file| file.with_scope(self.scope));
         Ok(true)
     }
 
@@ -185,7 +207,7 @@ impl ChainReader {
                 Some(Change::Written(mut rows)) => {
                     let newer = self.newer.entry(rows.variable).or_default();
                     // The oldest file is usually the largest, and no other needs its keys.
-                    match self.unopened {
+                    match self.unopened.len() {
                         0 => rows.keys.retain(|(_, key)| !newer.contains(key)),
                         _ => rows.keys.retain(|&(_, key)| newer.insert(key)),
                     }

@@ -44,6 +44,13 @@ impl Checksum {
         (at < size).then_some(at..size)
     }
 
+    /// Returns the checksum of the bytes that were added, in the order of their offsets.
+    pub(crate) fn partial(&self) -> u32 {
+        let mut all = Hasher::new();
+        self.ranges.values().for_each(|(_, hasher)| all.combine(hasher));
+        all.finalize()
+    }
+
     /// Returns the checksum of a file of `size` bytes, or `None` unless each of its bytes was added
     /// exactly once.
     pub(crate) fn finish(&self, size: u64) -> Option<u32> {

@@ -1,5 +1,8 @@
 //! The header of a shard file: all of the shard's state except its rows and blocks.
 
+use std::io::{self, Read as _};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::{SHARDS_MAX, Variable, check_name, check_range};
 use downpour_proto::v1;
@@ -13,6 +16,11 @@ pub const FORMAT: u32 = 1;
 /// Maximum number of rejections stored in a file, across all sessions. Full windows for 65,536
 /// sessions would exceed the header size limit.
 const REJECTIONS_MAX: usize = 1 << 18;
+
+/// A longer list of variables is compressed, because every file of every checkpoint has it.
+const PLAIN_VARIABLES_MAX: usize = 16;
+/// Maximum size of a compressed list of variables, after decompression.
+const VARIABLES_BYTES_MAX: u64 = 64 << 20;
 
 /// Identifies the job and shard that a file belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +60,21 @@ struct HeaderJson {
     epoch: u64,
     state: v1::SnapshotMetadata,
     sessions: Vec<v1::SnapshotSession>,
+    /// Takes the place of `state.variables`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    compressed_variables: Option<String>,
+}
+
+fn compress(variables: &[v1::SnapshotVariable]) -> String {
+    let json = serde_json::to_vec(variables).expect("variables always serialize to JSON");
+    BASE64_STANDARD.encode(zstd::bulk::compress(&json, 1).expect("compressing in memory succeeds"))
+}
+
+fn decompress(text: &str) -> io::Result<Vec<v1::SnapshotVariable>> {
+    let bytes = BASE64_STANDARD.decode(text).map_err(io::Error::other)?;
+    let mut json = Vec::new();
+    zstd::Decoder::with_buffer(&bytes[..])?.take(VARIABLES_BYTES_MAX).read_to_end(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
 }
 
 impl ShardHeader {
@@ -116,14 +139,17 @@ impl ShardHeader {
     #[must_use]
     pub fn to_json(&self) -> String {
         let ShardIdentity { job, shard, shards, seed } = self.owner.clone();
+        let mut state = self.metadata.clone();
+        let is_long = state.variables.len() > PLAIN_VARIABLES_MAX;
         let text = HeaderJson {
+            compressed_variables: is_long.then(|| compress(&std::mem::take(&mut state.variables))),
             format: FORMAT,
             job,
             shard: shard.0,
             shards,
             seed,
             epoch: self.lsn().epoch().0,
-            state: self.metadata.clone(),
+            state,
             sessions: self.sessions.clone(),
         };
         serde_json::to_string(&text).expect("a shard header always serializes to JSON")
@@ -137,7 +163,11 @@ impl ShardHeader {
         let text: HeaderJson = serde_json::from_str(json)
             .map_err(|error| Malformed::new("__metadata__.downpour", error.to_string()))?;
         check_format(text.format)?;
-        let HeaderJson { job, shards, seed, epoch, state, sessions, .. } = text;
+        let HeaderJson { job, shards, seed, epoch, mut state, sessions, .. } = text;
+        if let Some(compressed) = &text.compressed_variables {
+            state.variables = decompress(compressed)
+                .map_err(|error| Malformed::new("compressed_variables", error.to_string()))?;
+        }
         let lsn_epoch = Lsn(state.lsn).epoch().0;
         check_range("epoch", epoch, lsn_epoch, lsn_epoch)?;
         ShardHeader::new(

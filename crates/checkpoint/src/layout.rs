@@ -104,3 +104,22 @@ pub fn float_widths(variable: &Variable, dim: usize) -> Vec<usize> {
     let updates = variable.spec.storage().counts_updates().then_some(1);
     std::iter::once(dim).chain(slots.map(|slot| slot.width(dim))).chain(updates).collect()
 }
+
+/// How much of a shard file is read. Each scope includes the previous one, and has a checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// The header, and the dense variables with their optimizer state.
+    Dense,
+    /// Also the tables, without their optimizer state and admission counters.
+    Weights,
+    /// The whole file.
+    All,
+}
+
+/// The index of the weights in [`columns`].
+pub(crate) const WEIGHTS_COLUMN: usize = 2;
+
+/// Returns the tensor with the checksums of [`Scope::Dense`] and [`Scope::Weights`].
+pub(crate) fn checksums_column() -> Column {
+    Column { name: "checksums".into(), dtype: Dtype::U32, width: None }
+}

@@ -35,7 +35,6 @@ mod progress;
 pub mod read;
 pub mod reference;
 pub mod schedule;
-mod sort;
 pub mod store;
 pub mod write;
 
@@ -98,7 +97,7 @@ pub enum Error {
     },
     /// A reference protects the checkpoint.
     #[error(
-        "{object} is being read, as by an export; wait for that, or delete {reference} if its reader has died"
+        "{object} is in use, as by an export or a state dict; if that has ended, delete {reference}"
     )]
     Referenced {
         /// The checkpoint's name.

@@ -102,6 +102,13 @@ impl ShardEntry {
         self.bytes > 0 || self.newer_than == Lsn::ZERO || self.newer_than != self.lsn
     }
 
+    /// Returns the attempt number of the file that a server may write beside a full one. That has
+    /// the changes since the previous checkpoint, for model servers that follow the job.
+    #[must_use]
+    pub fn changes_attempt(attempt: u32) -> u32 {
+        attempt | 1 << 31
+    }
+
     /// Returns the file's name within the checkpoint directory.
     #[must_use]
     pub fn object(&self, shard: ShardId) -> String {

@@ -19,7 +19,9 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde_json::value::RawValue;
 
 use crate::head::ShardHeader;
-use crate::layout::{Column, Dtype, Tensor, columns, float_widths, key_columns};
+use crate::layout::{
+    Column, Dtype, Scope, Tensor, checksums_column, columns, float_widths, key_columns,
+};
 use crate::store::Download;
 use crate::{Error, Malformed};
 
@@ -51,7 +53,9 @@ pub struct ShardReader {
     rows: u64,
     blocks: u64,
     stage: Stage,
-    with_slots: bool,
+    scope: Scope,
+    /// The offset of the checksums of the scopes. The files of version 0.1 have none.
+    checksums_start: Option<u64>,
 }
 
 /// The reason that reading stopped.
@@ -117,7 +121,8 @@ impl ShardReader {
 
     /// Reads the header and validates the layout of every tensor.
     pub(crate) fn open(mut input: Download) -> Result<Self, Error> {
-        let (head, left) = read_header(&mut input).map_err(|fault| fault.explain(&mut input))?;
+        let (head, left, checksums_start) =
+            read_header(&mut input).map_err(|fault| fault.explain(&mut input))?;
         let lines = |table: bool| {
             let of = |left: &&Tensors| matches!(shape(&head, left), Shape::Table(_)) == table;
             left.iter().filter(of).map(|tensors| tensors.entry_count).sum()
@@ -134,14 +139,22 @@ impl ShardReader {
             rows,
             blocks,
             stage: Stage::Metadata,
-            with_slots: true,
+            scope: Scope::All,
+            checksums_start,
         })
     }
 
-    /// Makes the pieces contain only weights. The optimizer slots are still validated.
+    /// Skips what is outside of `scope`. With [`Scope::Weights`], no piece has optimizer state.
     #[must_use]
-    pub fn without_slots(self) -> Self {
-        ShardReader { with_slots: false, ..self }
+    pub fn with_scope(mut self, scope: Scope) -> Self {
+        if scope == Scope::Dense {
+            self.remaining
+                .retain(|tensors| matches!(shape(&self.header, tensors), Shape::Dense(_)));
+        }
+        if scope == Scope::Weights {
+            self.remaining.iter_mut().for_each(|tensors| tensors.unread_keys[1] = 0..0);
+        }
+        ShardReader { scope, ..self }
     }
 
     /// Returns the number of bytes read from the file so far.
@@ -195,7 +208,10 @@ impl ShardReader {
                 if piece.is_some() {
                     return Ok(piece);
                 }
-                self.input.verify()?;
+                match self.checksums_start.filter(|_| self.scope != Scope::All) {
+                    Some(start) => self.input.verify_partly(start + 4 * self.scope as u64)?,
+                    None => self.input.verify()?,
+                }
                 self.stage = Stage::End;
                 Ok(Some(Chunk::End(v1::SnapshotEnd { rows: self.rows, blocks: self.blocks })))
             }
@@ -241,7 +257,10 @@ impl ShardReader {
         let tensors = &self.remaining[0];
         let variable = &self.header.variables()[tensors.index];
         let columns = columns(variable);
-        let widths = float_widths(variable, table.dim as usize);
+        let mut widths = float_widths(variable, table.dim as usize);
+        if self.scope == Scope::Weights {
+            widths.truncate(1);
+        }
         let stride = widths.iter().sum::<usize>() * FLOAT_BYTES;
         let done = self.keys.len() as u64;
         let expected_rows = tensors.entry_count;
@@ -269,7 +288,7 @@ impl ShardReader {
             check_finite(&columns[index].name, &part)?;
             parts.push(part);
         }
-        let floats = if parts.len() == 1 || !self.with_slots {
+        let floats = if parts.len() == 1 {
             parts.swap_remove(0)
         } else {
             let mut floats = Vec::with_capacity(count * stride);
@@ -313,7 +332,7 @@ impl ShardReader {
             check_finite(&column.name, &values)?;
             if index == 2 {
                 floats = values;
-            } else if self.with_slots {
+            } else if self.scope != Scope::Weights {
                 floats.extend_from_slice(&values);
             }
         }
@@ -336,7 +355,7 @@ fn shape<'a>(head: &'a ShardHeader, tensors: &Tensors) -> &'a Shape {
     &head.variables()[tensors.index].spec.shape
 }
 
-fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>), Fault> {
+fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>, Option<u64>), Fault> {
     let bytes = input.size();
     let length = tensor_bytes::keys(&input.read(0, bytes.min(8) as usize)?).next();
     let length = length.ok_or_else(|| Malformed::new("header", "is missing"))?;
@@ -360,7 +379,11 @@ fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>), Faul
     let mut left = Vec::new();
     let mut offsets = Vec::new();
     for (index, variable) in head.variables().iter().enumerate() {
-        let (lines, values, tensors) = take_tensors(variable, &mut entries)?;
+        // An increment has no tensors for a variable without changes.
+        let is_omitted = head.newer_than() != Lsn::ZERO
+            && !entries.contains_key(&format!("{}/lsn", variable.spec.name));
+        let (lines, values, tensors) =
+            if is_omitted { Default::default() } else { take_tensors(variable, &mut entries)? };
         // `check_offsets` rejects an offset that saturates.
         let start = |tensor: &Tensor| tensor.data_offsets[0].saturating_add(8 + length);
         let starts = tensors.iter().map(start).collect();
@@ -373,13 +396,22 @@ fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>), Faul
                 offsets.push(tensor.data_offsets);
             }
         }
-        left.push(Tensors { index, entry_count: lines, values, starts, unread_keys });
+        let has_keys = unread_keys.iter().any(|range| !range.is_empty());
+        if !is_omitted || (has_keys && matches!(variable.spec.shape, Shape::Table(_))) {
+            left.push(Tensors { index, entry_count: lines, values, starts, unread_keys });
+        }
+    }
+    let mut checksums_start = None;
+    if entries.contains_key(&checksums_column().name) {
+        let tensor = take_tensor(&checksums_column(), &mut Some(2), &mut entries)?;
+        checksums_start = Some(tensor.data_offsets[0].saturating_add(8 + length));
+        offsets.push(tensor.data_offsets);
     }
     if let Some((name, _)) = entries.first_key_value() {
         return Err(Malformed::new(name, "does not belong to any variable in the file").into());
     }
     check_offsets(offsets, bytes - 8 - length)?;
-    Ok((head, left))
+    Ok((head, left, checksums_start))
 }
 
 /// Removes a variable's tensors from `entries` and validates them. Returns the number of rows or

@@ -55,14 +55,15 @@ impl Catalog {
     /// Fails if the checkpoint has been deleted, or the store cannot be read.
     pub async fn protect(&self, manifest: &Manifest) -> Result<Reference, Error> {
         let Manifest { job, checkpoint, .. } = manifest;
-        let stem = format!("{}/{PREFIX}{checkpoint}", self.job_dir(&job.name)?);
-        let mut current = self.write_reference(&stem).await;
+        let subject = (job.name.clone(), checkpoint.clone());
+        let mut current = self.write_reference(&subject).await;
         let (wanted, mut released) = oneshot::channel();
         let catalog = self.clone();
         let renewals = tokio::spawn(async move {
             while let Some(object) = current.take() {
                 if tokio::time::timeout(RENEWAL_INTERVAL, &mut released).await.is_err() {
-                    current = catalog.write_reference(&stem).await.or_else(|| Some(object.clone()));
+                    current =
+                        catalog.write_reference(&subject).await.or_else(|| Some(object.clone()));
                 }
                 if current.as_ref() != Some(&object) {
                     // A file that stays behind expires.
@@ -78,13 +79,27 @@ impl Catalog {
         Ok(reference)
     }
 
-    async fn write_reference(&self, stem: &str) -> Option<String> {
-        let object = format!("{stem}.{}", (since_epoch() + LIFETIME).as_nanos());
-        if let Err(error) = self.store().create(&object, 0, io::empty()).await {
+    /// Keeps a checkpoint for `lifetime`, and returns the name of the reference.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    pub async fn keep(
+        &self,
+        job: &str,
+        name: &CheckpointName,
+        lifetime: Duration,
+    ) -> Result<String, Error> {
+        let expiry = (since_epoch() + lifetime).as_nanos();
+        let object = format!("{}/{PREFIX}{name}.{expiry}", self.job_dir(job)?);
+        self.store().create(&object, 0, io::empty()).await?;
+        Ok(object)
+    }
+
+    async fn write_reference(&self, (job, name): &(String, CheckpointName)) -> Option<String> {
+        let warn = |error: &Error| {
             warn!("retention may delete the checkpoint while it is being read: {error}");
-            return None;
-        }
-        Some(object)
+        };
+        self.keep(job, name, LIFETIME).await.inspect_err(warn).ok()
     }
 
     /// Returns the protected checkpoints and their bases, each with the URI of a reference. Deletes

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use downpour_core::id::Lsn;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::KEY_BYTES;
@@ -12,8 +13,12 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde::Serialize;
 
 use crate::Malformed;
+use crate::checksum::Checksum;
 use crate::head::{ShardHeader, ShardIdentity};
-use crate::layout::{Dtype, Tensor, columns, encode_header, float_widths, key_columns};
+use crate::layout::{
+    Dtype, Scope, Tensor, WEIGHTS_COLUMN, checksums_column, columns, encode_header, float_widths,
+    key_columns,
+};
 use crate::manifest::ShardEntry;
 use crate::store::Extent;
 
@@ -41,7 +46,10 @@ pub struct ShardWriter {
 struct Body {
     entry: ShardEntry,
     /// The unwritten range of each tensor, by variable and column. The two key columns come last.
-    tensors: Vec<Vec<Range<u64>>>,
+    tensors: Vec<Vec<(Range<u64>, Scope)>>,
+    /// Those of [`Scope::Dense`] and [`Scope::Weights`].
+    checksums: [Checksum; 2],
+    checksums_start: u64,
 }
 
 impl ShardWriter {
@@ -80,7 +88,7 @@ impl ShardWriter {
                     Chunk::Keys(keys) => body.keys(keys, out)?,
                     Chunk::Rows(rows) => body.rows(head, rows, out)?,
                     Chunk::Blocks(blocks) => body.blocks(head, &blocks, out)?,
-                    Chunk::End(end) => return body.end(end).map(|()| true),
+                    Chunk::End(end) => return body.end(end, out).map(|()| true),
                     _ => return Err(out_of_order()),
                 }
             }
@@ -108,9 +116,20 @@ impl Body {
                 Shape::Dense(_) => blocks += entries,
             }
             let columns = columns(variable);
-            tensors.push(vec![0..0; columns.len() + 2]);
+            let removed_keys = columns.len();
+            let scope = |index| match variable.spec.shape {
+                Shape::Dense(_) => Scope::Dense,
+                _ if index <= WEIGHTS_COLUMN || index == removed_keys => Scope::Weights,
+                _ => Scope::All,
+            };
+            tensors.push(Vec::from_iter((0..columns.len() + 2).map(|index| (0..0, scope(index)))));
             for (index, (column, length)) in (columns.len()..).zip(key_columns(head, at)) {
-                all.extend((length > 0).then(|| (column, vec![length], at, index)));
+                all.extend(
+                    (length > 0).then(|| (column, vec![length], scope(index), Some((at, index)))),
+                );
+            }
+            if entries == 0 && head.newer_than() != Lsn::ZERO {
+                continue;
             }
             for (index, column) in columns.into_iter().enumerate() {
                 let shape = match (column.dtype, column.width) {
@@ -118,31 +137,36 @@ impl Body {
                     (Dtype::F32, None) => vec![values],
                     (_, None) => vec![entries],
                 };
-                all.push((column, shape, at, index));
+                all.push((column, shape, scope(index), Some((at, index))));
             }
         }
         // The 8-byte tensors come first, so that every tensor is aligned to its element size.
-        all.sort_by_key(|(column, ..)| column.dtype != Dtype::U64);
+        all.sort_by_key(|(column, _, scope, _)| (column.dtype != Dtype::U64, *scope));
+        all.insert(0, (checksums_column(), vec![2], Scope::All, None));
         let mut named = BTreeMap::new();
         let mut end = 0;
-        for (column, shape, at, index) in all {
+        for (column, shape, _, place) in all {
             let start = end;
             end += shape.iter().product::<u64>() * column.dtype.bytes();
-            tensors[at][index] = start..end;
+            if let Some((at, index)) = place {
+                tensors[at][index].0 = start..end;
+            }
             let tensor = Tensor { dtype: column.dtype, shape, data_offsets: [start, end] };
             named.insert(column.name, tensor);
         }
         let header = header(head, &named);
         let start = header.len() as u64;
-        for range in tensors.iter_mut().flatten() {
+        for (range, _) in tensors.iter_mut().flatten() {
             *range = start + range.start..start + range.end;
         }
+        let mut checksums: [Checksum; 2] = Default::default();
+        checksums.iter_mut().for_each(|checksum| checksum.update(0, &header));
         out.push((0, header.into()));
         let lsn = head.lsn();
         let newer_than = head.newer_than();
         let bytes = start + end;
         let entry = ShardEntry { lsn, newer_than, attempt: 0, bytes, crc32: 0, rows, blocks };
-        Body { entry, tensors }
+        Body { entry, tensors, checksums, checksums_start: start }
     }
 
     fn keys(&mut self, keys: v1::SnapshotKeys, out: &mut Vec<Extent>) -> Result<(), Malformed> {
@@ -224,20 +248,25 @@ impl Body {
         columns: Vec<Bytes>,
         out: &mut Vec<Extent>,
     ) -> Result<(), Malformed> {
-        for (unwritten, bytes) in self.tensors[at].iter_mut().zip(columns) {
+        for ((unwritten, scope), bytes) in self.tensors[at].iter_mut().zip(columns) {
             let start = unwritten.start;
             unwritten.start += bytes.len() as u64;
             if unwritten.start > unwritten.end {
                 return Err(Malformed::new("piece", "has more rows or blocks than were counted"));
+            }
+            for checksum in &mut self.checksums[*scope as usize..] {
+                checksum.update(start, &bytes);
             }
             out.extend((!bytes.is_empty()).then_some((start, bytes)));
         }
         Ok(())
     }
 
-    fn end(&self, end: v1::SnapshotEnd) -> Result<(), Malformed> {
-        let is_full = self.tensors.iter().flatten().all(Range::is_empty);
+    fn end(&self, end: v1::SnapshotEnd, out: &mut Vec<Extent>) -> Result<(), Malformed> {
+        let is_full = self.tensors.iter().flatten().all(|(range, _)| range.is_empty());
         if is_full && (end.rows, end.blocks) == (self.entry.rows, self.entry.blocks) {
+            let checksums = self.checksums.iter().map(Checksum::partial);
+            out.push((self.checksums_start, checksums.flat_map(u32::to_le_bytes).collect()));
             return Ok(());
         }
         Err(Malformed::new("end", "row and block counts do not match the pieces received"))

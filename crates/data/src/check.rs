@@ -28,6 +28,8 @@ use tally::Tally;
 
 /// Number of splits whose first rows are always read.
 const SAMPLE_SPLITS: usize = 16;
+/// Number of splits from which the length of lists is estimated, even in a single file.
+const LIST_SPLITS: usize = 4;
 /// Limits on the further rows and splits that are read before training while a question is open.
 const SEARCH_ROWS: u64 = 1 << 18;
 const SEARCH_SPLITS: usize = 256;
@@ -80,6 +82,7 @@ pub struct DataCheck {
     /// Names the data in messages.
     name: String,
     weights_warning: Option<String>,
+    row_bytes: u64,
     tally: Mutex<Tally>,
 }
 
@@ -125,18 +128,29 @@ impl DataCheck {
         }
         let tally = Mutex::new(Tally::new(schema, &splits));
         let schema = schema.clone();
-        let check = Self { dataset, schema, options, files, name, weights_warning, tally };
+        let mut check =
+            Self { dataset, schema, options, files, name, weights_warning, row_bytes: 0, tally };
 
         let splits = spread(splits);
         let encoder = check.encoder()?;
         let mut sampled = std::collections::HashSet::new();
-        for split in splits.iter().take(SAMPLE_SPLITS) {
-            if (sampled.insert(&split.file) || check.is_open())
+        let mut rows = 0;
+        let mut bytes = 0;
+        for (index, split) in splits.iter().take(SAMPLE_SPLITS).enumerate() {
+            // The histories of a file that is sorted by time grow toward its end.
+            let has_lists = || check.list_features().iter().any(|&(_, is_list)| is_list);
+            if (sampled.insert(&split.file)
+                || check.is_open()
+                || (index < LIST_SPLITS && has_lists()))
                 && let Some(chunk) = check.dataset.open(split)?.next().transpose()?
             {
-                each(&check.sample(&encoder, split, &chunk)?)?;
+                let batch = check.sample(&encoder, split, &chunk)?;
+                rows += batch.rows();
+                bytes += batch.bytes();
+                each(&batch)?;
             }
         }
+        check.row_bytes = (bytes / rows.max(1)) as u64;
         check.search(
             &splits[..splits.len().min(SEARCH_SPLITS)],
             |read| read >= SEARCH_ROWS,
@@ -161,6 +175,12 @@ impl DataCheck {
     #[must_use]
     pub fn options(&self) -> CheckOptions {
         self.options
+    }
+
+    /// Returns the mean size of an encoded row in the sample, in bytes.
+    #[must_use]
+    pub fn row_bytes(&self) -> u64 {
+        self.row_bytes
     }
 
     /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all splits have

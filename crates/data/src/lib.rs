@@ -14,7 +14,7 @@
 //! let schema = Schema::load("criteo.toml")?;
 //! let data = Arc::new(open(&["train/*.tsv"], &schema)?);
 //! let splits = data.splits()?;
-//! let options = EpochOptions { batch_size: 1024, seed: Some(7), epoch: 0 };
+//! let options = EpochOptions { batch_size: 1024, seed: Some(7), epoch: 0, row_bytes: 0 };
 //! for batch in read_epoch(data, schema, splits, options)? {
 //!     let batch = batch?;
 //!     println!("{} rows, {} keys in feature 0", batch.rows(), batch.features[0].keys.len());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use downpour_core::hash::mix64;
 use foldhash::HashMap;
 
-use crate::{Encoded, Origin, Split};
+use crate::{Encoded, Origin, Part, Split};
 
 /// Where the rows of a batch are in their data.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +38,7 @@ impl SplitOrder {
         let add = |hash, split: &Split| mix64(hash ^ split.rows.unwrap_or(0));
         Self {
             data: splits.iter().fold(fingerprint, add),
-            indices: splits.iter().cloned().zip(0..).collect(),
+            indices: splits.iter().map(undivided).zip(0..).collect(),
         }
     }
 
@@ -48,9 +48,19 @@ impl SplitOrder {
         // Hashing a file's name for each row would take longer than encoding a narrow row.
         let mut by_address = HashMap::default();
         let position = |Origin { split, row }: &Origin| {
-            let find = || self.indices.get(&**split).copied().unwrap_or(0);
+            let find = || self.indices.get(&undivided(split)).copied().unwrap_or(0);
             RowOrder::position(*by_address.entry(Arc::as_ptr(split)).or_insert_with(find), *row)
         };
         RowOrder { data: self.data, positions: batch.origins.iter().map(position).collect() }
+    }
+}
+
+/// Returns one value for all splits of a row group, whose rows are numbered within their file.
+fn undivided(split: &Split) -> Split {
+    match split.row_group() {
+        Some((file, group)) => {
+            Split { part: Part::Rows { group, start: 0, end: 0 }, ..Split::whole(file) }
+        }
+        None => split.clone(),
     }
 }

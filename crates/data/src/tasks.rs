@@ -8,6 +8,9 @@
 //! Tasks can be small and well mixed, and yet a worker that trains a whole window decodes each
 //! split once. The price is that every worker that shares a window decodes all of it.
 //!
+//! A bucket delivers a large row group only as a whole. Its splits are therefore dealt to nearby
+//! windows, a *stripe*, during which the reader keeps a local copy.
+//!
 //! Shuffling blocks and then the rows of a few blocks is CorgiPile (Xu et al., SIGMOD 2022).
 
 mod layout;
@@ -29,6 +32,8 @@ pub struct TaskReader {
     epoch: u64,
     /// The splits of each window.
     splits: Vec<Vec<Split>>,
+    /// The windows for which `dataset` is [staged](Dataset::staged).
+    stripe: Range<usize>,
     current: Option<Window>,
     /// The window that was prefetched, or else the previous one.
     other: Option<Window>,
@@ -50,11 +55,12 @@ impl TaskReader {
         epoch: u64,
     ) -> Self {
         Self {
+            splits: layout.assign(dataset.as_ref(), splits, epoch),
             dataset,
             schema,
             layout,
             epoch,
-            splits: layout.assign(splits, epoch),
+            stripe: 0..0,
             current: None,
             other: None,
             position: 0,
@@ -92,9 +98,21 @@ impl TaskReader {
     pub fn prefetch(&mut self, position: u32) -> Result<()> {
         let number = self.layout.window(position);
         if !is_ready(self.current.as_ref(), number) && !is_ready(self.other.as_ref(), number) {
+            self.stage(self.layout.stripe(number));
             self.other = Some(Window::open(self, number)?);
         }
         Ok(())
+    }
+
+    fn stage(&mut self, stripe: Range<usize>) {
+        if self.layout.shape().stripe_windows > 0
+            && self.stripe != stripe
+            && let Some(windows) = self.splits.get(stripe.clone())
+            && let Some(staged) = self.dataset.staged(&windows.concat())
+        {
+            self.dataset = staged;
+            self.stripe = stripe;
+        }
     }
 
     /// Appends rows of the task to `batch` until that has `batch_size` rows or the task ends.
@@ -148,6 +166,8 @@ pub struct EpochOptions {
     pub seed: Option<u64>,
     /// The number of the epoch. Each epoch is shuffled differently.
     pub epoch: u64,
+    /// The mean size of an encoded row, which limits the rows of a shuffle. 0 if it is unknown.
+    pub row_bytes: u64,
 }
 
 /// The batches of an epoch. The iterator ends after the first error.
@@ -165,12 +185,12 @@ pub fn read_epoch(
     splits: Vec<Split>,
     options: EpochOptions,
 ) -> Result<EpochBatches> {
-    let EpochOptions { batch_size, seed, epoch } = options;
+    let EpochOptions { batch_size, seed, epoch, row_bytes } = options;
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
         return Ok(Box::new(Batches::new(dataset, Encoder::new(schema), splits, batch_size)));
     }
-    let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, seed)?;
+    let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
     let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);
     reader.seek(0, 0)?;
     Ok(Box::new(AllTasks { reader, decoded: Vec::new(), has_ended: false }))

@@ -557,6 +557,12 @@ impl Job {
         self.inner.active_loops.guard()
     }
 
+    /// Returns true while a loop of this process waits for the validation with this ID.
+    pub(crate) fn is_validating(&self, id: u64) -> bool {
+        let tasks = self.inner.tasks.lock().clone();
+        tasks.iter().filter_map(Weak::upgrade).any(|tasks| tasks.validation_id() == Some(id))
+    }
+
     /// Waits until all queued pushes have taken effect, or a stop signal arrives.
     ///
     /// # Errors

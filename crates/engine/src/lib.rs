@@ -89,7 +89,7 @@ pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
     Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Passes, Plateau,
-    Position, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
+    Position, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
     ValidationSummary,
 };
 

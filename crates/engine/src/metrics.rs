@@ -1,8 +1,7 @@
-//! Exact, weighted evaluation metrics that accumulate one sample at a time.
+//! Weighted evaluation metrics that accumulate one sample at a time.
 //!
 //! Each metric has `add` and `value` methods. `value` returns `None` if the metric is undefined,
-//! for example without samples or with only one class. [`Auc`] and [`UserAuc`] store every score to
-//! compute exact ranks, so their memory grows with the number of samples.
+//! for example without samples or with only one class.
 
 mod auc;
 mod coverage;
@@ -18,7 +17,7 @@ pub use ranking::{Ranking, RankingAt, ranks_of};
 pub use report::{Report, Scorer, Scores};
 
 /// A running weighted mean.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Mean {
     sum: f64,
     weight: f64,
@@ -29,6 +28,11 @@ impl Mean {
     pub fn add(&mut self, value: f64, weight: f64) {
         self.sum += value * weight;
         self.weight += weight;
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.sum += other.sum;
+        self.weight += other.weight;
     }
 
     /// Returns the mean, or `None` if the total weight is not positive.

@@ -22,6 +22,7 @@ mod progressive;
 mod pulled_rows;
 mod reader;
 mod report;
+mod sharing;
 mod step;
 mod step_state;
 mod traces;
@@ -63,6 +64,7 @@ use progress::Progress;
 use reader::{Assignment, ReaderEvent};
 pub use report::LoopReport;
 use report::Reporter;
+pub use sharing::Sharing;
 use step::Context;
 pub use step::{DenseWeights, Step};
 pub use step_state::{BatchRows, DenseValues, Found, Lookup, StepState};
@@ -142,7 +144,7 @@ impl Job {
 
 impl TrainBuilder {
     pub(crate) const READ_DEFAULT: ReadOptions =
-        ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0 };
+        ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0, row_bytes: 0 };
     pub(crate) const LOG_EVERY_DEFAULT: Every = Every::Steps(100);
 
     /// Sets the batch size, in samples. Default: 1024.
@@ -320,7 +322,7 @@ impl TrainBuilder {
         } else {
             self.job.progress().out == self.options.out
         };
-        let ReadOptions { batch_size, epochs, shuffle, seed } = self.read_options;
+        let ReadOptions { batch_size, epochs, shuffle, seed, .. } = self.read_options;
         let params = serde_json::json!({
             "batch_size": batch_size, "epochs": epochs, "shuffle": shuffle, "seed": seed,
             "pipeline_depth": self.options.depth.map_or_else(|| "auto".into(), |depth| depth.to_string()),
@@ -334,7 +336,13 @@ impl TrainBuilder {
             (clock, start_position.samples),
             self.planned_samples(&data, &start_position)?,
         )?;
-        Steps::start(self, (layout, data), Some(metrics), start_position, tasks)
+        let assignment = match (tasks, self.stream()) {
+            (None, _) => Assignment::Splits(0..usize::MAX),
+            (Some(tasks), None) => Assignment::Shared(tasks),
+            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream),
+        };
+        let options = (self.read_options, self.options);
+        Steps::start(self.job, options, (layout, data), Some(metrics), start_position, assignment)
     }
 
     /// Checks the data and logs the warnings, or returns the error of opening it.
@@ -343,6 +351,7 @@ impl TrainBuilder {
         self.opened = Ok((layout.clone(), dataset));
         let data = self.source.check(&layout.schema, self.checks)?;
         self.job.report_check(&data)?;
+        self.read_options.row_bytes = data.row_bytes();
         Ok((layout, data))
     }
 
@@ -426,19 +435,17 @@ pub struct Steps {
 impl Steps {
     /// Starts the reader and the pipeline. A loop without `metrics` is an evaluation.
     fn start(
-        builder: TrainBuilder,
+        job: Job,
+        (read_options, options): (ReadOptions, LoopOptions),
         (layout, data): (Arc<Layout>, Arc<DataCheck>),
         metrics: Option<MetricsLogger>,
         start_position: StartPosition,
-        tasks: Option<Arc<Tasks>>,
+        assignment: Assignment,
     ) -> Result<Self> {
-        let assignment = match (tasks.clone(), builder.stream()) {
-            (None, None) => Assignment::All,
-            (Some(tasks), None) => Assignment::Shared(tasks),
-            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream),
-            (None, Some(_)) => return Err(Error::usage("a stream can only be trained on")),
+        let tasks = match &assignment {
+            Assignment::Splits(_) => None,
+            Assignment::Shared(tasks) | Assignment::Stream(tasks, _) => Some(tasks.clone()),
         };
-        let TrainBuilder { job, read_options, options, .. } = builder;
         if read_options.batch_size == 0 {
             return Err(Error::usage("the batch size must be positive"));
         }
@@ -580,21 +587,22 @@ impl Steps {
         let blocker = &mut self.blocker;
         let wait_start = Instant::now();
         let validator = self.validator.as_ref();
-        let mut validates = false;
+        let mut change = None;
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(None),
                 loaded = ready.recv() => Ok(loaded),
-                () = validation::changed(validator) => {
-                    validates = true;
+                shared = validation::changed(&self.job, validator) => {
+                    change = Some(shared);
                     Ok(None)
                 }
                 // The next step depends on an open one, so waiting would deadlock.
                 Ok(blocker) = blocker.wait_for(|blocker| *blocker != Blocker::None), if open => Err(open_step_error(*blocker)),
             }
         })??;
-        if validates {
+        if let Some((validator, shared)) = self.validator.as_mut().zip(change) {
+            validator.assist(shared);
             self.waited += wait_start.elapsed();
             return Ok(Some(Event::Validate));
         }

@@ -15,6 +15,20 @@ pub struct WarmStartDefinition {
     pub variables: Vec<String>,
     /// Whether variables of another size are partly copied.
     pub overlap: bool,
+    /// If several workers copy, the version of the source that all of them must read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<PinnedSource>,
+}
+
+/// One version of a checkpoint or an export.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedSource {
+    /// The location of the export or of the checkpoint itself.
+    pub location: String,
+    /// The name of the checkpoint.
+    pub checkpoint: String,
+    /// The number of parts in which it is read.
+    pub parts: u32,
 }
 
 /// Returns the job's warm start, if it has one, and whether it is finished.

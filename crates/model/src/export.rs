@@ -5,6 +5,7 @@
 //! complete.
 
 mod features;
+mod mapping;
 mod table;
 
 use std::collections::BTreeMap;
@@ -14,13 +15,14 @@ use std::path::Path;
 
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
-use downpour_core::model::item_set;
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_data::schema::check_encoding;
 pub use features::{
     Column, ColumnKind, Features, FileInfo, FrozenBy, InitInfo, Onnx, TableInfo, Unseen, columns,
 };
+use mapping::Mapping;
+pub use mapping::{CHECKED_BYTES, CHECKSUMS, Damage};
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
 pub use table::{RowType, TableFile};
@@ -37,6 +39,7 @@ pub struct Export {
     name: String,
     location: Location,
     features: Features,
+    damage: Damage,
 }
 
 /// A dense variable of an export.
@@ -86,7 +89,7 @@ impl Export {
             }
         };
         let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
-        Ok(Some(Self { name, location, features }))
+        Ok(Some(Self { name, location, features, damage: Damage::default() }))
     }
 
     /// Opens an export whose `features.json` has not been written yet.
@@ -98,6 +101,7 @@ impl Export {
             name: format!("job {:?}", features.job),
             location: parse_location(&directory.to_string_lossy())?,
             features: features.clone(),
+            damage: Damage::default(),
         })
     }
 
@@ -113,33 +117,61 @@ impl Export {
         &self.features
     }
 
-    /// Maps a table into memory. From a bucket, it is first downloaded to the temporary directory
-    /// (`TMPDIR`), and its checksum is verified. For a local one, call [`Export::verify_tables`].
-    ///
-    /// # Errors
-    /// Fails if the export has no such table, or if its file has the wrong size or header.
-    pub fn table(&self, name: &str) -> Result<TableFile> {
-        let info = self.features.tables.get(name);
-        let info =
-            info.ok_or_else(|| Error::invalid(&self.name, format!("has no table {name:?}")))?;
-        // Counts are too large for the other types.
-        let is_exact = item_set::owner(name).is_some();
-        let row_type = if is_exact { RowType::F32 } else { self.features.row_type };
-        TableFile::open(&self.file(&info.file)?, info, row_type)
-            .map_err(|problem| self.damaged(&info.file, &problem))
+    /// Returns the number of parts into which the rows of each table are divided.
+    #[must_use]
+    pub fn parts(&self) -> usize {
+        self.features.parts.len().max(1)
     }
 
-    /// Verifies the checksums of local tables, unless the export is larger than `bytes_max`.
+    /// Maps a part of all tables into memory, in the order of their names. From a bucket, it is
+    /// first downloaded to the temporary directory (`TMPDIR`), and its checksum is verified. For a
+    /// local one, call [`Export::verify_part`] or [`TableFile::verify`].
+    ///
+    /// # Errors
+    /// Fails if a file has the wrong size or header.
+    pub fn part(&self, part: usize) -> Result<Vec<TableFile>> {
+        let Features { tables, parts, row_type, .. } = &self.features;
+        let map = |file: &str| {
+            let name = format!("{}/{file}", self.name);
+            Mapping::open(&self.file(file)?, name, self.damage.clone())
+                .map_err(|problem| self.damaged(file, &problem))
+        };
+        if let Some(file) = parts.get(part) {
+            let mapped = map(file)?;
+            let open = |(name, info): (&String, &TableInfo)| {
+                TableFile::open(&mapped, &format!("{name}/"), info.dim, row_type.of_table(name))
+                    .map_err(|problem| self.damaged(file, &problem))
+            };
+            return tables.iter().map(open).collect();
+        }
+        let open = |(name, info): (&String, &TableInfo)| {
+            let table = TableFile::open(&map(&info.file)?, "", info.dim, row_type.of_table(name));
+            let table = table.map_err(|problem| self.damaged(&info.file, &problem))?;
+            if table.keys().len() as u64 != info.rows {
+                return Err(self.damaged(&info.file, &format!("does not have {} rows", info.rows)));
+            }
+            Ok(table)
+        };
+        tables.iter().map(open).collect()
+    }
+
+    /// Returns what [`TableFile::verify`] finds in the tables of this export.
+    #[must_use]
+    pub fn damage(&self) -> &Damage {
+        &self.damage
+    }
+
+    /// Verifies the checksums of a part of the tables, if they are local.
     ///
     /// # Errors
     /// Fails with the name of the first file that is missing or damaged.
-    pub fn verify_tables(&self, bytes_max: u64) -> Result<()> {
-        let Features { files, tables, .. } = &self.features;
-        let bytes = files.values().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
-        if bytes > bytes_max || self.location.directory().is_none() {
+    pub fn verify_part(&self, part: usize) -> Result<()> {
+        let Features { files, tables, parts, .. } = &self.features;
+        if self.location.directory().is_none() {
             return Ok(());
         }
-        for name in tables.values().map(|table| &table.file) {
+        let own_files = tables.values().filter(|_| parts.is_empty()).map(|table| &table.file);
+        for name in own_files.chain(parts.get(part)) {
             let found = FileInfo::of(&self.file(name)?).map_err(Error::io(name))?;
             if files.get(name) != Some(&found) {
                 return Err(self.damaged(name, "the checksum does not match"));
@@ -172,12 +204,7 @@ impl Export {
     /// # Errors
     /// Fails if their file is damaged.
     pub fn imported(&self) -> Result<BTreeMap<String, Vec<u64>>> {
-        let files = &self.features.files;
-        let exists = match self.location.directory() {
-            Some(staging) if files.is_empty() => staging.join(IMPORTED_FILE).exists(),
-            _ => files.contains_key(IMPORTED_FILE),
-        };
-        if !exists {
+        if !self.features.files.contains_key(IMPORTED_FILE) {
             return Ok(BTreeMap::new());
         }
         let bytes = self.read(IMPORTED_FILE)?;

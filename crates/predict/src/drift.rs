@@ -215,8 +215,8 @@ pub(crate) fn with_novel_keys(
     let mut novel = sample.to_vec();
     for (&feature, table) in tables {
         let mut once = key_counts(sample, feature);
-        once.retain(|&key, count| *count == 1 && table.position(key).is_some());
-        let novel_share = table.keys().len() as f64 / (scale * once.len() as f64);
+        once.retain(|&key, count| *count == 1 && table.contains(key));
+        let novel_share = table.rows as f64 / (scale * once.len() as f64);
         let is_novel =
             |key: u64| once.contains_key(&key) && share(mix64(!key), u64::MAX) <= novel_share;
         let keys = novel.iter_mut().flat_map(|batch| &mut batch.features[feature].keys);

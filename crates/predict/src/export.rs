@@ -3,20 +3,23 @@
 mod cost;
 mod destination;
 mod exporter;
+mod parts;
+mod rows;
 mod sample;
+mod sharing;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::export::Stage;
+use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE, dense_file, header};
 use downpour_checkpoint::manifest::Manifest;
-use downpour_checkpoint::store::Stored;
 use downpour_core::hash::salt;
 use downpour_core::model::item_set;
-use downpour_core::model::spec::Shape;
+use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::setting::Setting;
 use downpour_data::Inventory;
 use downpour_model::Network;
@@ -32,8 +35,10 @@ use tokio_util::sync::CancellationToken;
 use self::cost::Uncounted;
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
+use self::parts::{Converter, Counts, Plan, Receipt, TablePlan};
+pub use self::sharing::assist;
 use crate::onnx::proto::TensorProto;
-use crate::table::Table;
+use crate::table::{Changes, Table};
 use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx, sides};
 
 pub(crate) const PROFILE_FILE: &str = "profile.json";
@@ -41,10 +46,8 @@ const ONNX_FILE: &str = "dense.onnx";
 /// The problem of a checkpoint without a [stored graph](stored_graph).
 pub(crate) const NO_NETWORK: &str = "the job has stored no network, so the model cannot score. In \
     Python, `job.export(path, example=batch)` stores it, and so does `job.fit` on a stream";
-/// Memory limit for sorting a table's rows. Larger tables spill to disk.
-const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// Receives the state of an export, in the order of a phrase such as "converted 3 of 8 tables": a
+/// Receives the state of an export, in the order of a phrase such as "sampled 3 of 8 splits": a
 /// verb for the stage, the work done, the total, and a plural noun or [`BYTES`].
 pub type Progress = Arc<dyn Fn(&'static str, u64, u64, &'static str) + Send + Sync>;
 /// The unit of stages that are measured in bytes.
@@ -70,17 +73,32 @@ pub struct Options {
     pub graph: Option<Graph>,
     /// Leaves out the network. Otherwise, a model that cannot score raw rows is an error.
     pub weights_only: bool,
+    /// The number of files into which the rows are divided. Default: by the size of the model.
+    pub parts: Option<NonZeroU32>,
     /// Called as the export advances.
     pub progress: Option<Progress>,
     /// Interrupts the export when it is canceled.
     pub stop: CancellationToken,
 }
 
+/// An exported embedding table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ExportedTable {
+    /// The table's name in the job.
+    pub name: String,
+    /// The name of its file, unless the export has several parts.
+    pub file: Option<String>,
+    /// The number of rows.
+    pub rows: u64,
+}
+
 /// What an export contains, and how it was checked.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Summary {
     /// The embedding tables.
-    pub tables: Vec<downpour_checkpoint::export::ExportedTable>,
+    pub tables: Vec<ExportedTable>,
+    /// The number of parts into which their rows are divided.
+    pub parts: u32,
     /// The number of rows in all tables.
     pub rows: u64,
     /// The number of rare rows that were left out.
@@ -110,6 +128,12 @@ impl Options {
     fn is_sampled(&self) -> bool {
         self.sampled || self.data.is_none()
     }
+
+    /// Returns true unless the user has chosen the data whose keys should stay.
+    fn keeps_uncounted(&self) -> bool {
+        self.data.is_none()
+    }
+
     /// Reports progress. Fails after a stop, which nothing else would tell a blocking thread of.
     fn advance(
         &self,
@@ -132,6 +156,17 @@ pub async fn write(
     catalog: &Catalog,
     manifest: Manifest,
     directory: &Path,
+    options: Options,
+) -> Result<Summary> {
+    Box::pin(write_to(catalog, manifest, directory, None, options)).await
+}
+
+/// Like [`write`], but puts the parts of a large model straight into a `shared` destination.
+async fn write_to(
+    catalog: &Catalog,
+    manifest: Manifest,
+    directory: &Path,
+    shared: Option<&Destination>,
     mut options: Options,
 ) -> Result<Summary> {
     require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.claims)?;
@@ -151,32 +186,18 @@ pub async fn write(
         warnings.extend(graph.doubt.as_deref().map(repeat));
         options.graph = Some(graph);
     }
-    let chain = catalog.chain(manifest.clone()).await?;
-    let report = options.progress.clone();
-    let progress = move |stage, done, total| {
-        let verb = if stage == Stage::Reading { "read" } else { "wrote" };
-        report.iter().for_each(|report| report(verb, done, total, BYTES));
+    let chain: Arc<[Manifest]> = catalog.chain(manifest.clone()).await?.into();
+    let bytes = catalog.chain_bytes(&chain)?;
+    options.advance("read", 0, bytes, BYTES)?;
+    let mut plan = Plan {
+        location: catalog.store().uri().into(),
+        job: manifest.job.name.clone(),
+        checkpoint: manifest.checkpoint.to_string(),
+        row_type: serde_json::json!(options.rows).to_string(),
+        parts: options.parts.map_or_else(|| parts::count(bytes, manifest.job.shards), u32::from),
+        tables: Vec::new(),
     };
-    let mut written =
-        downpour_checkpoint::export::export(catalog, &chain, directory, MEMORY_BYTES_MAX, progress)
-            .await?;
-    for inputs in written.extract_if(.., |table| item_set::is_inputs_table(&table.name)) {
-        let path = directory.join(inputs.file);
-        fs::remove_file(&path).map_err(Error::io(&path))?;
-    }
-    let tables = manifest.variables.iter().filter_map(|variable| {
-        let Shape::Table(table) = &variable.spec.shape else { return None };
-        let written = written.iter().find(|candidate| candidate.name == variable.spec.name)?;
-        let info = TableInfo {
-            file: written.file.clone(),
-            rows: written.rows,
-            dim: table.dim as usize,
-            salt: salt(&written.name),
-            init: table.init.into(),
-            bf16: false,
-        };
-        Some((written.name.clone(), info))
-    });
+    let tables = plan_tables(&manifest, &mut plan);
     let frozen = manifest
         .variables
         .iter()
@@ -189,7 +210,8 @@ pub async fn write(
         seed: manifest.job.seed,
         unseen: Unseen::Initial,
         row_type: RowType::F32,
-        tables: tables.collect(),
+        tables,
+        parts: Vec::new(),
         frozen: frozen.collect(),
         onnx: None,
         inputs: Vec::new(),
@@ -197,15 +219,63 @@ pub async fn write(
         files: BTreeMap::new(),
         model,
     };
-    let summary = Summary { tables: written, warnings, ..Summary::default() };
-    let staged = Staged { directory: directory.into(), features, options, summary };
+    let summary = Summary { parts: plan.parts, warnings, ..Summary::default() };
+    let mut staged = Staged { directory: directory.into(), features, options, summary, data: None };
     // Without an inventory, opening the data only takes longer.
     let inventory = INVENTORY.saved_content(catalog, &manifest).await.ok().flatten();
-    blocking(move || {
+    let dense = dense_file(catalog, &chain).await?;
+    let source = (catalog.clone(), chain);
+    let (staged, model, converter) = blocking(move || {
         let inventory = inventory.and_then(|content| INVENTORY.decode(&content).ok());
-        staged.finish(trained_on, inventory.unwrap_or_default())
+        staged.write_file(DENSE_FILE, dense)?;
+        let model = staged.add_network()?;
+        let counts = staged.read_data(
+            model.as_ref(),
+            trained_on,
+            inventory.unwrap_or_default(),
+            &mut plan,
+        )?;
+        let converter = Converter::new(plan, source, counts, staged.options.clone())?;
+        Ok((staged, model, converter))
     })
-    .await
+    .await?;
+    // Other processes do not have the counts of the keys.
+    let receipts =
+        match shared.filter(|_| converter.plan.parts > 1 && staged.options.min_count == 0) {
+            Some(destination) => Box::pin(sharing::write_all(&converter, destination)).await?,
+            None => converter.write_all(directory).await?,
+        };
+    blocking(move || staged.finish(model, &converter.plan, &receipts)).await
+}
+
+/// Adds the exported tables to `plan`, and describes them as empty.
+fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableInfo> {
+    let mut tables = BTreeMap::new();
+    for Variable { id, spec, .. } in &manifest.variables {
+        let Shape::Table(table) = &spec.shape else { continue };
+        if item_set::is_inputs_table(&spec.name) {
+            continue;
+        }
+        let planned = TablePlan {
+            id: id.0,
+            name: spec.name.clone(),
+            dim: table.dim,
+            salt: spec.routing_salt(),
+            sampled: Vec::new(),
+        };
+        let info = TableInfo {
+            file: if plan.parts == 1 { planned.file() } else { String::new() },
+            part_salt: (plan.parts > 1).then_some(planned.salt),
+            rows: 0,
+            dim: table.dim as usize,
+            salt: salt(&spec.name),
+            init: table.init.into(),
+            bf16: false,
+        };
+        tables.insert(spec.name.clone(), info);
+        plan.tables.push(planned);
+    }
+    tables
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.
@@ -221,55 +291,82 @@ pub(crate) async fn stored_graph(catalog: &Catalog, manifest: &Manifest) -> Resu
     Ok(builtin::graph(&model, &shapes.collect()))
 }
 
-/// An export that has its dense variables and its tables. It starts as the training model.
+/// An export that is being written. It starts as the training model.
 struct Staged {
     directory: PathBuf,
     features: Features,
     options: Options,
     summary: Summary,
+    data: Option<sample::Data>,
 }
 
 impl Staged {
-    fn finish(mut self, trained_on: Option<Vec<String>>, inventory: Inventory) -> Result<Summary> {
-        self.summary.features = self.features.model.schema.is_some();
-        let exact = self.add_network()?;
-        if let Some((signature, warnings)) = exact.as_ref().map(sides::complete) {
-            self.features.model.signature = signature;
-            self.summary.warnings.extend(warnings);
-        }
-        self.summary.signature = self.features.model.signature.clone();
+    /// Draws a sample and adds its keys to `plan`. Returns the counts for [`Options::min_count`].
+    fn read_data(
+        &mut self,
+        model: Option<&Predictor>,
+        trained_on: Option<Vec<String>>,
+        inventory: Inventory,
+        plan: &mut Plan,
+    ) -> Result<Counts> {
         let is_required = self.options.data.is_some() || self.options.min_count > 0;
         let paths = self.options.data.clone().or(trained_on);
-        let opened =
-            exact.as_ref().map(|model| sample::Data::open(model, paths, inventory, &self.options));
-        let data = match opened.transpose() {
+        let opened = model.map(|model| sample::Data::open(model, paths, inventory, &self.options));
+        self.data = match opened.transpose() {
             Err(error) if !is_required => {
                 self.summary.warnings.push(format!("the export has no drift profile: {error}"));
                 None
             }
             data => data?.flatten(),
         };
-        let counts = match (&exact, &data) {
-            _ if self.options.min_count == 0 => BTreeMap::new(),
-            (Some(model), Some(data)) => data.count_keys(model, &self.options)?,
-            _ => {
+        if let Some((model, data)) = model.zip(self.data.as_mut()) {
+            data.add_computed_features(model)?;
+            for table in &mut plan.tables {
+                table.sampled = data.keys_of(model, &table.name);
+            }
+        }
+        let mut counts = match model.zip(self.data.as_ref()) {
+            _ if self.options.min_count == 0 => Counts::new(),
+            Some((model, data)) => data.count_keys(model, &self.options)?,
+            None => {
                 let problem = "rare rows cannot be counted, because that takes a network and data";
                 return Err(Error::model(Setting::MinCount, problem));
             }
         };
-        let is_converted = self.options.rows != RowType::F32 || !counts.is_empty();
-        if is_converted {
-            self.convert_tables(&counts)?;
+        counts.retain(|name, _| !self.features.frozen.contains_key(name));
+        Ok(counts)
+    }
+
+    /// Completes the export from the receipts of its parts, without reading the parts themselves.
+    fn finish(
+        mut self,
+        mut exact: Option<Predictor>,
+        plan: &Plan,
+        receipts: &[Receipt],
+    ) -> Result<Summary> {
+        self.summary.features = self.features.model.schema.is_some();
+        if let Some(exact) = &mut exact {
+            exact.tables = self.sampled_tables(plan, receipts, true)?;
+            let (signature, warnings) = sides::complete(exact);
+            self.features.model.signature = signature;
+            self.summary.warnings.extend(warnings);
         }
-        self.features.unseen = self.options.unseen;
-        let is_lossy = is_converted || self.options.unseen != Unseen::Initial;
-        if let (Some(exact), Some(mut data)) = (exact, data) {
+        self.summary.signature = self.features.model.signature.clone();
+        self.add_tables(plan, receipts)?;
+        let Options { rows, unseen, min_count, .. } = self.options;
+        self.features.row_type = rows;
+        self.features.unseen = unseen;
+        let is_lossy = rows != RowType::F32 || min_count > 0 || unseen != Unseen::Initial;
+        if let (Some(exact), Some(mut data)) = (exact, self.data.take()) {
             self.summary.warnings.extend(data.correct_for_sampling(&exact, &self.options)?);
-            let model = Predictor::open(&self.export()?)?;
-            let sample = data.add_computed_features(&model)?;
+            let mut model = exact;
             if is_lossy {
-                self.summary.prediction_change = cost::prediction_change(&exact, &model, sample)?;
-                self.summary.warnings.extend(cost::blind_spots(&exact, &model, sample));
+                let exact = model;
+                model =
+                    Predictor::open(&self.export()?, self.sampled_tables(plan, receipts, false)?)?;
+                self.summary.prediction_change =
+                    cost::prediction_change(&exact, &model, data.sample())?;
+                self.summary.warnings.extend(cost::blind_spots(&exact, &model, data.sample()));
             }
             let profile = data.profile(&model)?;
             self.summary.profile_rows = profile.rows;
@@ -277,8 +374,39 @@ impl Staged {
         } else if is_lossy {
             self.summary.warnings.push(cost::unmeasured(&self.options));
         }
-        self.seal(is_converted)?;
+        self.seal(receipts)?;
         Ok(self.summary)
+    }
+
+    /// Returns tables that have only the sampled rows, in the order of their names.
+    fn sampled_tables(
+        &self,
+        plan: &Plan,
+        receipts: &[Receipt],
+        with_dropped: bool,
+    ) -> Result<Vec<Table>> {
+        let mut tables = Vec::new();
+        for (index, planned) in plan.tables.iter().enumerate() {
+            let mut table = Table::new(&self.features, &planned.name, Vec::new())?;
+            let mut sample = Changes::default();
+            table.rows = 0;
+            for part in receipts.iter().filter_map(|receipt| receipt.tables.get(index)) {
+                for (&key, row) in
+                    part.sampled_keys.iter().zip(part.sampled_rows.chunks_exact(table.dim))
+                {
+                    sample.insert(key, row);
+                }
+                table.rows += part.rows;
+                if with_dropped {
+                    table.rows += part.dropped_rows;
+                } else {
+                    part.dropped_keys.iter().for_each(|&key| sample.remove(key));
+                }
+            }
+            tables.push(table.with(sample)?);
+        }
+        tables.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(tables)
     }
 
     fn export(&self) -> Result<Export> {
@@ -299,8 +427,7 @@ impl Staged {
         };
         let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
         self.summary.check_difference = onnx::verify(&graph, &weights)?;
-        let path = self.directory.join(ONNX_FILE);
-        fs::write(&path, onnx::bind(&graph.template, &weights)).map_err(Error::io(&path))?;
+        self.write_file(ONNX_FILE, onnx::bind(&graph.template, &weights))?;
         let template_bytes = graph.template.len();
         let graph = Graph { template: Vec::new(), ..graph };
         // The graph has a copy of the check.
@@ -308,7 +435,9 @@ impl Staged {
             built_in.check = None;
         }
         self.features.onnx = Some(Onnx { file: ONNX_FILE.into(), template_bytes, graph });
-        match Predictor::open(&self.export()?) {
+        let empty = |name: &String| Table::new(&self.features, name, Vec::new());
+        let tables = self.features.tables.keys().map(empty).collect::<Result<_>>()?;
+        match Predictor::open(&self.export()?, tables) {
             Ok(model) => {
                 (self.summary.scores_raw_rows, self.features.inputs) =
                     (true, columns(model.schema()));
@@ -322,42 +451,37 @@ impl Staged {
         }
     }
 
-    /// Rewrites the tables in the requested type, without rare rows. `counts` holds the number of
-    /// occurrences of each row, by table.
-    fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
-        let export = self.export()?;
-        let mut imported = export.imported()?;
+    /// Counts the rows of all parts, and writes the keys of the imported ones.
+    fn add_tables(&mut self, plan: &Plan, receipts: &[Receipt]) -> Result<()> {
         let mut uncounted = Uncounted::new(&self.options);
-        let total = self.summary.tables.len() as u64;
-        for (done, written) in (0..).zip(&mut self.summary.tables) {
-            self.options.advance("converted", done, total, "tables")?;
-            if item_set::owner(&written.name).is_some() {
-                continue;
-            }
-            let table = Table::open(&export, &written.name)?;
-            let path = self.directory.join(&written.file);
-            fs::remove_file(&path).map_err(Error::io(&path))?;
-            let is_frozen = self.features.frozen.contains_key(&written.name);
-            let counts = counts.get(&written.name).filter(|_| !is_frozen);
-            let imported = imported.remove(&written.name).unwrap_or_default();
-            let count = |row: usize| {
-                let is_imported = imported.binary_search(&table.keys()[row]).is_ok();
-                counts.filter(|_| !is_imported).map(|counts| counts[row])
-            };
-            let absent = (0..table.keys().len()).filter(|&row| count(row) == Some(0));
-            uncounted.add(&written.name, absent.count());
-            let keep = |row: usize| match count(row) {
-                None => true,
-                Some(0) => uncounted.are_kept(),
-                Some(count) => count >= self.options.min_count,
-            };
-            let rows = table.convert(&path, self.options.rows, keep)?;
-            self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;
-            self.features.tables.entry(written.name.clone()).and_modify(|table| table.rows = rows);
+        let mut tensors = Vec::new();
+        let mut contents = Vec::new();
+        for (index, table) in plan.tables.iter().enumerate() {
+            let parts = || receipts.iter().filter_map(|receipt| receipt.tables.get(index));
+            let rows = parts().map(|part| part.rows).sum();
+            self.features.tables.entry(table.name.clone()).and_modify(|info| info.rows = rows);
+            let file = (plan.parts == 1).then(|| table.file());
+            self.summary.tables.push(ExportedTable { name: table.name.clone(), file, rows });
+            self.summary.rows += rows;
+            self.summary.dropped_rows += parts().map(|part| part.dropped_rows).sum::<u64>();
+            uncounted.add(&table.name, parts().map(|part| part.uncounted_rows).sum());
+            let mut imported = Vec::from_iter(parts().flat_map(|part| &part.imported).copied());
+            imported.sort_unstable();
+            let count = imported.len() as u64;
+            tensors
+                .extend((count > 0).then(|| (table.name.as_str(), "U64", vec![count], 8 * count)));
+            contents.extend(imported.into_iter().flat_map(u64::to_le_bytes));
         }
-        self.features.row_type = self.options.rows;
         self.summary.warnings.extend(uncounted.warning());
+        if !tensors.is_empty() {
+            self.write_file(IMPORTED_FILE, [header(tensors), contents].concat())?;
+        }
         Ok(())
+    }
+
+    fn write_file(&self, name: &str, content: Vec<u8>) -> Result<()> {
+        let path = self.directory.join(name);
+        fs::write(&path, content).map_err(Error::io(&path))
     }
 
     fn write_json(&self, name: &str, value: &impl Serialize) -> Result<()> {
@@ -366,20 +490,21 @@ impl Staged {
         text.and_then(|text| fs::write(&path, text + "\n")).map_err(Error::io(&path))
     }
 
-    /// Records the size and checksum of each file in `features.json`. Tables are read again only if
-    /// they were converted.
-    fn seal(&mut self, is_converted: bool) -> Result<()> {
+    /// Records the size and checksum of each file in `features.json`.
+    fn seal(&mut self, receipts: &[Receipt]) -> Result<()> {
+        let Features { files, parts, .. } = &mut self.features;
+        for file in receipts.iter().flat_map(|receipt| &receipt.files) {
+            files.insert(file.name.clone(), FileInfo { bytes: file.bytes, crc32: file.crc32 });
+            parts.extend((receipts.len() > 1).then(|| file.name.clone()));
+        }
         let failed = Error::io(&self.directory);
         for entry in fs::read_dir(&self.directory).map_err(&failed)? {
             let entry = entry.map_err(&failed)?;
-            let table = self.summary.tables.iter().find(|table| entry.file_name() == *table.file);
-            let known = table.filter(|_| !is_converted).map(|table| table.stored);
-            let known = known.map(|Stored { bytes, crc32 }| FileInfo { bytes, crc32 });
-            let info = seal(&entry.path(), known).map_err(&failed)?;
-            self.summary.bytes += info.bytes;
-            self.features.files.insert(entry.file_name().to_string_lossy().into(), info);
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let info = seal(&entry.path(), files.get(&name).copied()).map_err(&failed)?;
+            files.insert(name, info);
         }
-        self.summary.rows = self.summary.tables.iter().map(|table| table.rows).sum();
+        self.summary.bytes = files.values().map(|file| file.bytes).sum();
         self.write_json(FEATURES_FILE, &self.features.with_inputs())?;
         seal(&self.directory.join(FEATURES_FILE), None).map(drop).map_err(failed)
     }

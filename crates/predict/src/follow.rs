@@ -9,6 +9,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::Change;
 use downpour_checkpoint::claim::Claim;
 use downpour_checkpoint::history::History;
+use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
@@ -23,18 +24,21 @@ use crate::export::{self, Options};
 use crate::ids::IdNetwork;
 use crate::onnx::proto::TensorProto;
 use crate::runtime::Network;
-use crate::table::Changes;
+use crate::table::{Changes, Table};
 use crate::{Error, Predictor, Result, blocking};
+
+/// The memory for changed rows. Beyond it, they move to the scratch directory.
+const CHANGED_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 20 };
 
 /// Follows the current model of one job: its last save or restore that no quality limit withholds.
 ///
 /// When the job starts fresh, the follower stays with the trained model until
 /// [`go_to`](Follower::go_to) names a checkpoint of the new life.
 ///
-/// An incremental checkpoint on top of the current version is applied in memory, and shares all
-/// other rows with that version. Any other checkpoint is exported to a temporary directory, which
-/// also drops the rows that the job no longer has. Either way, a version is returned only once it
-/// is complete, and earlier versions stay usable.
+/// The changes since the current version are applied on top of it, and all other rows are shared.
+/// A checkpoint whose changes are unknown is exported to a temporary directory, and so is a full
+/// one once half of the rows have changed. Either way, a version is returned only once it is
+/// complete, and earlier versions stay usable.
 pub struct Follower {
     uri: String,
     job: String,
@@ -194,7 +198,11 @@ impl Follower {
         require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
         let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
             (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
-            _ => self.export(catalog, &target).await?,
+            // The files of changes are optional, so a problem with them is no error.
+            _ => match Box::pin(self.apply_across_full(catalog, &target)).await {
+                Ok(Some(model)) => model,
+                _ => self.export(catalog, &target).await?,
+            },
         });
         let replaced = self.current.replace(model.clone());
         // Unmapping large tables takes a while.
@@ -218,19 +226,41 @@ impl Follower {
             Some(current) if at + 1 == target.chain.len() => vec![current.clone(), target.clone()],
             _ => catalog.chain_from(target.clone(), at).await?,
         };
-        let layout = |variable: &Variable| {
-            (variable.id, variable.spec.name.clone(), variable.spec.shape.clone())
+        Ok(are_consecutive(&chain).then(|| chain.split_off(1)))
+    }
+
+    /// Reaches a `target` in the next chain, by the changes that were saved beside its first link.
+    async fn apply_across_full(
+        &self,
+        catalog: &Catalog,
+        target: &Manifest,
+    ) -> Result<Option<Predictor>> {
+        let Some((current, version)) = self.current.as_ref().zip(self.version()) else {
+            return Ok(None);
         };
-        let follows = chain.windows(2).all(|pair| {
-            let old = &pair[0];
-            let new = &pair[1];
-            let starts =
-                new.files.iter().map(|file| Some(file.newer_than).filter(|&lsn| lsn != Lsn::ZERO));
-            starts.eq(old.files.iter().map(|file| Some(file.lsn)))
-                && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
-                && GRAPH.label().text(&old.labels) == GRAPH.label().text(&new.labels)
-        });
-        Ok(follows.then(|| chain.split_off(1)))
+        let sum = |rows: fn(&Table) -> u64| current.tables.iter().map(rows).sum::<u64>();
+        let full = target.chain.first().unwrap_or(&target.checkpoint);
+        if *full <= version || sum(Table::changed_rows) > sum(|table| table.rows) / 2 {
+            return Ok(None);
+        }
+        let names = catalog.names(&self.job).await?;
+        let mut chain = match &self.manifest {
+            Some(manifest) => vec![manifest.clone()],
+            None => vec![catalog.manifest(&self.job, &version).await?],
+        };
+        if let Some(last) = names.iter().rfind(|&name| name < full && *name > version) {
+            let last = catalog.manifest(&self.job, last).await?;
+            let Some(missed) = self.increments(catalog, &last).await? else { return Ok(None) };
+            chain.extend(missed);
+        }
+        let mut next = catalog.chain(target.clone()).await?;
+        let bridge = catalog.as_increment(next.remove(0), &chain[chain.len() - 1]).await?;
+        let Some(bridge) = bridge else { return Ok(None) };
+        chain.extend([bridge].into_iter().chain(next));
+        if !are_consecutive(&chain) {
+            return Ok(None);
+        }
+        self.apply(catalog, current, &chain[1..]).await.map(Some)
     }
 
     async fn apply(
@@ -239,7 +269,7 @@ impl Follower {
         current: &Arc<Predictor>,
         steps: &[Manifest],
     ) -> Result<Predictor> {
-        let mut delta = Delta::new(current.clone())?;
+        let mut delta = Delta::new(current.clone(), self.scratch.clone())?;
         let mut files = Vec::new();
         for manifest in steps {
             delta.variables.clone_from(&manifest.variables);
@@ -253,10 +283,7 @@ impl Follower {
         while !unread.is_empty() {
             let readers = catalog.open_some(unread).await?;
             unread = &unread[readers.len()..];
-            delta = blocking(move || {
-                readers.into_iter().map(ShardReader::without_slots).try_fold(delta, Delta::read)
-            })
-            .await?;
+            delta = blocking(move || readers.into_iter().try_fold(delta, Delta::read)).await?;
         }
         blocking(move || delta.finish()).await
     }
@@ -285,7 +312,7 @@ impl Follower {
         export::write(catalog, target.clone(), directory.path(), options).await?;
         let current = self.current.clone();
         blocking(move || {
-            let mut model = Predictor::load_verifying(&directory.path().to_string_lossy(), 0)?;
+            let mut model = Predictor::load(&directory.path().to_string_lossy())?;
             let Some(current) = current else { return Ok(model) };
             if !model.has_interface_of(&current) {
                 let problem = "its features or outputs differ from those of the model in use; \
@@ -298,6 +325,22 @@ impl Follower {
         })
         .await
     }
+}
+
+/// Returns true if each checkpoint has only changes to the variables of the previous one.
+fn are_consecutive(chain: &[Manifest]) -> bool {
+    let layout = |variable: &Variable| {
+        (variable.id, variable.spec.name.clone(), variable.spec.shape.clone())
+    };
+    chain.windows(2).all(|pair| {
+        let old = &pair[0];
+        let new = &pair[1];
+        let starts =
+            new.files.iter().map(|file| Some(file.newer_than).filter(|&lsn| lsn != Lsn::ZERO));
+        starts.eq(old.files.iter().map(|file| Some(file.lsn)))
+            && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
+            && GRAPH.label().text(&old.labels) == GRAPH.label().text(&new.labels)
+    })
 }
 
 /// Returns true if the store or this machine is at fault, and not the checkpoint.
@@ -314,31 +357,51 @@ struct Delta {
     version: String,
     created_ms: u64,
     variables: Vec<Variable>,
-    /// The changed rows of each table of `base`.
-    tables: Vec<Changes>,
+    tables: Vec<Table>,
+    /// The changed rows that `tables` do not have yet.
+    pending: Vec<Changes>,
+    scratch: PathBuf,
     weights: Vec<TensorProto>,
 }
 
 impl Delta {
-    fn new(base: Arc<Predictor>) -> Result<Self> {
+    fn new(base: Arc<Predictor>, scratch: PathBuf) -> Result<Self> {
         Ok(Self {
             version: base.version.clone(),
             created_ms: base.created_ms,
             variables: Vec::new(),
-            tables: vec![Changes::default(); base.tables.len()],
+            tables: base.tables.clone(),
+            scratch,
+            pending: vec![Changes::default(); base.tables.len()],
             weights: crate::onnx::bound_weights(&base.shared.graph, base.network.file())?,
             base,
         })
     }
 
-    fn read(mut self, mut reader: ShardReader) -> Result<Self> {
+    fn read(mut self, reader: ShardReader) -> Result<Self> {
+        let mut reader = reader.with_scope(Scope::Weights);
         while let Some(piece) = reader.next_piece()? {
             if Change::decode(piece).is_some_and(|change| self.add(&change).is_none()) {
                 let problem = "its variables differ from those of the model in use";
                 return Err(Error::model(format!("checkpoint {}", self.version), problem));
             }
+            if self.pending.iter().map(Changes::bytes).sum::<usize>() > CHANGED_BYTES_MAX / 2 {
+                self.flush()?;
+            }
         }
         Ok(self)
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        for (table, changes) in self.tables.iter_mut().zip(&mut self.pending) {
+            *table = table.with(std::mem::take(changes))?;
+        }
+        while self.tables.iter().map(Table::changed_bytes).sum::<usize>() > CHANGED_BYTES_MAX
+            && let Some(largest) = self.tables.iter_mut().max_by_key(|table| table.changed_bytes())
+        {
+            largest.spill(&self.scratch).map_err(Error::io(&self.scratch))?;
+        }
+        Ok(())
     }
 
     /// Applies a change of weights. Returns `None` if it does not fit the model.
@@ -352,7 +415,7 @@ impl Delta {
         match (change, &spec.shape) {
             _ if item_set::is_inputs_table(&spec.name) => {}
             (Change::Removed(_, keys), _) => {
-                let changes = &mut self.tables[table()?];
+                let changes = &mut self.pending[table()?];
                 keys.iter().for_each(|&key| changes.remove(key));
             }
             (Change::Written(rows), Shape::Table(_)) => {
@@ -361,7 +424,7 @@ impl Delta {
                 for (key, floats) in rows.iter() {
                     let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut row);
                     bytes.copy_from_slice(floats.get(..bytes.len())?);
-                    self.tables[index].insert(key, &row);
+                    self.pending[index].insert(key, &row);
                 }
             }
             (Change::Written(blocks), Shape::Dense(dense)) => {
@@ -379,9 +442,9 @@ impl Delta {
         Some(())
     }
 
-    fn finish(self) -> Result<Predictor> {
-        let Self { base, version, created_ms, .. } = self;
-        let tables = base.tables.iter().zip(self.tables).map(|(table, new)| table.with(new));
+    fn finish(mut self) -> Result<Predictor> {
+        self.flush()?;
+        let Self { base, version, created_ms, tables, .. } = self;
         let network = match crate::onnx::bind(&base.shared.graph.template, &self.weights) {
             file if file == base.network.file() => base.network.clone(),
             file => Network::new(file)?.into(),
@@ -393,7 +456,7 @@ impl Delta {
             shared,
             version,
             created_ms,
-            tables: tables.collect::<Result<_>>()?,
+            tables,
             network,
             splits: Default::default(),
             ids,

@@ -9,7 +9,7 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_columns};
-use downpour_model::export::{Export, Features, columns};
+use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
 use crate::drift::Profile;
@@ -49,6 +49,7 @@ pub(crate) struct Shared {
     columns: Vec<Column>,
     pub(crate) feed: Feed,
     split: Arc<Split>,
+    damage: Damage,
 }
 
 /// The predictions for a batch of rows.
@@ -69,25 +70,20 @@ impl std::fmt::Debug for Predictor {
 impl Predictor {
     /// Loads the export in a directory or at `s3://bucket/prefix`.
     ///
-    /// Tables are read once to verify their checksums, and are then memory-mapped. From a bucket,
-    /// they are first downloaded to the temporary directory (`TMPDIR`).
+    /// Tables are memory-mapped. Those of a small model are verified now, and the rows of a large
+    /// one when they are first used. From a bucket, they are first downloaded to the temporary
+    /// directory (`TMPDIR`).
     ///
     /// # Errors
     /// Fails if the export is incomplete or damaged, if its model cannot score raw rows, or if ONNX
     /// Runtime is not installed.
     pub fn load(path: &str) -> Result<Self> {
-        Self::load_verifying(path, u64::MAX)
-    }
-
-    /// Like [`Predictor::load`], but if a local export is larger than `bytes_max`, only the sizes
-    /// and headers of its tables are checked. Their size then does not affect the time to load.
-    ///
-    /// # Errors
-    /// See [`Predictor::load`].
-    pub fn load_verifying(path: &str, bytes_max: u64) -> Result<Self> {
         let export = Export::open(path)?;
-        export.verify_tables(bytes_max)?;
-        let mut model = Self::open(&export)?;
+        if export.parts() == 1 {
+            export.verify_part(0)?;
+        }
+        let mut model = Self::open(&export, Table::open_all(&export)?)?;
+        export.damage().check()?;
         // The first exports had no signature.
         if model.signature().sides.is_empty() {
             let (signature, _) = sides::complete(&model);
@@ -97,7 +93,7 @@ impl Predictor {
         Ok(model)
     }
 
-    pub(crate) fn open(export: &Export) -> Result<Self> {
+    pub(crate) fn open(export: &Export, tables: Vec<Table>) -> Result<Self> {
         let features = export.features().clone();
         let invalid = |problem: &str| Error::model(export.name(), problem);
         let Some(onnx) = &features.onnx else {
@@ -108,8 +104,6 @@ impl Predictor {
         let schema = features
             .schema()?
             .ok_or_else(|| invalid("the export has no schema, so it cannot score raw rows"))?;
-        let table = |name: &String| Table::open(export, name);
-        let tables = features.tables.keys().map(table).collect::<Result<Vec<_>>>()?;
         let network = Network::new(export.read(&onnx.file)?)?;
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
@@ -129,9 +123,17 @@ impl Predictor {
         let trained = Arc::new(schema);
         let ids = IdNetwork::new(&graph, &trained, &network)?;
         let split = Split::whole(SOURCE).into();
-        let shared =
-            Shared { columns: columns(&trained), trained, features, graph, encoder, feed, split }
-                .into();
+        let shared = Shared {
+            columns: columns(&trained),
+            trained,
+            features,
+            graph,
+            encoder,
+            feed,
+            split,
+            damage: export.damage().clone(),
+        }
+        .into();
         Ok(Self {
             shared,
             version,
@@ -328,6 +330,7 @@ impl Predictor {
         let batches = &Vec::from_iter(prepared.iter().map(Cow::as_ref));
         let mut lookups = vec![(0, 0); batches[0].features.len()];
         let inputs = feed.values(&self.tables, batches, &mut lookups);
+        self.shared.damage.check()?;
         let results = self
             .network
             .run::<f32>(rows, inputs, &graph.outputs)

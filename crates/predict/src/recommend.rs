@@ -107,8 +107,9 @@ pub struct Recommender {
 
 impl Recommender {
     /// Computes the vector of each user and item from its last row. `exclude` has the pairs to
-    /// leave out, under the same ID columns. `file` describes text files, and `progress` receives
-    /// the number of rows of each chunk that is read.
+    /// leave out, under the same ID columns. If it is given, the users' own histories are left out
+    /// too. `file` describes text files, and `progress` receives the rows of each chunk that is
+    /// read.
     ///
     /// # Errors
     /// Fails if the data is invalid, if the model is not a retrieval model, or if its score is not
@@ -150,7 +151,8 @@ impl Recommender {
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
         }
-        let excluded = reader.pairs(exclude, [&users, &items])?;
+        let excluded = reader.excluded(exclude, sides[0].paths, [&users, &items])?;
+        reader.warn_of_absent_items(sides[1].paths, &items)?;
         let Reader { warnings, files, .. } = reader;
         let dim = towers.dim();
         let vectors = std::mem::take(&mut items.vectors);
@@ -335,27 +337,87 @@ impl Reader<'_> {
         Ok(Entities { field, ids: join(&kept[0])?, popularity, vectors, positions })
     }
 
-    fn pairs(&mut self, paths: &[String], sides: [&Entities; 2]) -> Result<Vec<(u32, u32)>> {
-        let mut pairs = Vec::new();
+    /// Returns the model's lists of `items` that are columns of `paths`.
+    fn histories(&self, paths: &[String], items: &Entities) -> Result<Vec<String>> {
+        let lists = known::histories(self.model);
+        let columns = Vec::from_iter(lists.iter().flat_map(|(_, list)| list.columns()));
+        if columns.is_empty()
+            || self.model.signature().ids.get(&SIDES[1]) != Some(items.field.name())
+        {
+            return Ok(Vec::new());
+        }
+        let present = Unlabeled::present(paths, self.model.schema(), self.file, &columns)?;
+        Ok(present.into_iter().map(String::from).collect())
+    }
+
+    /// In the samples of a sequence model, most events are only in the histories.
+    fn warn_of_absent_items(&mut self, paths: &[String], items: &Entities) -> Result<()> {
+        for column in self.histories(paths, items)? {
+            let hasher = IdHasher::new(self.model, &column)?;
+            let mut absent = foldhash::HashSet::default();
+            for rows in self.open(paths, &[&column], &[])?.rows()? {
+                let keys = hasher.keys(&rows?)?.keys.into_iter();
+                absent.extend(keys.filter(|key| !items.positions.contains_key(key)));
+            }
+            if !absent.is_empty() {
+                self.warnings.push(format!(
+                    "{} items occur only in column {column:?}, and are never recommended; pass a \
+                     catalog of all items",
+                    absent.len()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn excluded(
+        &mut self,
+        paths: &[String],
+        users: &[String],
+        sides: [&Entities; 2],
+    ) -> Result<Vec<(u32, u32)>> {
         let columns = sides.map(|side| side.field.name().as_str());
         if paths.is_empty() {
-            return Ok(pairs);
+            return Ok(Vec::new());
         }
         if columns[0] == columns[1] {
             let problem = "it has the IDs of both users and items; to exclude pairs, rename one";
             return Err(Error::model(format!("column {:?}", columns[0]), problem));
         }
-        let mut chosen = vec![columns[1]];
-        if self.model.signature().ids.get(&SIDES[1]).is_some_and(|id| id == columns[1]) {
-            chosen.extend(known::histories(self.model).iter().flat_map(|(_, list)| list.columns()));
+        let mut chosen = self.histories(paths, sides[1])?;
+        chosen.retain(|column| column != columns[0]);
+        if chosen.is_empty()
+            || !Unlabeled::present(paths, self.model.schema(), self.file, &columns[1..])?.is_empty()
+        {
+            chosen.push(columns[1].into());
         }
-        let mut chosen = Unlabeled::present(paths, self.model.schema(), self.file, &chosen)?;
-        chosen.retain(|&column| column != columns[0]);
-        if chosen.is_empty() {
-            chosen.push(columns[1]);
+        let (mut pairs, rows) = self.pairs(paths, sides, &chosen)?;
+        if pairs.is_empty() && rows > 0 {
+            self.warnings
+                .push("none of the pairs to exclude has one of the users and items".into());
         }
-        let data = self.open(paths, &[&columns[..1], &chosen].concat(), &[])?;
-        let users = IdHasher::new(self.model, columns[0])?;
+        let mut own = self.histories(users, sides[1])?;
+        own.retain(|column| column != columns[0]);
+        if !own.is_empty() {
+            pairs.extend(self.pairs(users, sides, &own)?.0);
+        }
+        pairs.sort_unstable();
+        pairs.dedup();
+        Ok(pairs)
+    }
+
+    /// Returns the users with their items in the `chosen` columns, and the number of rows.
+    fn pairs(
+        &mut self,
+        paths: &[String],
+        sides: [&Entities; 2],
+        chosen: &[String],
+    ) -> Result<(Vec<(u32, u32)>, u64)> {
+        let mut pairs = Vec::new();
+        let user = sides[0].field.name();
+        let columns = Vec::from_iter([user].into_iter().chain(chosen).map(String::as_str));
+        let data = self.open(paths, &columns, &[])?;
+        let users = IdHasher::new(self.model, user)?;
         let lists = chosen.iter().map(|column| IdHasher::new(self.model, column));
         let lists = lists.collect::<Result<Vec<_>>>()?;
         let position = |side: usize, hash: u64| sides[side].positions.get(&hash).copied();
@@ -369,13 +431,7 @@ impl Reader<'_> {
                 pairs.extend(items.filter_map(|&hash| Some((user, position(1, hash)?))));
             }
         }
-        if pairs.is_empty() && data.summary().rows > 0 {
-            self.warnings
-                .push("none of the pairs to exclude has one of the users and items".into());
-        }
-        pairs.sort_unstable();
-        pairs.dedup();
-        Ok(pairs)
+        Ok((pairs, data.summary().rows))
     }
 }
 

@@ -5,7 +5,6 @@
 use downpour_data::{Encoded, Keys, Pooling};
 use downpour_model::signature::{Side, Signature};
 
-use crate::table::Table;
 use crate::{ColumnKind, Predictor, Result};
 
 /// The names of a retrieval model's vectors. Arrays of two elements follow this order.
@@ -92,7 +91,8 @@ fn synthetic_rows(model: &Predictor, changed: Option<&str>) -> Result<Encoded> {
         let padded = feature.max_len.filter(|_| feature.pooling == Pooling::Padded);
         let length = keys.row(0).len().max(padded.unwrap_or(1) as usize);
         let table = model.tables.iter().find(|table| table.name == feature.table);
-        let trained = table.map(Table::keys).filter(|trained| trained.len() > 1);
+        let trained = table.map(|table| table.some_keys(ROWS * length + 1));
+        let trained = trained.as_deref().filter(|trained| trained.len() > 1);
         // Only 0 and 1 are safe for an input that the network may use as an index.
         let choices = trained.unwrap_or(&[0, 1]).iter().copied().cycle();
         *keys = Keys {

@@ -1,24 +1,25 @@
-//! An embedding table for scoring: a memory-mapped file, and the rows that changed since.
+//! An embedding table for scoring: memory-mapped files, and the rows that changed since.
 
-use std::fs::File;
-use std::io::{BufWriter, Write as _};
+mod spilled;
+
 use std::path::Path;
 use std::sync::Arc;
 
-use downpour_checkpoint::export::header;
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::row_format::{from_bf16, to_bf16};
+use downpour_core::routing::shard_of;
 use downpour_core::simd::prefetch::prefetch;
-use downpour_model::export::{Export, TableFile};
+use downpour_model::export::{Export, Features, TableFile};
 use foldhash::HashMap;
 
+use self::spilled::Spilled;
 use crate::{Error, Result, RowType, Unseen};
 
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
 /// Building one for a larger table would delay loading.
 const INDEXED_ROWS_MAX: usize = 1 << 14;
 
-fn too_large(table: &str) -> Error {
+pub(crate) fn too_large(table: &str) -> Error {
     Error::model(format!("table {table:?}"), "has values too large for fp16; use f32 or int8 rows")
 }
 
@@ -47,14 +48,18 @@ impl Changes {
     pub(crate) fn remove(&mut self, key: u64) {
         self.starts.insert(key, REMOVED);
     }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.starts.capacity() * size_of::<(u64, usize)>() + size_of_val(&self.floats[..])
+    }
 }
 
 /// Where the row of a key is.
 #[derive(Clone, Copy)]
 pub(crate) enum Row<'a> {
     Changed(&'a [f32]),
-    /// At this index in the file.
-    Stored(usize),
+    /// At this index in a file.
+    Stored(&'a TableFile, usize),
     /// Nowhere: the table does not have this key.
     Unseen(u64),
 }
@@ -66,7 +71,14 @@ pub(crate) struct Table {
     bf16: bool,
     /// `None` if unseen keys get zeros.
     initializer: Option<Initializer>,
-    file: Arc<TableFile>,
+    row_type: RowType,
+    /// The number of rows in the export.
+    pub(crate) rows: u64,
+    /// An export that is being written has none, and a sample of its rows in `changes`.
+    parts: Arc<[TableFile]>,
+    part_salt: u64,
+    /// Like `changes`, but older and on disk.
+    spilled: Vec<Arc<Spilled>>,
     /// The position of each key, for a small table.
     index: Option<Arc<HashMap<u64, u32>>>,
     /// Oldest first. Versions share these, and each is more than twice as large as the next, so
@@ -75,39 +87,66 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Maps the table's file into memory. This reads only the header.
-    pub(crate) fn open(export: &Export, name: &str) -> Result<Self> {
-        let file = export.table(name)?;
+    /// Maps all tables into memory, in the order of their names. This reads only the headers.
+    pub(crate) fn open_all(export: &Export) -> Result<Vec<Self>> {
         let features = export.features();
+        let mut tables = Vec::from_iter(features.tables.keys().map(|name| (name, Vec::new())));
+        for part in 0..export.parts() {
+            for ((_, parts), file) in tables.iter_mut().zip(export.part(part)?) {
+                parts.push(file);
+            }
+        }
+        tables.into_iter().map(|(name, parts)| Self::new(features, name, parts)).collect()
+    }
+
+    pub(crate) fn new(features: &Features, name: &str, parts: Vec<TableFile>) -> Result<Self> {
         let info = &features.tables[name];
         let init = Init::from(info.init);
-        init.validate()
-            .map_err(|error| Error::model(&info.file, format!("{error}; export again")))?;
-        let index = || file.keys().iter().copied().zip(0..).collect();
+        init.validate().map_err(|error| {
+            Error::model(format!("table {name:?}"), format!("{error}; export again"))
+        })?;
+        let index = match &parts[..] {
+            [file] if file.keys().len() <= INDEXED_ROWS_MAX => {
+                Some(Arc::new(file.keys().iter().copied().zip(0..).collect()))
+            }
+            _ => None,
+        };
         Ok(Self {
             name: name.into(),
-            index: (file.keys().len() <= INDEXED_ROWS_MAX).then(|| Arc::new(index())),
+            index,
             dim: info.dim,
             bf16: info.bf16,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
-            file: file.into(),
+            row_type: features.row_type.of_table(name),
+            rows: info.rows,
+            parts: parts.into(),
+            part_salt: info.part_salt.unwrap_or(0),
+            spilled: Vec::new(),
             changes: Vec::new(),
         })
     }
 
-    /// Returns the keys in the file, in ascending order.
-    pub(crate) fn keys(&self) -> &[u64] {
-        self.file.keys()
+    /// Returns up to `count` keys of the export.
+    pub(crate) fn some_keys(&self, count: usize) -> Vec<u64> {
+        let stored = self.parts.iter().flat_map(TableFile::keys).take(count);
+        let sampled = self.changes.iter().flat_map(|changes| changes.starts.keys());
+        let mut keys = Vec::from_iter(stored.chain(sampled).copied());
+        keys.sort_unstable();
+        keys.truncate(count);
+        keys
     }
 
-    /// Returns the index of `key` in [`Table::keys`].
     #[inline]
-    pub(crate) fn position(&self, key: u64) -> Option<usize> {
-        match &self.index {
-            Some(index) => index.get(&key).map(|&at| at as usize),
-            None => position(self.keys(), key),
+    fn find_stored(&self, key: u64) -> Option<(&TableFile, usize)> {
+        if let Some(index) = &self.index {
+            return Some((&self.parts[0], *index.get(&key)? as usize));
         }
+        let part = shard_of(key, self.part_salt, self.parts.len() as u32);
+        let file = self.parts.get(part.0 as usize)?;
+        let found = position(file.keys(), key);
+        file.verify(found);
+        Some((file, found.ok()?))
     }
 
     /// Finds the row of `key`, and starts loading it into the CPU's cache. Finding many rows before
@@ -120,11 +159,14 @@ impl Table {
             prefetch(row.as_ptr());
             return Row::Changed(&row[..self.dim]);
         }
-        let Some(index) = self.position(key) else { return Row::Unseen(key) };
-        let bytes = self.file.bytes(index).as_ptr_range();
+        if let Some(row) = self.spilled.iter().rev().find_map(|spilled| spilled.find(key)) {
+            return row;
+        }
+        let Some((file, index)) = self.find_stored(key) else { return Row::Unseen(key) };
+        let bytes = file.bytes(index).as_ptr_range();
         prefetch(bytes.start);
         prefetch(bytes.end.wrapping_sub(1));
-        Row::Stored(index)
+        Row::Stored(file, index)
     }
 
     pub(crate) fn contains(&self, key: u64) -> bool {
@@ -133,14 +175,14 @@ impl Table {
 
     /// Returns true if the table has never been trained.
     pub(crate) fn is_empty(&self) -> bool {
-        self.keys().is_empty() && self.changes.is_empty()
+        self.rows == 0 && self.changed_rows() == 0
     }
 
     /// Writes a row to `out`, whose length is `dim`.
     pub(crate) fn read(&self, row: Row, samples: &mut NormalSamples, out: &mut [f32]) {
         match (row, &self.initializer) {
             (Row::Changed(row), _) => out.copy_from_slice(row),
-            (Row::Stored(index), _) => self.file.read(index, out),
+            (Row::Stored(file, index), _) => file.read(index, out),
             (Row::Unseen(key), Some(initializer)) => initializer.write(key, samples, out),
             (Row::Unseen(_), None) => out.fill(0.0),
         }
@@ -153,10 +195,10 @@ impl Table {
     pub(crate) fn with(&self, mut changes: Changes) -> Result<Self> {
         let mut bytes = Vec::new();
         for row in changes.floats.chunks_exact_mut(self.dim) {
-            if !self.file.row_type().encode(row, &mut bytes) {
+            if !self.row_type.encode(row, &mut bytes) {
                 return Err(too_large(&self.name));
             }
-            self.file.row_type().decode(&bytes, RowType::scale(row), row);
+            self.row_type.decode(&bytes, RowType::scale(row), row);
         }
         let mut table = self.clone();
         while let Some(older) =
@@ -174,55 +216,44 @@ impl Table {
         Ok(table)
     }
 
-    /// Writes the rows of the file whose index passes `keep` to a new file, and counts them.
-    pub(crate) fn convert(
-        &self,
-        path: &Path,
-        row_type: RowType,
-        keep: impl Fn(usize) -> bool,
-    ) -> Result<u64> {
-        self.file.read_ahead();
-        let kept = || (0..self.keys().len()).filter(|&index| keep(index));
-        let count = kept().count() as u64;
-        let dim = self.dim as u64;
-        let (dtype, size) = row_type.element();
-        let dtype = format!("{dtype:?}");
-        let has_scales = row_type == RowType::Int8;
-        let tensors = [
-            Some(("keys", "U64", vec![count], count * 8)),
-            has_scales.then(|| ("scales", "F32", vec![count, 2], count * 8)),
-            Some(("rows", dtype.as_str(), vec![count, dim], count * dim * size as u64)),
-        ];
-        let mut file = BufWriter::new(File::create_new(path).map_err(Error::io(path))?);
-        let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(Error::io(path));
-        write(&header(tensors.into_iter().flatten()))?;
-        kept().try_for_each(|index| write(&self.keys()[index].to_le_bytes()))?;
-        let mut row = vec![0.0; self.dim];
-        let mut bytes = Vec::new();
-        for index in kept().take_while(|_| has_scales) {
-            self.file.read(index, &mut row);
-            write(bytemuck::cast_slice(&RowType::scale(&row)))?;
+    /// Returns the number of rows that have changed since the export. A few count twice.
+    pub(crate) fn changed_rows(&self) -> u64 {
+        let in_memory = self.changes.iter().map(|changes| changes.starts.len());
+        in_memory.chain(self.spilled.iter().map(|spilled| spilled.len())).sum::<usize>() as u64
+    }
+
+    /// Returns the memory of the changed rows that are not on disk.
+    pub(crate) fn changed_bytes(&self) -> usize {
+        self.changes.iter().map(|changes| changes.bytes()).sum()
+    }
+
+    /// Moves the changed rows to unnamed files in `directory`.
+    pub(crate) fn spill(&mut self, directory: &Path) -> std::io::Result<()> {
+        let changed = self.changes.iter().flat_map(|changes| changes.starts.keys());
+        let mut keys = Vec::from_iter(changed.copied());
+        if keys.is_empty() {
+            return Ok(());
         }
-        for index in kept() {
-            self.file.read(index, &mut row);
-            if !row_type.encode(&row, &mut bytes) {
-                return Err(too_large(&self.name));
-            }
-            write(&bytes)?;
+        keys.sort_unstable();
+        keys.dedup();
+        let rows = keys.iter().map(|&key| (key, self.find(key)));
+        let mut newest = Spilled::write(directory, self.dim, rows)?;
+        while let Some(older) = self.spilled.pop_if(|older| older.len() <= 2 * newest.len()) {
+            newest = Spilled::write(directory, self.dim, newest.merged_with(&older))?;
         }
-        file.flush().map_err(Error::io(path))?;
-        Ok(count)
+        self.spilled.push(newest.into());
+        self.changes.clear();
+        Ok(())
     }
 }
 
-/// Finds `key` in ascending `keys`.
+/// Finds `key` in ascending `keys`, with the result of a binary search.
 ///
 /// Hashed keys are uniform, so interpolation lands within a few entries, and touches far fewer
 /// pages than a binary search. The window around the guess doubles until it holds the key, which
 /// bounds the cost for raw keys at twice that of a binary search.
-fn position(keys: &[u64], key: u64) -> Option<usize> {
-    let first = *keys.first()?;
-    let last = *keys.last()?;
+fn position(keys: &[u64], key: u64) -> std::result::Result<usize, usize> {
+    let Some((&first, &last)) = keys.first().zip(keys.last()) else { return Err(0) };
     let end = keys.len() - 1;
     let density = end as f64 / (last.wrapping_sub(first) as f64).max(1.0);
     let mut guess = 0;
@@ -243,7 +274,7 @@ fn position(keys: &[u64], key: u64) -> Option<usize> {
         };
         width *= 2;
     }
-    keys[low..=high].binary_search(&key).ok().map(|index| low + index)
+    keys[low..=high].binary_search(&key).map(|index| low + index).map_err(|index| low + index)
 }
 
 #[cfg(test)]
@@ -263,7 +294,7 @@ mod tests {
             keys.sort_unstable();
             let near = keys.iter().flat_map(|&key| [key.wrapping_sub(1), key, key.wrapping_add(1)]);
             for key in near.chain([0, u64::MAX]) {
-                assert_eq!(position(&keys, key), keys.binary_search(&key).ok(), "{key} of {count}");
+                assert_eq!(position(&keys, key), keys.binary_search(&key), "{key} of {count}");
             }
         }
     }

@@ -132,11 +132,10 @@ impl TinyJob {
     /// # Errors
     /// See [`export::write`].
     pub async fn export(&self, directory: &Path, options: Options) -> Result<Summary> {
-        let destination = export::Destination::new(&directory.to_string_lossy()).await?;
+        let exporter =
+            export::Exporter::new(Some(&directory.to_string_lossy()), None, options).await?;
         let latest = self.latest.clone().expect("a checkpoint was saved");
-        let summary = export::write(&self.catalog, latest, &destination.staging(), options).await?;
-        destination.publish(|| false).await?;
-        Ok(summary)
+        Ok(Box::pin(exporter.run(&self.catalog, latest)).await?.summary)
     }
 }
 

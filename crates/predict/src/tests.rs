@@ -408,3 +408,136 @@ async fn profile_has_sample_weights_and_the_lengths_of_lists() {
     assert_eq!(traffic(&["a"], 500), ["user", "price", "click"]);
     assert_eq!(traffic(&["a"; 4], 950), ["tags"]);
 }
+
+fn in_parts(parts: u32, options: &Options) -> Options {
+    Options { parts: parts.try_into().ok(), ..options.clone() }
+}
+
+fn names_in(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap();
+    entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into()).collect()
+}
+
+#[tokio::test]
+async fn export_in_parts_equals_the_undivided_one() {
+    let fixture = Fixture::new().await;
+    let data =
+        fixture.data(["ada", "ada", "alan"].into_iter().map(|user| (user.into(), Some(1.0))));
+    for (rows, min_count) in [(RowType::F32, 0), (RowType::Int8, 0), (RowType::Fp16, 2)] {
+        let options = Options { rows, min_count, ..data.clone() };
+        let mut results = Vec::new();
+        for parts in [1, 3] {
+            let name = format!("{rows:?}-{parts}");
+            let (model, summary) = fixture.export(&name, in_parts(parts, &options)).await.unwrap();
+            let profile = fs::read(fixture.path(&name).join("profile.json")).unwrap();
+            assert!(names_in(&fixture.path(&name)).iter().all(|name| !name.starts_with('.')));
+            results.push((
+                scores(&model),
+                summary.rows,
+                summary.prediction_change,
+                summary.warnings,
+                profile,
+            ));
+        }
+        assert_eq!(results[0], results[1]);
+    }
+}
+
+/// Starts an export of 12 parts, and stops it after the first.
+async fn interrupt(fixture: &Fixture, name: &str) {
+    let options = in_parts(12, &Options::default());
+    let stop = options.stop.clone();
+    let progress = Arc::new(move |_, done, _, _| {
+        if done > 0 {
+            stop.cancel();
+        }
+    });
+    let stopped = fixture.export(name, Options { progress: Some(progress), ..options }).await;
+    assert!(matches!(stopped, Err(crate::Error::Interrupted)));
+    assert!(load(&fixture.path(name)).is_err());
+}
+
+#[tokio::test]
+async fn stopped_export_resumes_with_the_parts_of_an_assistant() {
+    let fixture = Fixture::new().await;
+    let path = fixture.path("model");
+    interrupt(&fixture, "model").await;
+    let patience = std::time::Duration::from_millis(1);
+    let assisted =
+        crate::export::assist(path.to_str().unwrap(), patience, Options::default()).await;
+    assert!(assisted.unwrap_err().to_string().contains("no export has advanced"));
+    let parts = || {
+        let names = names_in(&path).into_iter().filter(|name| name.ends_with(".safetensors"));
+        Vec::from_iter(
+            names.map(|name| (path.join(&name).metadata().unwrap().modified().unwrap(), name)),
+        )
+    };
+    let before = parts();
+    assert!(before.len() >= 8);
+    let (model, _) = fixture.export("model", in_parts(12, &Options::default())).await.unwrap();
+    assert!(before.iter().all(|part| parts().contains(part)));
+    let (whole, _) = fixture.export("whole", Options::default()).await.unwrap();
+    assert_eq!(scores(&model), scores(&whole));
+}
+
+#[tokio::test]
+async fn another_export_replaces_only_an_unfinished_one() {
+    let fixture = Fixture::new().await;
+    for parts in [1, 2] {
+        let name = format!("model-{parts}");
+        let options = in_parts(parts, &Options::default());
+        interrupt(&fixture, &name).await;
+        let foreign = fixture.path(&name).join("notes.txt");
+        fs::write(&foreign, "").unwrap();
+        assert!(fixture.export(&name, options.clone()).await.is_err());
+        fs::remove_file(foreign).unwrap();
+        fixture.export(&name, options.clone()).await.unwrap();
+        assert_eq!(names_in(&fixture.path(&name)).len(), 5);
+        assert!(fixture.export(&name, options).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn damaged_page_of_a_part_fails_when_it_is_used() {
+    let mut fixture = Fixture::new().await;
+    let users = Vec::from_iter((0..4000).map(|user| user.to_string()));
+    let rows = Vec::from_iter(users.iter().map(|user| ("user", user.as_str(), 1.0)));
+    fixture.job.save(&rows, 0.1, false).await;
+    fixture.export("model", in_parts(2, &Options::default())).await.unwrap();
+    let directory = fixture.path("model");
+    let name = names_in(&directory).into_iter().find(|name| name.starts_with("rows-")).unwrap();
+    let intact = fs::read(directory.join(&name)).unwrap();
+    let samples = Vec::from_iter(users.iter().map(|user| (Some(user.as_str()), &[][..], None)));
+    for at in [intact.len() / 3, intact.len() * 3 / 4] {
+        let mut damaged = intact.clone();
+        damaged[at] ^= 1;
+        fs::write(directory.join(&name), damaged).unwrap();
+        let error = load(&directory).unwrap().predict(&batch(&samples)).unwrap_err().to_string();
+        assert!(error.contains(&format!("{name}: the checksum does not match")), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn follower_with_changes_on_disk_equals_a_new_export() {
+    let mut fixture = Fixture::new().await;
+    let (base, _) = fixture.export("base", in_parts(2, &Options::default())).await.unwrap();
+    let mut follower = fixture.follow(Some(base));
+    let users = Vec::from_iter((0..40).map(|user| user.to_string()));
+    let samples = Vec::from_iter(users.iter().map(|user| (Some(user.as_str()), &[][..], None)));
+    for round in 1..8 {
+        let value = |index: usize| {
+            if (index + round).is_multiple_of(5) { f32::NAN } else { round as f32 / 8.0 }
+        };
+        let changed = users.iter().enumerate().step_by(round);
+        let rows =
+            Vec::from_iter(changed.map(|(index, user)| ("user", user.as_str(), value(index))));
+        fixture.job.save(&rows, 0.1, true).await;
+        let followed = follower.poll().await.unwrap().unwrap();
+        let (exported, _) = fixture.export(&round.to_string(), Options::default()).await.unwrap();
+        assert!(followed.tables.iter().all(|table| table.changed_bytes() <= 100));
+        assert_eq!(
+            followed.predict(&batch(&samples)).unwrap(),
+            exported.predict(&batch(&samples)).unwrap()
+        );
+    }
+}

@@ -20,9 +20,6 @@ use crate::follow::Versions;
 use crate::server::{PROGRAM, Server};
 use crate::{admin, listener};
 
-/// Reading a larger export to verify its checksums would delay the start.
-const VERIFIED_BYTES_MAX: u64 = 512 << 20;
-
 /// Time between updates of the drift window, the model's age and the credentials.
 const REFRESH: Duration = Duration::from_secs(1);
 
@@ -50,7 +47,7 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
         listen::bind("listen", &config.common.listen, config.common.insecure || tls).await?;
     let mut bases = Vec::new();
     for path in config.model.clone() {
-        let load = move || Predictor::load_verifying(&path, VERIFIED_BYTES_MAX);
+        let load = move || Predictor::load(&path);
         let loaded = tokio::task::spawn_blocking(load).await?;
         bases.push(Arc::new(loaded.context("cannot load --model")?));
     }

@@ -75,6 +75,8 @@ spec:
               readOnly: true
             - name: results
               mountPath: /results
+            - name: tmp
+              mountPath: /tmp
             - name: tls
               mountPath: /etc/downpour-tls
               readOnly: true
@@ -89,6 +91,10 @@ spec:
         - name: results
           persistentVolumeClaim:
             claimName: downpour-results
+        # A shuffle keeps about 20 row groups of a bucket here.
+        - name: tmp
+          emptyDir:
+            sizeLimit: 16Gi
         - name: tls
           secret:
             secretName: downpour-tls-worker

@@ -4,7 +4,7 @@ use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
     Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, TaskProgress, TaskQueue, TaskQueueParts, Totals,
-    UNPUSHED_MAX, UnpushedTask, WorkerLeases,
+    UNPUSHED_MAX, UnpushedTask, WindowShape, WorkerLeases,
 };
 
 use super::{required, validation};
@@ -17,8 +17,12 @@ const RESPONSE_WINDOWS: usize = 4;
 
 impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
-        let Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size } = plan.clone();
-        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size }
+        let Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape } =
+            plan.clone();
+        let WindowShape { split_rows, block_rows, stripe_windows } = shape;
+        let shape = Some(v1::WindowShape { split_rows, block_rows, stripe_windows });
+        let shape = shape.filter(|shape| !super::is_default(shape));
+        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape }
     }
 }
 
@@ -26,9 +30,19 @@ impl TryFrom<v1::TaskQueuePlan> for Plan {
     type Error = Invalid;
 
     fn try_from(plan: v1::TaskQueuePlan) -> Result<Self, Invalid> {
-        let v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size } =
-            plan;
-        let plan = Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size };
+        let v1::TaskQueuePlan {
+            data,
+            tasks,
+            epochs,
+            seed,
+            shuffled,
+            window_tasks,
+            batch_size,
+            shape,
+        } = plan;
+        let v1::WindowShape { split_rows, block_rows, stripe_windows } = shape.unwrap_or_default();
+        let shape = WindowShape { split_rows, block_rows, stripe_windows };
+        let plan = Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape };
         plan.validate()?;
         Ok(plan)
     }
@@ -286,6 +300,7 @@ mod tests {
             seed: 3,
             shuffled: true,
             window_tasks: 1,
+            shape: Default::default(),
             batch_size: 1,
         };
         let mut task_queue = TaskQueue::new(plan, 4);

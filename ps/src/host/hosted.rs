@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::routing::ShardRoute;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -62,6 +62,8 @@ pub(crate) struct Hosted {
     pub(crate) attempt: Option<(PrimaryEpoch, u64)>,
     /// Number of checkpoint files started for this replica.
     pub(crate) saves: AtomicU32,
+    /// The location and the LSN of the last increment that this replica has saved.
+    pub(crate) last_increment: Mutex<Option<(String, Lsn)>>,
     /// Total rows requested by pulls, and total bytes returned.
     pub(crate) pulled_rows: AtomicU64,
     pub(crate) pulled_bytes: AtomicU64,
@@ -115,6 +117,7 @@ impl Hosted {
             proposing: AtomicBool::new(false),
             attempt,
             saves: AtomicU32::new(0),
+            last_increment: Mutex::default(),
             pulled_rows: AtomicU64::new(0),
             pulled_bytes: AtomicU64::new(0),
             staleness: OnceLock::new(),

@@ -47,7 +47,7 @@ def export(
     """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
     destination = _check.location("path", path)
     directory = destination.directory()
-    if directory and _is_in_use(directory):
+    if directory and os.path.exists(directory) and not _native.is_free_for_export(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
     if job.checkpoints is None and not worker.session.is_on_this_machine:
         raise UsageError(
@@ -153,12 +153,6 @@ class _Progress:
     def close(self) -> None:
         if self._bar is not None:
             self._bar.close()
-
-
-def _is_in_use(path: str) -> bool:
-    # What a killed export left behind must not block the next one.
-    _native.Scratch.sweep(path)
-    return os.path.exists(path) and (not os.path.isdir(path) or bool(os.listdir(path)))
 
 
 def _check_weights_only(given: tuple[Any, ...], options: Options) -> None:

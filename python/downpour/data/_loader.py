@@ -20,7 +20,7 @@ from downpour.data._batch import Batch, example_batch, move_floats
 from downpour.data._look_ahead import Events, Postponed, batches_of
 from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
-from downpour.data._source import Source
+from downpour.data._source import Data, Source
 from downpour.data._stream import Stream
 
 _log = logging.getLogger("downpour")
@@ -30,11 +30,12 @@ _log = logging.getLogger("downpour")
 class Validation:
     """Periodic validation for `Job.loader`, with optional early stopping.
 
-    One worker validates while the others wait. The scores and the decision to stop belong to the
-    job, and survive restarts (docs/guides/early-stopping.md).
+    No worker trains during a validation. The scores and the decision to stop belong to the job, and
+    survive restarts (docs/guides/early-stopping.md).
 
     Attributes:
-        evaluate: Returns a dictionary of metrics, for example `lambda: job.evaluate(path, schema)`.
+        evaluate: The data for `Job.evaluate`, which all workers score together. It can also be a
+            function that returns a dictionary of metrics, which only one worker calls.
         every: The interval, such as "1epoch", "2000steps" or "10m".
         monitor: The metric that decides which model is best. Add ":max" or ":min" to a name that
             `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression, or "ndcg@10"
@@ -49,11 +50,12 @@ class Validation:
         plateau_patience: A plateau is more than this many validations in a row without
             improvement. Default: 10.
         plateau_floor: The lowest rate that plateaus lead to, as a fraction of `lr`. Default: 0.
+        predict: With data, the argument of `Job.evaluate`.
 
     Examples:
         >>> job, model = cluster.job("validated", checkpoints="checkpoints"), Net()
         >>> optimizer = job.optimizer(model)
-        >>> validation = downpour.Validation(lambda: job.evaluate("clicks.csv"), patience=1)
+        >>> validation = downpour.Validation("clicks.csv", patience=1)
         >>> loader = job.loader("clicks.csv", schema, epochs=2, validation=validation)
         >>> for batch in loader:
         ...     loss = torch.nn.BCEWithLogitsLoss()(model(batch), batch.labels)
@@ -64,7 +66,7 @@ class Validation:
         'auc'
     """
 
-    evaluate: Callable[[], Mapping[str, Any]]
+    evaluate: Data | Callable[[], Mapping[str, Any]]
     every: str = "1epoch"
     monitor: str | None = None
     min_delta: float = 0.0
@@ -73,6 +75,11 @@ class Validation:
     plateau_factor: float | None = None
     plateau_patience: int | None = None
     plateau_floor: float | None = None
+    predict: Callable[[Batch], Any] | None = None
+
+
+#: A worker's role in an evaluation that several divide, with the evaluation's ID.
+Sharing = dict[str, int]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,8 +98,8 @@ class ValidationOptions:
     @staticmethod
     def checked(given: Validation) -> "ValidationOptions":
         _check.instance("validation", given, Validation, "a downpour.Validation")
-        if not callable(given.evaluate):
-            raise TypeError("evaluate must be a function that returns a dictionary of metrics")
+        if callable(given.evaluate) and given.predict is not None:
+            raise ValueError("predict applies only if `evaluate` is data; pass it to job.evaluate")
         return ValidationOptions(
             every=_check.instance("every", given.every, str),
             monitor=given.monitor and _check.instance("monitor", given.monitor, str),
@@ -130,6 +137,9 @@ class LoaderOptions:
     has_metrics: bool = False
     #: The argument of `Job.evaluate`.
     sampled: bool = False
+    #: Whether a training loop helps with the validations of other workers.
+    assists: bool = False
+    sharing: Sharing | None = None
 
 
 def _plain(value: Any) -> Any:
@@ -169,11 +179,13 @@ class Loader:
         source: Source | Stream,
         schema: Schema,
         options: LoaderOptions,
-        validation: Validation | None = None,
+        evaluate: Callable[[Sharing | None], Mapping[str, Any]] | None = None,
     ) -> None:
         self._worker = worker
         self._session = worker.session
-        self._validation = validation
+        self._evaluate = evaluate
+        #: Receives the metrics of each validation of which this worker was in charge.
+        self.on_validated: Callable[[Mapping[str, Any]], None] = lambda metrics: None
         self.source = source
         self.options = options
         self.train = options.train
@@ -312,10 +324,14 @@ class Loader:
                 if arrays is None:
                     break
                 if not arrays:
+                    sharing = json.loads(loop.native.sharing())
+                    if sharing and "assistant" in sharing:
+                        self._run_evaluation(model, sharing)
+                        continue
                     held = step.count_held_batches(loop)
                     if held and loop.native.postpone_validation(held):
                         yield Postponed(step, held)
-                    self._validate(loop, model)
+                    self._report_validation(loop, self._run_evaluation(model, sharing))
                     continue
                 if not bar.disable:
                     _advance(bar, arrays, step.last_loss if trains else None)
@@ -360,17 +376,20 @@ class Loader:
                 if has_bar:
                     tqdm.write(summary, sys.stderr)
 
-    def _validate(self, loop: Loop, model: AttachedModel) -> None:
-        assert self._validation is not None
+    def _run_evaluation(self, model: AttachedModel, sharing: Sharing | None) -> Mapping[str, Any]:
+        assert self._evaluate is not None
         model.step.refresh()
         self._worker.validation_data = self._validation_data
         try:
-            metrics = self._validation.evaluate()
+            return self._evaluate(sharing)
         finally:
             self._worker.validation_data = None
+
+    def _report_validation(self, loop: Loop, metrics: Mapping[str, Any]) -> None:
         name = "the result of evaluate"
         expected = "a dictionary of metrics"
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
+        self.on_validated(metrics)
         loop.native.validated(json.dumps(_plain(metrics)))
 
     def _finish(self, loop: Loop, model: AttachedModel) -> None:

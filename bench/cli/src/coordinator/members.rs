@@ -362,6 +362,7 @@ impl Tasks {
             tasks: TASKS_MAX,
             epochs,
             window_tasks: 1,
+            shape: Default::default(),
             batch_size: 1,
             ..Default::default()
         });

@@ -337,6 +337,7 @@ fn coordinator_requests() -> Vec<Request> {
         seed: 1,
         shuffled: true,
         window_tasks: 1,
+shape: Default::default(),
         batch_size: 1,
     };
     let name = "ps".into();

@@ -92,6 +92,7 @@ async fn work(
         seed: 0,
         shuffled: true,
         window_tasks: TASKS,
+        shape: Default::default(),
         batch_size: 1,
     };
     let view = coordinators.define_task_queue(job, session, &plan, None, None, None).await?;

@@ -15,6 +15,7 @@ pub(crate) fn plan(tasks: u32, epochs: u64) -> Plan {
         seed: 1,
         shuffled: true,
         window_tasks: 1,
+        shape: Default::default(),
         batch_size: 1,
     }
 }

@@ -39,15 +39,25 @@ enum Source {
 impl Store {
     /// Checks an object's size and opens it.
     pub(crate) async fn download(&self, object: &str, expected: Stored) -> Result<Download, Error> {
-        self.check_size(object, expected.bytes).await?;
+        let is_single =
+            matches!(self.backend, Backend::Bucket(_)) && expected.bytes <= SINGLE_BYTES_MAX;
+        if !is_single {
+            self.check_size(object, expected.bytes).await?;
+        }
         let source = match &self.backend {
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&self.path(object));
                 let path = path.map_err(|source| self.map_error(object, source))?;
                 Source::File(self.on_disk(object, || File::open(path)).await?)
             }
-            Backend::Bucket(_) if expected.bytes <= SINGLE_BYTES_MAX => {
-                Source::Memory(self.read_range(object, 0..expected.bytes).await?)
+            Backend::Bucket(_) if is_single => {
+                let content = self.read(object, expected.bytes).await?;
+                let bytes = content.len() as u64;
+                if bytes != expected.bytes {
+                    let object = self.full_name(object);
+                    return Err(Error::Size { object, bytes, expected: expected.bytes });
+                }
+                Source::Memory(content)
             }
             Backend::Bucket(_) => Source::Blocks(Box::new(Blocks {
                 store: self.clone(),
@@ -156,6 +166,17 @@ impl Download {
             Some(crc32) => Err(Error::Checksum { object, crc32, expected }),
             None => Err(Error::Io { object, source: io::Error::other("a range was read twice") }),
         }
+    }
+
+    /// Compares the bytes that have been read with the checksum that the object has at `offset`.
+    pub(crate) fn verify_partly(&mut self, offset: u64) -> Result<(), Error> {
+        let crc32 = self.checksum.partial();
+        let stored = self.read(offset, size_of::<u32>())?;
+        let expected = stored.first_chunk().copied().map_or(0, u32::from_le_bytes);
+        if crc32 != expected {
+            return Err(Error::Checksum { object: self.name.clone(), crc32, expected });
+        }
+        Ok(())
     }
 
     /// Returns the number of blocks that occupy memory.

@@ -3,7 +3,9 @@
 use crate::support::{JOB, checkpoint, normalize, owner, pieces, store_in, write};
 use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::{Catalog, chain_files};
-use downpour_checkpoint::export::{DENSE_FILE, export};
+use downpour_checkpoint::chain::{ChainReader, Rows};
+use downpour_checkpoint::export::dense_file;
+use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
@@ -15,6 +17,44 @@ use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
+
+type Weights = BTreeMap<(u32, u64), Vec<u8>>;
+
+/// Returns the weights by variable and key.
+async fn weights(catalog: &Catalog, chain: &[Manifest]) -> Result<Weights, Error> {
+    let add = |all: &mut Weights, rows: Rows| {
+        for (key, row) in rows.iter() {
+            assert!(all.insert((rows.variable.0, key), row.into()).is_none());
+        }
+        Ok::<_, Error>(())
+    };
+    let mut all = Weights::new();
+    for shard in (0..chain[0].job.shards).map(ShardId) {
+        all =
+            ChainReader::new(catalog, &chain.into(), shard, Scope::Weights)?.fold(all, add).await?;
+    }
+    Ok(all)
+}
+
+#[test]
+fn each_scope_reads_less_and_notices_all_damage_to_it() {
+    let content = write(ShardId(1), &pieces(ShardId(1), Lsn(0), 20)).content;
+    let read = |content: Vec<u8>, scope| {
+        let mut reader = ShardReader::from_bytes("f", content)?.with_scope(scope);
+        let pieces = std::iter::from_fn(|| reader.next_piece().transpose());
+        Ok::<_, Error>((pieces.collect::<Result<Vec<_>, _>>()?, reader.bytes_read()))
+    };
+    let mut bytes_max = content.len() as u64 - 100;
+    for scope in [Scope::Weights, Scope::Dense] {
+        let intact = read(content.clone(), scope).unwrap();
+        assert!(intact.1 < std::mem::replace(&mut bytes_max, intact.1));
+        for at in (0..content.len()).step_by(content.len() / 300) {
+            let mut flipped = content.clone();
+            flipped[at] ^= 1;
+            assert!(read(flipped, scope).ok().is_none_or(|found| found == intact), "{at}");
+        }
+    }
+}
 
 #[test]
 fn shard_file_round_trips() {
@@ -149,16 +189,18 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
     fs::write(&path, &torn).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "checksum");
     let header = 8 + u64::from_le_bytes(complete[..8].try_into().unwrap()) as usize;
+    fs::write(&path, &complete).unwrap();
+    let intact = weights(&catalog, std::slice::from_ref(&second)).await.unwrap();
     let in_tensors = (header..complete.len()).step_by(3001);
     for at in [0, 9, complete.len() / 2, complete.len() - 1].into_iter().chain(in_tensors) {
         let mut flipped = complete.clone();
         flipped[at] ^= 4;
         fs::write(&path, &flipped).unwrap();
         about(verify(second.clone()).await.unwrap_err(), "checksum");
-        let chain = [second.clone()];
-        let into = tempfile::tempdir().unwrap();
-        let exported = export(&catalog, &chain, into.path(), 1 << 20, |_, _, _| ()).await;
-        about(exported.unwrap_err(), "checksum");
+        match weights(&catalog, std::slice::from_ref(&second)).await {
+            Ok(read) => assert!(read == intact, "only the optimizer state is damaged"),
+            Err(error) => about(error, "checksum"),
+        }
     }
     fs::remove_file(&path).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "not found");
@@ -443,16 +485,7 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let catalog = Catalog::new(store_in(dir.path()));
     let mut manifest = checkpoint(&catalog, 1, &[], 40).await;
-    let exported = async |manifest: &Manifest, into: &str| {
-        let into = dir.path().join(into);
-        std::fs::create_dir(&into).unwrap();
-        let chain = [manifest.clone()];
-        let tables = export(&catalog, &chain, &into, 1 << 20, |_, _, _| ()).await;
-        (tables, into.join(DENSE_FILE))
-    };
-    let (tables, dense) = exported(&manifest, "right").await;
-    assert_eq!(tables.unwrap().len(), 2);
-    let bytes = std::fs::read(dense).unwrap();
+    let bytes = dense_file(&catalog, &[manifest.clone()].into()).await.unwrap();
     let head = u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     assert_eq!(bytes.len() - 8 - head, 3 * 7 * 4, "all blocks are exported");
     // Add 1,000 variables of the maximum size, as if they had been defined after the snapshots.
@@ -463,12 +496,12 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
         let spec = VariableSpec { name, shape: huge.clone(), ..manifest.variables[1].spec.clone() };
         manifest.variables.push(Variable { id: VariableId(id), spec, history: Default::default() });
     }
-    let (rejected, _) = exported(&manifest, "wrong").await;
+    let rejected = dense_file(&catalog, &[manifest].into()).await;
     assert!(rejected.unwrap_err().to_string().contains("huge-4"));
 }
 
 #[tokio::test]
-async fn export_has_the_newest_version_of_each_row_in_key_order() {
+async fn chain_yields_the_newest_version_of_each_row() {
     let dir = tempfile::tempdir().unwrap();
     let catalog = Catalog::new(store_in(dir.path()));
     let mut chain = vec![checkpoint(&catalog, 1, &[], 300).await];
@@ -491,15 +524,9 @@ async fn export_has_the_newest_version_of_each_row_in_key_order() {
         }
         chain.push(manifest);
     }
-    let keys = expected.keys().flat_map(|key| key.to_le_bytes());
-    let tensors = Vec::from_iter(keys.chain(expected.values().flatten().copied()));
-    for memory_bytes_max in [0, 1 << 20] {
-        let into = tempfile::tempdir().unwrap();
-        let tables = export(&catalog, &chain, into.path(), memory_bytes_max, |_, _, _| ()).await;
-        let table = tables.unwrap().swap_remove(0);
-        assert_eq!(table.rows, 800);
-        assert!(fs::read(into.path().join(table.file)).unwrap().ends_with(&tensors));
-    }
+    let all = weights(&catalog, &chain).await.unwrap().into_iter();
+    let table = all.filter_map(|((variable, key), row)| (variable == 1).then_some((key, row)));
+    assert!(expected.len() == 800 && table.eq(expected));
 }
 
 #[tokio::test]

@@ -46,5 +46,5 @@ fn python_reads_keys_rows_and_optimizer_slots() {
     python.args(["-c", READ]).arg(&file).arg(DIM.to_string()).env("PYTHONPATH", path);
     let output = python.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "read 15 tensors\n");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "read 16 tensors\n");
 }

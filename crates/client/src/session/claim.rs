@@ -97,6 +97,14 @@ impl Claim {
         }
     }
 
+    /// Waits until another session has declared the claim, and work is left.
+    pub async fn declared(&self) -> Result<(), Error> {
+        let done =
+            v1::AdvanceClaimResponse { standing: ClaimStanding::Done.into(), ..Default::default() };
+        while self.next_after(&done).await?.standing == done.standing {}
+        Ok(())
+    }
+
     async fn begin(&self, action: ClaimAction) -> Result<v1::AdvanceClaimResponse, Error> {
         let response = self.send(self.request(action)).await?;
         if response.standing() == ClaimStanding::Busy {

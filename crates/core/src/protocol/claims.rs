@@ -33,9 +33,28 @@ pub enum Work {
     /// Examining data files for all sessions. More files can always come, so a holder releases
     /// this claim instead of finishing it.
     Inventory,
+    /// Scoring the parts of a dataset. The claim exists only while a session takes part in it, and
+    /// so do the [labels](Work::result_label) with the results.
+    Evaluation(u64),
 }
 
 impl Work {
+    /// Returns true if the work writes variables.
+    #[must_use]
+    pub fn changes_model(&self) -> bool {
+        !matches!(self, Work::Inventory | Work::Evaluation(_))
+    }
+
+    /// Returns the key of the label that has the result of a part.
+    #[must_use]
+    pub fn result_label(&self, part: u32) -> String {
+        format!("{self}/{part}")
+    }
+
+    fn is_evaluation(&self) -> bool {
+        matches!(self, Work::Evaluation(_))
+    }
+
     fn is_import(&self) -> bool {
         matches!(self, Work::Import(_))
     }
@@ -46,6 +65,7 @@ impl fmt::Display for Work {
         match self {
             Work::WarmStart => write!(f, "warm-start"),
             Work::Inventory => write!(f, "inventory"),
+            Work::Evaluation(id) => write!(f, "evaluation/{id}"),
             Work::InitialRows(table) => write!(f, "initial-rows/{table}"),
             Work::Import(table) => write!(f, "import/{table}"),
         }
@@ -61,6 +81,10 @@ impl FromStr for Work {
             None if text == "warm-start" => Ok(Work::WarmStart),
             None if text == "inventory" => Ok(Work::Inventory),
             Some(("initial-rows", name)) => table(name).map(Work::InitialRows),
+            Some(("evaluation", id)) => id
+                .parse()
+                .map(Work::Evaluation)
+                .map_err(|_| InvalidSpec::new("work", "has no valid ID")),
             Some(("import", name)) => table(name).map(Work::Import),
             _ => Err(InvalidSpec::new("work", "is unknown to this version")),
         }
@@ -259,17 +283,39 @@ impl Claims {
 
     /// Applies request number `turn` of an open session.
     pub fn advance(&mut self, work: &Work, session: SessionId, turn: u64, action: &Action) {
+        // A restored job may have an evaluation from its checkpoint.
+        self.end_evaluations();
         if work.is_import() {
             // This is no import yet, but a request that overtakes an earlier one must be recorded.
             let none = || Claim { done: [0].into(), ..Claim::new(1, String::new()) };
             self.0.entry(work.clone()).or_insert_with(none);
         }
         if let Action::Declare { parts, definition } = action {
-            self.0.entry(work.clone()).or_insert_with(|| Claim::new(*parts, definition.clone()));
+            let claim = self
+                .0
+                .entry(work.clone())
+                .or_insert_with(|| Claim::new(*parts, definition.clone()));
+            if work.is_evaluation() {
+                claim.act(session, turn, &Action::Watch);
+            }
         } else if let Some(claim) = self.0.get_mut(work) {
             claim.act(session, turn, action);
             claim.grant(work);
         }
+        self.end_evaluations();
+    }
+
+    fn end_evaluations(&mut self) {
+        self.0.retain(|work, claim| {
+            !work.is_evaluation() || claim.roles().any(|role| role != Role::Idle)
+        });
+    }
+
+    /// Returns true for the label of a result whose evaluation has ended.
+    #[must_use]
+    pub fn has_outlived_claim(&self, label: &str) -> bool {
+        let work = label.rsplit_once('/').and_then(|(work, _)| work.parse::<Work>().ok());
+        work.is_some_and(|work| work.is_evaluation() && self.get(&work).is_none())
     }
 
     /// Returns what `session` may do about `work`.
@@ -308,6 +354,7 @@ impl Claims {
                 claim.grant(work);
             }
         }
+        self.end_evaluations();
     }
 
     /// Returns work that was finished after a checkpoint with the claims `saved` began. No shard
@@ -315,7 +362,8 @@ impl Claims {
     #[must_use]
     pub fn finished_since(&self, saved: &Claims) -> Option<&Work> {
         let before = |work| saved.get(work).map_or(0, |claim| claim.completions);
-        self.iter().find(|&(work, claim)| claim.completions > before(work)).map(|(work, _)| work)
+        let mut writing = self.iter().filter(|(work, _)| work.changes_model());
+        writing.find(|&(work, claim)| claim.completions > before(work)).map(|(work, _)| work)
     }
 
     /// Starts unfinished work again, because a shard has lost writes.

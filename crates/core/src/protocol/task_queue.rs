@@ -7,7 +7,8 @@
 //! the rest of a task of an earlier epoch: `position + n * tasks` is from `n` epochs ago.
 //!
 //! Consecutive tasks form a *window*, which a worker must decode completely to train any of them.
-//! The queue therefore leases whole windows, and divides one only when no task is pending.
+//! One or more consecutive windows form a *stripe*, whose data a worker downloads once. The queue
+//! therefore leases whole stripes, and divides one only when no task is pending.
 //!
 //! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
 //! reassigned. It then marks the task as *started*, after which it stays with the session until
@@ -74,6 +75,19 @@ pub struct Plan {
     pub window_tasks: u32,
     /// Tasks consist of whole batches of this many rows, except at the end of a window.
     pub batch_size: u32,
+    /// How the windows are adapted to wide rows and to large row groups.
+    pub shape: WindowShape,
+}
+
+/// The part of a [`Plan`] that most data does not need. A field of 0 has no effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct WindowShape {
+    /// Splits with more rows than this are divided, if their format allows it.
+    pub split_rows: u32,
+    /// The most rows of a window that are shuffled together.
+    pub block_rows: u32,
+    /// The number of consecutive windows that draw from the same row groups.
+    pub stripe_windows: u32,
 }
 
 /// The task leases and statistics of one session.
@@ -176,7 +190,7 @@ pub struct Advance {
     pub returned: Vec<u32>,
     /// The desired number of started, unfinished tasks.
     pub started: u32,
-    /// The desired number of additional tasks leased ahead. It is rounded up to whole windows.
+    /// The desired number of additional tasks leased ahead. It is rounded up to whole stripes.
     pub ahead: u32,
     /// Whether the worker has read all its started tasks, and may thus take those of another.
     pub waiting: bool,
@@ -235,6 +249,7 @@ impl Plan {
         if !self.tasks.is_multiple_of(self.window_tasks) {
             return Err(InvalidSpec::new("window_tasks", "must divide the number of tasks"));
         }
+        check_range("stripe_windows", self.stripe_tasks().into(), 1, LEASED_MAX.into())?;
         check_range("batch_size", self.batch_size.into(), 1, u32::MAX.into())?;
         check_range("epochs", self.epochs, 1, EPOCHS_MAX)
     }
@@ -243,12 +258,18 @@ impl Plan {
     fn run_after(&self, previous: u64) -> u64 {
         let sizes = [self.tasks, self.window_tasks, self.batch_size, self.shuffled.into()];
         let words = sizes.map(u64::from).into_iter().chain([self.seed, salt(&self.data)]);
-        words.fold(previous, |hash, word| mix64(hash ^ word))
+        let WindowShape { split_rows, block_rows, stripe_windows } = self.shape;
+        let shape = [split_rows, block_rows, stripe_windows].into_iter().filter(|&size| size > 0);
+        words.chain(shape.map(u64::from)).fold(previous, |hash, word| mix64(hash ^ word))
     }
 
-    /// Returns the window of the task at `position`.
-    fn window(&self, position: u32) -> u32 {
-        position / self.window_tasks
+    fn stripe_tasks(&self) -> u32 {
+        self.window_tasks.saturating_mul(self.shape.stripe_windows.max(1))
+    }
+
+    /// Returns the stripe of the task at `position`.
+    fn stripe(&self, position: u32) -> u32 {
+        position / self.stripe_tasks()
     }
 
     /// Describes how `now` differs from this plan. Returns an empty list if both cover the same
@@ -557,7 +578,7 @@ impl TaskQueue {
         while self.count(session, |leases| &leases.started) < started {
             if self.count(session, |leases| &leases.ahead) == 0 {
                 if self.can_take() {
-                    self.lease_window(session);
+                    self.lease_stripe(session);
                 } else if may_steal {
                     self.steal(session);
                 }
@@ -569,7 +590,7 @@ impl TaskQueue {
         }
         let ahead = request.ahead.min(LEASED_MAX);
         while self.count(session, |leases| &leases.ahead) < ahead && self.can_take() {
-            self.lease_window(session);
+            self.lease_stripe(session);
         }
     }
 
@@ -587,10 +608,10 @@ impl TaskQueue {
         self.returned.first().copied().unwrap_or(self.next)
     }
 
-    /// Leases the pending tasks of the first window that has any.
-    fn lease_window(&mut self, session: SessionId) {
-        let window = self.plan.window(self.first_pending());
-        while self.can_take() && self.plan.window(self.first_pending()) == window {
+    /// Leases the pending tasks of the first stripe that has any.
+    fn lease_stripe(&mut self, session: SessionId) {
+        let stripe = self.plan.stripe(self.first_pending());
+        while self.can_take() && self.plan.stripe(self.first_pending()) == stripe {
             let position = self.first_pending();
             if !self.returned.remove(&position) {
                 self.next += 1;
@@ -599,24 +620,24 @@ impl TaskQueue {
         }
     }
 
-    /// Moves up to half of another session's unstarted tasks to `session`, all from one window. It
-    /// prefers a window that `session` has decoded, and then the session that would finish last.
+    /// Moves up to half of another session's unstarted tasks to `session`, all from one stripe. It
+    /// prefers a stripe that `session` is reading, and then the session that would finish last.
     fn steal(&mut self, session: SessionId) {
         let Some(own) = self.workers.get(session).filter(|_| self.workers.ahead() > 0) else {
             return;
         };
-        let decoded = own.started.last().map(|&position| self.plan.window(position));
+        let reading = own.started.last().map(|&position| self.plan.stripe(position));
         let candidates = self.workers.iter().filter_map(|(other, leases)| {
-            let window = self.plan.window(*leases.ahead.last()?);
+            let stripe = self.plan.stripe(*leases.ahead.last()?);
             let step_us = if leases.step_us > 0 { leases.step_us } else { own.step_us.max(1) };
             let wait = step_us.saturating_mul(leases.leased() as u64);
-            Some((decoded == Some(window), wait, other, window))
+            Some((reading == Some(stripe), wait, other, stripe))
         });
-        let Some((_, _, victim, window)) = candidates.max() else { return };
-        let window_start = window * self.plan.window_tasks;
+        let Some((_, _, victim, stripe)) = candidates.max() else { return };
+        let stripe_start = stripe * self.plan.stripe_tasks();
         let stolen = self.workers.update(victim, |leases| {
             let middle = leases.ahead.iter().nth(leases.ahead.len() / 2).copied().unwrap_or(0);
-            leases.ahead.split_off(&middle.max(window_start))
+            leases.ahead.split_off(&middle.max(stripe_start))
         });
         self.workers.update(session, |leases| leases.ahead.extend(stolen));
     }

@@ -174,7 +174,8 @@ fn read(paths: &[String], schema: Schema, shuffle: bool) -> anyhow::Result<serde
     let started = Instant::now();
     let files = Arc::new(downpour_data::open(paths, &schema)?);
     let splits = files.splits()?;
-    let options = EpochOptions { batch_size: 1024, seed: shuffle.then_some(0), epoch: 0 };
+    let options =
+        EpochOptions { batch_size: 1024, seed: shuffle.then_some(0), epoch: 0, row_bytes: 0 };
     let mut rows = 0;
     for batch in read_epoch(files, schema, splits, options)? {
         rows += std::hint::black_box(batch?).rows();

@@ -89,6 +89,10 @@ impl Dataset for UnitWeights {
         dataset.prefetch(split);
     }
 
+    fn divide(&self, split: &Split, rows_max: u64) -> Vec<Split> {
+        self.weighted.divide(split, rows_max)
+    }
+
     fn present(&self, file: &str) -> Result<Vec<String>> {
         self.weighted.present(file)
     }

@@ -1,8 +1,8 @@
 //! What the rows seen so far contain. A pure state machine, for which a row may be added twice.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Encoded, Pooling, Schema, Source, Split, Transform};
+use crate::{Encoded, Part, Pooling, Schema, Source, Split, Transform};
 
 /// Values of at least this magnitude can explain a high loss.
 const LARGE: f32 = 100.0;
@@ -76,7 +76,9 @@ pub(super) struct Tally {
     pub(super) printed_lists: BTreeMap<String, String>,
     /// For each sampled column that has a type, whether it holds lists, maps or vectors.
     pub(super) is_nested: BTreeMap<String, bool>,
-    unseen: HashSet<Split>,
+    unseen: BTreeSet<Split>,
+    /// The rows of the finished pieces of unseen splits, which a shuffle has divided.
+    pieces: BTreeMap<Split, BTreeMap<Part, u64>>,
 }
 
 /// The inputs whose values are too large for a model that does not normalize them.
@@ -103,6 +105,7 @@ impl Tally {
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
             is_nested: BTreeMap::new(),
+            pieces: BTreeMap::new(),
             unseen: splits.iter().cloned().collect(),
         }
     }
@@ -138,8 +141,25 @@ impl Tally {
 
     /// Records that all `rows` rows of `split` have been added.
     pub(super) fn finish(&mut self, split: &Split, rows: u64) {
-        self.has_all_texts &= self.has_seen(split);
-        self.finish_sampled(split, rows);
+        let whole = self.unseen.get(split).or_else(|| self.unseen_around(split));
+        let Some(whole) = whole.cloned() else { return };
+        let pieces = self.pieces.entry(whole.clone()).or_default();
+        pieces.insert(split.part, rows);
+        let rows = pieces.values().sum();
+        if whole == *split || whole.rows == Some(rows) {
+            self.pieces.remove(&whole);
+            self.has_all_texts = false;
+            self.finish_sampled(&whole, rows);
+        }
+    }
+
+    fn unseen_around(&self, piece: &Split) -> Option<&Split> {
+        let Part::Rows { group, start, .. } = piece.part else { return None };
+        let bound = Split { part: Part::Rows { group, start, end: u64::MAX }, ..piece.clone() };
+        self.unseen.range(..bound).next_back().filter(|whole| {
+            whole.row_group() == piece.row_group()
+                && matches!(whole.part, Part::Rows { end, .. } if end > start)
+        })
     }
 
     pub(super) fn has_seen(&self, split: &Split) -> bool {
@@ -173,7 +193,7 @@ impl Tally {
         inputs.retain(|(_, range, ..)| range.magnitude() >= LARGE);
         inputs.sort_by(|a, b| b.1.magnitude().total_cmp(&a.1.magnitude()));
         // A list has one input per element.
-        let mut named = HashSet::new();
+        let mut named = BTreeSet::new();
         inputs.retain(|(column, ..)| named.insert(*column));
         let &(column, largest, ..) = inputs.first()?;
         let ranges = inputs.iter().take(NAMED_MAX).map(|(column, Range { min, max }, stage, _)| {

@@ -62,7 +62,7 @@ impl Data {
 }
 
 fn batches(check: &DataCheck, splits: Vec<Split>) -> impl Iterator<Item = Encoded> {
-    let options = EpochOptions { batch_size: 3, seed: Some(0), epoch: 0 };
+    let options = EpochOptions { batch_size: 3, seed: Some(0), epoch: 0, row_bytes: 0 };
     let batches = read_epoch(check.dataset().clone(), check.schema().clone(), splits, options);
     batches.unwrap().map(Result::unwrap)
 }

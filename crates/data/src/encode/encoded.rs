@@ -145,6 +145,15 @@ impl Encoded {
         self.rows
     }
 
+    /// Returns the memory that the rows take, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let keys = |keys: &Keys| 4 * (self.rows + keys.weights.len()) + 8 * keys.keys.len();
+        self.features.iter().map(keys).sum::<usize>()
+            + 4 * (self.numbers.len() + self.labels.len() + self.weights.len())
+            + size_of_val(&self.users[..])
+            + size_of_val(&self.origins[..])
+    }
+
     /// Describes where the rows came from, such as `train.tsv rows 1025 to 2048; more.tsv row 3`.
     ///
     /// This may scan a text file to count its lines, so use it for error reports rather than for

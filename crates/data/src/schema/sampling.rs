@@ -54,7 +54,7 @@ fn scale_odds(probability: f64, factor: f64) -> f64 {
 }
 
 /// Detects sampled data that was declared as complete, and the reverse.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct SamplingCheck {
     rows: f64,
     positives: f64,
@@ -72,6 +72,14 @@ impl SamplingCheck {
             self.if_complete += f64::from(probability);
             self.if_sampled += scale_odds(probability.into(), rate.0.recip());
         }
+    }
+
+    /// Adds the rows of another check.
+    pub fn merge(&mut self, other: &Self) {
+        self.rows += other.rows;
+        self.positives += other.positives;
+        self.if_complete += other.if_complete;
+        self.if_sampled += other.if_sampled;
     }
 
     /// Describes the evidence if the number of positive rows contradicts `is_sampled`.

@@ -4,16 +4,18 @@
 //! thread, so a reader that announces its ranges rarely waits.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use downpour_store::{BucketPath, Kind, Problem};
 use futures::future::{BoxFuture, Shared};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use lru::LruCache;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -312,6 +314,21 @@ impl Remote {
             &mut &bytes.map_err(io::Error::other)?[(position - start) as usize..],
             buffer,
         )
+    }
+
+    /// Downloads `ranges` to the same offsets of `file`, past the cache.
+    pub(crate) fn copy_to(&self, file: &File, ranges: &[Range<u64>]) -> io::Result<()> {
+        let requests = ranges.iter().flat_map(|range| {
+            let end = range.end.min(self.object.size);
+            let starts = (range.start..end).step_by(REQUEST_BYTES_MAX as usize);
+            starts.map(move |start| start..end.min(start + REQUEST_BYTES_MAX))
+        });
+        let download = |range: Range<u64>| async move {
+            let bytes = self.runtime.spawn(self.clone().fetch(range.clone())).await?;
+            file.write_all_at(&bytes.map_err(io::Error::other)?, range.start)
+        };
+        let downloads = futures::stream::iter(requests).map(download);
+        block_on(downloads.buffer_unordered(REQUESTS_MAX).try_collect())
     }
 
     async fn fetch(self, range: Range<u64>) -> std::result::Result<Bytes, String> {

@@ -1,4 +1,5 @@
 pub(crate) mod listed;
+mod stage;
 pub(crate) mod unlabeled;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -13,7 +14,9 @@ use downpour_core::hash::mix64;
 use lru::LruCache;
 use parking_lot::Mutex;
 
+use self::stage::Stage;
 use crate::source::avro_file::AvroFile;
+use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::{Finder, Found};
 use crate::source::lines::{OVERHANG, Rejects};
 use crate::source::parquet::{self, Footer, ReadOrder};
@@ -52,6 +55,7 @@ pub struct Files {
     split_max: (u64, u64),
     splits: Arc<OnceLock<Vec<Split>>>,
     order: Arc<ReadOrder>,
+    stage: Stage,
 }
 
 struct Listing {
@@ -210,8 +214,8 @@ impl Files {
         }
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_SPLITS).clamp(min, max);
         let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
-        let (structs, splits, order) = Default::default();
-        Self { listing: Arc::new(listing), wanted, structs, split_max, splits, order }
+        let (structs, splits, order, stage) = Default::default();
+        Self { listing: Arc::new(listing), wanted, structs, split_max, splits, order, stage }
     }
 
     /// Opens files without a listing or a log message. Returns `None` if none has a known format.
@@ -427,11 +431,11 @@ impl Files {
                 records.lines.rejects = rejects;
                 records.read(Projection::new(names(), self.wanted.is_some()), lists)
             }
-            Content::Parquet { .. } => self.scan(split, index, &handle, &stored)?.open(
-                &file.found,
-                handle,
-                self.order.clone(),
-            )?,
+            Content::Parquet { .. } => {
+                let scan = self.scan(split, index, &handle, &stored)?;
+                let handle = self.stage.handle(split, &scan, handle);
+                scan.open(&file.found, handle, self.order.clone())?
+            }
             Content::Delimited { layout, .. } => {
                 let range = byte_range(split, file)?;
                 let lines = file.lines(&handle, range.clone())?.with_rejects(rejects);
@@ -461,7 +465,8 @@ impl Files {
         let runtime = remote.runtime.clone();
         runtime.spawn_blocking(move || {
             let (stored, _) = files.columns(&files.listing.files[index])?;
-            files.scan(&split, index, &handle, &stored).map(|scan| scan.prefetch(&handle))
+            let scan = files.scan(&split, index, &handle, &stored);
+            scan.map(|scan| scan.prefetch(&files.stage.handle(&split, &scan, handle)))
         });
         Ok(())
     }
@@ -512,6 +517,26 @@ impl Dataset for Files {
 
     fn planned(&self, splits: &[Split]) -> Option<Arc<dyn Dataset>> {
         Some(Arc::new(Self { order: ReadOrder::planned(splits).into(), ..self.clone() }))
+    }
+
+    fn staged(&self, splits: &[Split]) -> Option<Arc<dyn Dataset>> {
+        let is_remote = self.files().any(|file| downpour_store::BucketPath::split(file).is_some());
+        if !is_remote || self.summary().bytes <= CACHE_BYTES {
+            return None;
+        }
+        Some(Arc::new(Self { stage: self.stage.followed_by(splits), ..self.clone() }))
+    }
+
+    fn divide(&self, split: &Split, rows_max: u64) -> Vec<Split> {
+        if let Part::Rows { group, start, end } = split.part
+            && end.saturating_sub(start) > rows_max
+            && let Ok(file) = self.listing.index(&split.file).map(|at| &self.listing.files[at])
+            && let Content::Parquet { groups } = &file.content
+        {
+            let first = groups.iter().take(group as usize).sum();
+            return parquet::divide(&file.found, (group, first), start..end, rows_max).collect();
+        }
+        vec![split.clone()]
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

@@ -200,14 +200,26 @@ pub(crate) fn splits(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Split> 
     let mut splits = Vec::new();
     let mut first = 0;
     for (group, &rows) in (0..).zip(groups) {
-        splits.extend(split::divide(rows, rows_max).filter_map(|Range { start, end }| {
-            let live = end - start - within(&file.deleted, first + start..first + end).len() as u64;
-            let part = Part::Rows { group, start, end };
-            (live > 0).then(|| Split { file: file.object.path.clone(), part, rows: Some(live) })
-        }));
+        splits.extend(divide(file, (group, first), 0..rows, rows_max));
         first += rows;
     }
     splits
+}
+
+/// Divides some `rows` of a group that starts at row `first` of its file.
+pub(crate) fn divide(
+    file: &Found,
+    (group, first): (u32, u64),
+    rows: Range<u64>,
+    rows_max: u64,
+) -> impl Iterator<Item = Split> {
+    split::divide(rows.end - rows.start, rows_max).filter_map(move |piece| {
+        let start = rows.start + piece.start;
+        let end = rows.start + piece.end;
+        let live = end - start - within(&file.deleted, first + start..first + end).len() as u64;
+        let part = Part::Rows { group, start, end };
+        (live > 0).then(|| Split { file: file.object.path.clone(), part, rows: Some(live) })
+    })
 }
 
 /// Returns the part of `sorted` that is in `range`.
@@ -272,11 +284,16 @@ impl Scan {
             .flat_map(|source| source.leaves.clone())
     }
 
-    /// Starts to download the pages that the split needs.
-    pub(crate) fn prefetch(&self, handle: &Handle) {
+    /// Returns the bytes that the wanted columns have in the split's whole row group.
+    pub(crate) fn group_bytes(&self) -> Vec<Range<u64>> {
+        let group = self.part.as_ref().map_or(0, |(group, _)| *group);
+        coalesce(self.pages(group, 0..u64::MAX))
+    }
+
+    /// Returns the bytes that a reader of some rows of a group visits.
+    fn pages(&self, group: usize, rows: Range<u64>) -> Vec<Range<u64>> {
         let metadata = self.footer.metadata.metadata();
-        let (group, rows) = self.part.clone().unwrap_or((0, 0..u64::MAX));
-        let Some(chunks) = metadata.row_groups().get(group) else { return };
+        let Some(chunks) = metadata.row_groups().get(group) else { return Vec::new() };
         let index = metadata.page_index_for_row_group(group);
         let mut ranges = Vec::new();
         for (leaf, chunk) in
@@ -291,25 +308,23 @@ impl Scan {
             ranges.push(start..offset(0));
             ranges.push(offset(after(rows.start).saturating_sub(1))..offset(after(rows.end)));
         }
+        let ranges = ranges.into_iter().map(|range| range.start as u64..range.end as u64);
+        ranges.filter(|range| !range.is_empty()).collect()
+    }
+
+    /// Starts to download the pages that the split needs.
+    pub(crate) fn prefetch(&self, handle: &Handle) {
+        let (group, rows) = self.part.clone().unwrap_or((0, 0..u64::MAX));
+        let mut ranges = self.pages(group, rows);
+        let total = ranges.iter().map(|range| range.end - range.start).fold(0, u64::saturating_add);
         // More would evict the blocks of the split that is being read.
-        let limit = CACHE_BYTES / 2 / self.leaves().count().max(1) as u64;
-        let total: i64 = ranges
-            .iter()
-            .fold(0, |sum, range| sum.saturating_add(range.end.saturating_sub(range.start)));
-        let limit = if total as u64 > CACHE_BYTES / 2 { limit } else { u64::MAX };
-        let mut ranges =
-            Vec::from_iter(ranges.into_iter().map(|range| range.start as u64..range.end as u64));
-        ranges
-            .iter_mut()
-            .for_each(|range| range.end = range.end.min(range.start.saturating_add(limit)));
-        ranges.sort_by_key(|range| range.start);
-        ranges.dedup_by(|next, last| {
-            (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some()
-        });
-        ranges
-            .into_iter()
-            .filter(|range| !range.is_empty())
-            .for_each(|range| handle.prefetch(range));
+        if total > CACHE_BYTES / 2 {
+            let limit = CACHE_BYTES / 2 / self.leaves().count().max(1) as u64;
+            for range in &mut ranges {
+                range.end = range.end.min(range.start.saturating_add(limit));
+            }
+        }
+        coalesce(ranges).into_iter().for_each(|range| handle.prefetch(range));
     }
 
     pub(crate) fn open(
@@ -445,6 +460,14 @@ impl Scan {
         };
         self.columns.iter().map(column).collect()
     }
+}
+
+fn coalesce(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some()
+    });
+    ranges
 }
 
 /// What is known of the order of reading. With it, a split continues the decoder of an earlier one

@@ -39,6 +39,18 @@ pub trait Dataset: Send + Sync {
         None
     }
 
+    /// Returns the same data in a form that downloads the row groups of `splits` at most once, and
+    /// keeps them until it is dropped. Default: `None`, because reading them again is cheap.
+    fn staged(&self, _splits: &[Split]) -> Option<Arc<dyn Dataset>> {
+        None
+    }
+
+    /// Divides a split into consecutive ones of at most `rows_max` rows, for data whose rows are
+    /// too large to shuffle whole splits. The default implementation returns the split itself.
+    fn divide(&self, split: &Split, _rows_max: u64) -> Vec<Split> {
+        vec![split.clone()]
+    }
+
     /// Returns the names of all columns of one file, without reading its rows. The default
     /// implementation returns none, which means that they are unknown.
     fn present(&self, _file: &str) -> Result<Vec<String>> {
@@ -127,6 +139,14 @@ impl Split {
     /// Creates a split for an entire file with an unknown number of rows.
     pub fn whole(file: impl Into<String>) -> Self {
         Self { file: file.into(), part: Part::Whole, rows: None }
+    }
+
+    /// Returns the file and the row group of a Parquet split.
+    pub(crate) fn row_group(&self) -> Option<(&str, u32)> {
+        match self.part {
+            Part::Rows { group, .. } => Some((&self.file, group)),
+            _ => None,
+        }
     }
 
     /// Converts a row number of this split to a row number in its file.

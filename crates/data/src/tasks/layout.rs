@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use downpour_core::hash::mix64;
-use downpour_core::protocol::task_queue::Plan;
+use downpour_core::protocol::task_queue::{Plan, WindowShape};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
@@ -18,11 +18,18 @@ const WINDOW_BATCHES: u64 = 32;
 const WINDOW_SPLITS_MIN: u64 = 4;
 /// Data whose windows would be larger is streamed, one split at a time.
 const WINDOW_ROWS_MAX: u64 = 1 << 19;
+/// The budget for the encoded rows of a window.
+const WINDOW_BYTES: u64 = 256 << 20;
+/// The row groups that a stripe has for each split of a window. Those at its ends are shared with
+/// other stripes, and may be downloaded twice.
+const STRIPE_GROUPS: u64 = 2;
+/// Shards keep a mark for most tasks of the stripes that are being trained.
+const STRIPE_WINDOWS_MAX: u64 = 128;
 /// The number of tasks that keeps 64 workers busy until shortly before the end of an epoch.
 const TARGET_TASKS: u64 = 256;
 /// Small data gets fewer tasks, because the coordinators commit each of them.
 const TASK_ROWS_MIN: u64 = 512;
-/// A worker leases all tasks of a window at once.
+/// A worker leases all tasks of a stripe at once.
 const WINDOW_TASKS_MAX: u64 = 512;
 /// The assumed length of a line, to compare a split of text with one that has a row count.
 const LINE_BYTES: u64 = 128;
@@ -34,6 +41,7 @@ pub struct TaskLayout {
     window_tasks: u32,
     batch_size: u32,
     seed: Option<u64>,
+    shape: WindowShape,
 }
 
 impl From<&Plan> for TaskLayout {
@@ -44,13 +52,14 @@ impl From<&Plan> for TaskLayout {
             window_tasks,
             batch_size: plan.batch_size.max(1),
             seed: plan.shuffled.then_some(plan.seed),
+            shape: plan.shape,
         }
     }
 }
 
 impl TaskLayout {
     /// Chooses the layout for some or all `splits` of a dataset. Without a `seed`, the tasks follow
-    /// the order of the splits.
+    /// the order of the splits. `row_bytes` is the mean size of an encoded row, or 0 if unknown.
     ///
     /// # Errors
     /// Fails if the dataset cannot list its splits.
@@ -58,25 +67,63 @@ impl TaskLayout {
         dataset: &dyn Dataset,
         splits: &[Split],
         batch_size: usize,
+        row_bytes: u64,
         seed: Option<u64>,
     ) -> Result<Self> {
         let batch_size = u32::try_from(batch_size).unwrap_or(u32::MAX).max(1);
-        let split_count = u32::try_from(splits.len()).unwrap_or(u32::MAX).max(1);
-        let streamed = Self { windows: split_count, window_tasks: 1, batch_size, seed };
+        let batch_rows = u64::from(batch_size);
+        let budget_rows = (WINDOW_BYTES / row_bytes.max(1)).max(batch_rows).min(WINDOW_ROWS_MAX);
+        let block_rows = if budget_rows < WINDOW_ROWS { budget_rows as u32 } else { 0 };
+        let streamed = Self {
+            windows: u32::try_from(splits.len()).unwrap_or(u32::MAX).max(1),
+            window_tasks: 1,
+            batch_size,
+            seed,
+            shape: WindowShape { block_rows, ..WindowShape::default() },
+        };
         let Some(rows) = estimate_rows(dataset, splits)? else { return Ok(streamed) };
 
-        let batch_rows = u64::from(batch_size);
-        let target_rows = (WINDOW_BATCHES * batch_rows).clamp(WINDOW_ROWS, WINDOW_ROWS_MAX);
         let splits_min = if seed.is_some() { WINDOW_SPLITS_MIN } else { 1 };
-        let windows = rows.div_ceil(target_rows).min(u64::from(split_count) / splits_min).max(1);
+        let mut shape = WindowShape::default();
+        let split_rows = budget_rows.div_ceil(splits_min);
+        if splits.iter().any(|split| dataset.divide(split, split_rows).len() > 1) {
+            shape.split_rows = split_rows as u32;
+        }
+        let splits = divide(dataset, splits.into(), shape);
+        let split_count = splits.len().clamp(1, u32::MAX as usize) as u64;
+        let target_rows = (WINDOW_BATCHES * batch_rows).max(WINDOW_ROWS).min(budget_rows);
+        let windows = rows.div_ceil(target_rows).min(split_count / splits_min).max(1);
         let window_rows = rows.div_ceil(windows);
-        if window_rows > WINDOW_ROWS_MAX {
+        if window_rows > WINDOW_ROWS_MAX.min(2 * budget_rows) {
             return Ok(streamed);
         }
-        let tasks = (rows / TASK_ROWS_MIN).min(TARGET_TASKS).max(split_count.into());
+        let mut tasks = (rows / TASK_ROWS_MIN).min(TARGET_TASKS);
+        let group_splits = splits_per_group(&splits);
+        if seed.is_some() && group_splits > 1 && dataset.staged(&[]).is_some() {
+            shape.stripe_windows =
+                (STRIPE_GROUPS * group_splits).min(STRIPE_WINDOWS_MAX).min(windows) as u32;
+        } else if shape.split_rows == 0 {
+            tasks = tasks.max(split_count);
+        }
+        if shape != WindowShape::default() {
+            shape.block_rows = 2 * budget_rows.max(window_rows) as u32;
+        }
         let window_tasks = tasks.div_ceil(windows).min(window_rows.div_ceil(batch_rows));
-        let window_tasks = window_tasks.clamp(1, WINDOW_TASKS_MAX);
-        Ok(Self { windows: windows as u32, window_tasks: window_tasks as u32, batch_size, seed })
+        let window_tasks = window_tasks.clamp(1, WINDOW_TASKS_MAX) as u32;
+        Ok(Self { windows: windows as u32, window_tasks, batch_size, seed, shape })
+    }
+
+    /// Returns how the windows are adapted to the data.
+    #[must_use]
+    pub fn shape(self) -> WindowShape {
+        self.shape
+    }
+
+    /// Returns the windows that draw from the same row groups as this one.
+    pub(super) fn stripe(self, window: u32) -> Range<usize> {
+        let length = self.shape.stripe_windows.max(1) as usize;
+        let start = window as usize / length * length;
+        start..(start + length).min(self.windows as usize)
     }
 
     /// Returns the number of tasks in an epoch.
@@ -106,7 +153,11 @@ impl TaskLayout {
     /// Returns the most rows of a window that are in memory, and thus shuffled, together. A window
     /// that has several tasks should fit, or else each of them decodes it again.
     pub(super) fn block_rows(self) -> usize {
-        let rows = if self.window_tasks == 1 { WINDOW_ROWS } else { 2 * WINDOW_ROWS_MAX };
+        let rows = match self.shape.block_rows {
+            0 if self.window_tasks == 1 => WINDOW_ROWS,
+            0 => 2 * WINDOW_ROWS_MAX,
+            rows => rows.into(),
+        };
         rows.next_multiple_of(self.batch_size.into()) as usize
     }
 
@@ -126,13 +177,19 @@ impl TaskLayout {
     }
 
     /// Returns the splits of each window.
-    pub(super) fn assign(self, splits: Vec<Split>, epoch: u64) -> Vec<Vec<Split>> {
+    pub(super) fn assign(
+        self,
+        dataset: &dyn Dataset,
+        splits: Vec<Split>,
+        epoch: u64,
+    ) -> Vec<Vec<Split>> {
+        let splits = divide(dataset, splits, self.shape);
         let count = self.windows as usize;
         let numbers = match self.seed_of(epoch) {
             // Each window gets one of every `count` neighbors, which is a stratified sample.
             Some(seed) => {
-                let rounds = (0..).flat_map(|round| permutation(count, seed, round));
-                rounds.take(splits.len()).collect()
+                let strata = (0..).zip(splits.chunks(count));
+                strata.flat_map(|(round, stratum)| self.deal(stratum, seed, round)).collect()
             }
             None if count == splits.len() => (0..count).collect(),
             None => consecutive_windows(&splits, count),
@@ -143,6 +200,41 @@ impl TaskLayout {
         }
         windows
     }
+
+    /// Returns a different window for each split of a stratum.
+    fn deal(self, stratum: &[Split], seed: u64, round: u64) -> Vec<usize> {
+        let mut windows = permutation(self.windows as usize, seed, round);
+        windows.truncate(stratum.len());
+        if self.shape.stripe_windows == 0 {
+            return windows;
+        }
+        // The sort is stable, so a row group's splits come in a random order within their stripe.
+        windows.sort_by_key(|window| window / self.shape.stripe_windows as usize);
+        let groups = Vec::from_iter(stratum.chunk_by(is_same_group));
+        let mut dealt = vec![&windows[..0]; groups.len()];
+        let mut rest = &windows[..];
+        for group in permutation(groups.len(), !seed, round) {
+            (dealt[group], rest) = rest.split_at(groups[group].len());
+        }
+        dealt.concat()
+    }
+}
+
+fn divide(dataset: &dyn Dataset, splits: Vec<Split>, shape: WindowShape) -> Vec<Split> {
+    match shape.split_rows {
+        0 => splits,
+        rows => splits.iter().flat_map(|split| dataset.divide(split, rows.into())).collect(),
+    }
+}
+
+fn is_same_group(one: &Split, other: &Split) -> bool {
+    one.row_group().is_some() && one.row_group() == other.row_group()
+}
+
+/// Returns the number of splits in the row group of an average split.
+fn splits_per_group(splits: &[Split]) -> u64 {
+    let squares: usize = splits.chunk_by(is_same_group).map(|group| group.len().pow(2)).sum();
+    (squares as f64 / splits.len().max(1) as f64).round() as u64
 }
 
 fn estimate_rows(dataset: &dyn Dataset, splits: &[Split]) -> Result<Option<u64>> {

@@ -48,7 +48,8 @@ fn split_is_finished_once_after_its_last_row() {
     let dir = dir();
     for seed in [None, Some(3)] {
         for rows in [1, 10, 1000, 3000] {
-            let batches = read_batches(&dir, EpochOptions { batch_size: rows, seed, epoch: 0 });
+            let batches =
+                read_batches(&dir, EpochOptions { batch_size: rows, seed, epoch: 0, row_bytes: 0 });
             let mut finished = Vec::new();
             let mut rows_of = HashMap::new();
             for batch in &batches {

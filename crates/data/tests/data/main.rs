@@ -54,7 +54,7 @@ fn schema(text: &str) -> Schema {
 }
 
 fn options(batch: usize) -> EpochOptions {
-    EpochOptions { batch_size: batch, seed: None, epoch: 0 }
+    EpochOptions { batch_size: batch, seed: None, epoch: 0, row_bytes: 0 }
 }
 
 fn batches(files: Files, schema: Schema, options: EpochOptions) -> Result<Vec<Encoded>> {

@@ -1,11 +1,13 @@
 //! Tests for dividing an epoch into tasks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arrow_array::{ArrayRef, Float32Array};
 use downpour_data::{
-    BatchReader, Chunk, Dataset, Encoded, Part, RecordBatch, Result, Split, TaskLayout, TaskReader,
+    BatchReader, CheckOptions, Chunk, DataCheck, Dataset, Encoded, EpochOptions, Part, RecordBatch,
+    Result, Split, SplitOrder, TaskLayout, TaskReader, read_epoch,
 };
 
 use crate::schema;
@@ -18,16 +20,26 @@ struct Numbers {
     rows: u64,
     splits: u64,
     has_row_counts: bool,
+    row_bytes: u64,
+    /// If the data is in a bucket, the number of splits in a row group.
+    group_splits: Option<u64>,
     opened: AtomicUsize,
 }
 
 impl Numbers {
     fn new(rows: u64, splits: u64) -> Self {
-        Self { rows, splits, has_row_counts: true, opened: AtomicUsize::new(0) }
+        Self {
+            rows,
+            splits,
+            has_row_counts: true,
+            row_bytes: 0,
+            group_splits: None,
+            opened: AtomicUsize::new(0),
+        }
     }
 
     fn layout(&self, seed: Option<u64>) -> TaskLayout {
-        TaskLayout::new(self, &self.splits().unwrap(), BATCH, seed).unwrap()
+        TaskLayout::new(self, &self.splits().unwrap(), BATCH, self.row_bytes, seed).unwrap()
     }
 
     fn reader(self: &Arc<Self>, seed: Option<u64>, epoch: u64) -> TaskReader {
@@ -47,9 +59,14 @@ impl Dataset for Numbers {
             let start = self.rows * index / self.splits;
             let end = self.rows * (index + 1) / self.splits;
             let rows = self.has_row_counts.then_some(end - start);
-            Split { file: "numbers".into(), part: Part::Rows { group: 0, start, end }, rows }
+            let group = self.group_splits.map_or(0, |splits| index / splits) as u32;
+            Split { file: "numbers".into(), part: Part::Rows { group, start, end }, rows }
         };
         Ok((0..self.splits).map(split).collect())
+    }
+
+    fn staged(&self, _: &[Split]) -> Option<Arc<dyn Dataset>> {
+        self.group_splits.map(|_| Arc::new(Self { opened: 0.into(), ..*self }) as _)
     }
 
     fn open(&self, split: &Split) -> Result<BatchReader> {
@@ -127,4 +144,57 @@ fn large_data_has_windows_of_bounded_size() {
         let layout = Numbers::new(rows, splits).layout(Some(0));
         assert_eq!((layout.tasks(), layout.window_tasks()), expected);
     }
+}
+
+#[test]
+fn stripes_share_row_groups_and_their_windows_stay_mixed() {
+    const ROWS: u64 = 1 << 16;
+    const GROUP_ROWS: u64 = ROWS / 32;
+    let data = Numbers { row_bytes: 1 << 18, group_splits: Some(8), ..Numbers::new(ROWS, 256) };
+    let layout = data.layout(Some(1));
+    let tasks = Arc::new(data).tasks(Some(1), 0);
+    let windows = Vec::from_iter(tasks.chunks(layout.window_tasks() as usize).map(<[_]>::concat));
+    let distinct =
+        |rows: &[u64], of: fn(&u64) -> u64| BTreeSet::from_iter(rows.iter().map(of)).len();
+    for stripe in windows.chunks(layout.shape().stripe_windows as usize) {
+        assert_eq!(distinct(&stripe.concat(), |row| row / GROUP_ROWS), 8);
+    }
+    assert!(windows.iter().all(|rows| distinct(rows, |row| row / (ROWS / 4)) == 4));
+    // Each row group may be sorted by itself.
+    let places = windows.iter().map(|rows| distinct(rows, |row| row % GROUP_ROWS / 256));
+    assert!(places.sum::<usize>() > 3 * windows.len());
+    let mut rows = tasks.concat();
+    rows.sort_unstable();
+    assert!(rows.into_iter().eq(0..ROWS));
+}
+
+#[test]
+fn wide_rows_divide_the_splits_and_keep_their_order() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("numbers.parquet");
+    let numbers = Numbers::new(10_000, 1);
+    let batch = numbers.open(&numbers.splits().unwrap()[0]).unwrap().next().unwrap().unwrap().batch;
+    let file = std::fs::File::create(&path).unwrap();
+    let mut writer = parquet::arrow::ArrowWriter::try_new(file, batch.schema(), None).unwrap();
+    writer.write(&batch).unwrap();
+    writer.close().unwrap();
+    let open = |schema: &_| -> Result<Arc<dyn Dataset>> {
+        Ok(Arc::new(downpour_data::open(&[path.to_string_lossy()], schema)?))
+    };
+    let check =
+        DataCheck::run(&schema(SCHEMA), CheckOptions::EVALUATION, open, |_| Ok(())).unwrap();
+    let splits = check.dataset().splits().unwrap();
+    let order = SplitOrder::new(0, &splits);
+    let options = EpochOptions { batch_size: 100, seed: Some(1), epoch: 0, row_bytes: 1 << 18 };
+    let mut rows = BTreeMap::new();
+    let mut has_seen_all = false;
+    for batch in read_epoch(check.dataset().clone(), schema(SCHEMA), splits, options).unwrap() {
+        let batch = batch.unwrap();
+        has_seen_all |= check.observe(&batch);
+        assert!(batch.origins.iter().all(|origin| origin.split.rows <= Some(256)));
+        for (position, number) in order.of(&batch).positions.into_iter().zip(batch.numbers) {
+            assert!(rows.insert(position, number as u64).is_none());
+        }
+    }
+    assert!(has_seen_all && rows.into_values().eq(0..10_000));
 }

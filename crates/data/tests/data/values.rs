@@ -364,7 +364,7 @@ fn weights_stay_with_their_keys_if_only_some_files_have_any() {
     let plain = strings(&["p"; 3]);
     let data = Arc::new(Memory(vec![plain.clone(), map.clone(), plain.clone(), map, plain]));
     for (batch_size, seed) in [(2, None), (15, None), (2, Some(1)), (4, Some(2)), (15, Some(4))] {
-        let options = EpochOptions { batch_size, seed, epoch: 0 };
+        let options = EpochOptions { batch_size, seed, epoch: 0, row_bytes: 0 };
         let splits = data.splits().unwrap();
         for batch in read_epoch(data.clone(), schema(KEY), splits, options).unwrap() {
             let Keys { keys: found, weights, .. } = batch.unwrap().features.remove(0);

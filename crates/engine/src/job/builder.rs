@@ -188,7 +188,7 @@ impl JobBuilder {
         if self.session.kind == SessionKind::Worker {
             downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
         }
-        self.check_warm_start()?;
+        let pinned = self.check_warm_start()?;
         let coordinators = self.cluster.coordinators();
         let options = self.session.clone();
         let opening = async {
@@ -262,7 +262,7 @@ impl JobBuilder {
         };
         let job = Job { inner: Arc::new(inner) };
         if let Some(warm_start) = &job.inner.warm_start {
-            warm_start.announce(&job)?;
+            warm_start.announce(&job, pinned)?;
         }
         if let Some(consistency) = &self.consistency {
             job.set_consistency(consistency)?;

@@ -23,11 +23,11 @@ pub(super) fn of(status: &v1::JobStatus) -> Result<Claims> {
 }
 
 impl Job {
-    pub(super) fn claim(&self, work: Work) -> Claim {
+    pub(crate) fn claim(&self, work: Work) -> Claim {
         self.session().claim(work, PATIENCE)
     }
 
-    pub(super) fn claims(&self) -> Result<Claims> {
+    pub(crate) fn claims(&self) -> Result<Claims> {
         of(&self.status()?)
     }
 
@@ -36,18 +36,18 @@ impl Job {
         self.cluster().block_on_interruptible(self.claim(work).declare(1, definition))
     }
 
-    /// Returns once `work` is done. Calls `write` if it falls to this session, and again if a shard
-    /// is rolled back meanwhile.
+    /// Returns once `work` is done. Calls `write` for each part that falls to this session, and
+    /// again if a shard is rolled back meanwhile.
     pub(super) fn carry_out(
         &self,
         work: Work,
-        mut write: impl FnMut(ReportProgress<'_>) -> Result<()>,
+        mut write: impl FnMut(u32, ReportProgress<'_>) -> Result<()>,
     ) -> Result<()> {
         let cluster = self.cluster();
         let mut claim = self.claim(work);
         let mut attempt = || -> Result<()> {
-            while cluster.block_on_interruptible(claim.take())?.is_some() {
-                write(&mut || cluster.block_on_interruptible(claim.report_progress()))?;
+            while let Some(part) = cluster.block_on_interruptible(claim.take())? {
+                write(part, &mut || cluster.block_on_interruptible(claim.report_progress()))?;
                 if cluster.block_on(claim.finish())?? {
                     break;
                 }

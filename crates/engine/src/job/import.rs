@@ -67,7 +67,7 @@ impl Job {
         // Invalid rows must not leave an unfinished import behind.
         Assignment { variable: table.id(), keys, values, content, imported: true }
             .check(&state.view)?;
-        self.carry_out(Work::Import(table.name().into()), |_| write())
+        self.carry_out(Work::Import(table.name().into()), |_, _| write())
     }
 
     /// Overwrites a dense variable with row-major `values`, and resets its optimizer state.
@@ -237,7 +237,7 @@ impl Import {
     /// written, and the job cannot be trained, evaluated or exported until the import is repeated.
     pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
         let work = Work::Import(self.table.name().into());
-        self.job.carry_out(work, |report| self.write(report, &mut progress))?;
+        self.job.carry_out(work, |_, report| self.write(report, &mut progress))?;
         best::record_import(&self.job)
     }
 

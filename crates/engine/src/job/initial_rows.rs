@@ -34,7 +34,7 @@ impl Job {
         keys: &[u64],
         values: &[f32],
     ) -> Result<()> {
-        self.carry_out(Work::InitialRows(table.name().into()), |_| {
+        self.carry_out(Work::InitialRows(table.name().into()), |_, _| {
             self.assign_rows(table, keys, values)
         })
     }

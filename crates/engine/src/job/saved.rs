@@ -4,18 +4,22 @@ mod locate;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::head::ShardHeader;
+use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::reference::Reference;
 use downpour_client::{Page, Session};
 use downpour_core::id::ShardId;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_model::claims::PinnedSource;
 use downpour_model::export::{Export, FrozenBy};
 
 use super::{Cluster, ModelSpec};
@@ -23,6 +27,9 @@ use crate::{Error, Result};
 
 /// Approximate number of floats in a page of an export's table.
 const PAGE_FLOATS: usize = 1 << 18;
+/// The least that is worth a part of its own, when workers divide a checkpoint.
+const PART_BYTES: u64 = 4 << 20;
+const PARTS_MAX: u64 = 1024;
 
 /// The kind and size of a variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +125,8 @@ pub struct SavedModel {
     model: ModelSpec,
     variables: BTreeMap<String, SavedVariable>,
     storage: Storage,
+    /// Protects a checkpoint from the first read on.
+    reference: OnceLock<Reference>,
 }
 
 enum Storage {
@@ -163,12 +172,35 @@ impl SavedModel {
     /// Fails if the model is an export with a damaged table. This reads all of the export.
     pub(super) fn verify(&self) -> Result<()> {
         let Storage::Export(export) = &self.storage else { return Ok(()) };
-        export.verify_tables(u64::MAX)?;
-        // Tables in a bucket are verified as they are downloaded.
-        for name in export.features().tables.keys() {
-            export.table(name)?;
+        for part in 0..export.parts() {
+            export.verify_part(part)?;
+            // Tables in a bucket are verified as they are downloaded.
+            export.part(part)?;
         }
         Ok(())
+    }
+
+    /// Identifies this version of the model, if it is large enough to be read in parts.
+    pub(super) fn pinned(&self) -> Option<PinnedSource> {
+        let (location, checkpoint, parts) = match &self.storage {
+            Storage::Job(_) => return None,
+            Storage::Checkpoint(catalog, chain) => {
+                let Manifest { job, checkpoint, .. } = chain.last()?;
+                let directory = catalog.object(&job.name, checkpoint, "").ok()?;
+                let location = catalog.store().full_name(directory.trim_end_matches('/'));
+                let parts = (catalog.chain_bytes(chain).ok()? / PART_BYTES).min(job.shards.into());
+                (location, checkpoint.to_string(), parts)
+            }
+            Storage::Export(export) => {
+                (export.name().into(), export.features().checkpoint.clone(), export.parts() as u64)
+            }
+        };
+        // The dense variables are one more part.
+        (parts > 1).then(|| PinnedSource {
+            location,
+            checkpoint,
+            parts: parts.min(PARTS_MAX) as u32 + 1,
+        })
     }
 
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.
@@ -182,8 +214,29 @@ impl SavedModel {
     pub fn read(
         &self,
         wanted: impl Fn(&str) -> bool,
+        each: impl FnMut(&str, Piece) -> Result<()>,
+    ) -> Result<()> {
+        self.read_part((0, 1), wanted, each)
+    }
+
+    /// Like [`SavedModel::read`], for one of the parts of a [pinned](SavedModel::pinned) model. Of
+    /// several parts, the first has the dense variables, and the others divide the rows.
+    pub(super) fn read_part(
+        &self,
+        (part, parts): (u32, u32),
+        wanted: impl Fn(&str) -> bool,
         mut each: impl FnMut(&str, Piece) -> Result<()>,
     ) -> Result<()> {
+        let is_dense = |name: &str| {
+            self.variables
+                .get(name)
+                .is_some_and(|saved| matches!(saved.shape, VariableShape::Dense(_)))
+        };
+        let wanted = |name: &str| wanted(name) && (parts == 1 || is_dense(name) == (part == 0));
+        let share = |files: usize| match (part as usize, parts as usize - 1) {
+            (_, 0) => 0..files,
+            (part, parts) => part.saturating_sub(1) * files / parts..part * files / parts,
+        };
         let mut dense: BTreeMap<String, Blocks> = BTreeMap::new();
         let mut add = |spec: &VariableSpec, piece: Piece| {
             // The optimizer may have changed while the source was being written or read.
@@ -204,13 +257,35 @@ impl SavedModel {
             }
         };
         let variables = match &self.storage {
-            Storage::Export(export) => return read_export(export, wanted, each),
+            Storage::Export(export) => {
+                if part == 0 {
+                    for (name, tensor) in
+                        export.dense()?.into_iter().filter(|(name, _)| wanted(name))
+                    {
+                        each(
+                            &name,
+                            Piece { keys: vec![0], values: tensor.values, ..Piece::default() },
+                        )?;
+                    }
+                }
+                return share(export.parts())
+                    .try_for_each(|file| read_export(export, file, wanted, &mut each));
+            }
             Storage::Checkpoint(catalog, chain) => {
                 let Some(manifest) = chain.last() else { return Ok(()) };
-                let reference = self.cluster.block_on_interruptible(catalog.protect(manifest))?;
-                let outcome = self.read_checkpoint(catalog, chain, &wanted, &mut add);
-                self.cluster.block_on(reference.release())?;
-                outcome?;
+                if self.reference.get().is_none() {
+                    _ = self
+                        .reference
+                        .set(self.cluster.block_on_interruptible(catalog.protect(manifest))?);
+                }
+                let shards = manifest.job.shards as usize;
+                let is_dense_part = part == 0 && parts > 1;
+                let files = if is_dense_part {
+                    (0..shards, Scope::Dense)
+                } else {
+                    (share(shards), Scope::All)
+                };
+                self.read_checkpoint(catalog, chain, files, wanted, &mut add)?;
                 manifest.variables.clone()
             }
             Storage::Job(session) => {
@@ -245,11 +320,12 @@ impl SavedModel {
         &self,
         catalog: &Catalog,
         chain: &Arc<[Manifest]>,
+        (shards, scope): (Range<usize>, Scope),
         wanted: impl Fn(&str) -> bool,
         mut add: impl FnMut(&VariableSpec, Piece) -> Result<()>,
     ) -> Result<()> {
-        for shard in (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(ShardId) {
-            let mut reader = ChainReader::new(catalog, chain, shard)?;
+        for shard in shards {
+            let mut reader = ChainReader::new(catalog, chain, ShardId(shard as u32), scope)?;
             while self.cluster.block_on_interruptible(reader.open_next())? {
                 while let Some(rows) = reader.next_rows()? {
                     let piece = reader.file().and_then(|file| piece(file.header(), &rows, &wanted));
@@ -288,17 +364,15 @@ fn piece<'a>(
 
 fn read_export(
     export: &Export,
+    part: usize,
     wanted: impl Fn(&str) -> bool,
     mut each: impl FnMut(&str, Piece) -> Result<()>,
 ) -> Result<()> {
-    export.verify_tables(u64::MAX)?;
-    for (name, tensor) in export.dense()?.into_iter().filter(|(name, _)| wanted(name)) {
-        each(&name, Piece { keys: vec![0], values: tensor.values, ..Piece::default() })?;
-    }
+    export.verify_part(part)?;
     let mut imported = export.imported()?;
-    for (name, info) in export.features().tables.iter().filter(|(name, _)| wanted(name)) {
+    let tables = export.features().tables.iter().zip(export.part(part)?);
+    for ((name, info), table) in tables.filter(|((name, _), _)| wanted(name)) {
         let imported = imported.remove(name).unwrap_or_default();
-        let table = export.table(name)?;
         table.read_ahead();
         let page_rows = PAGE_FLOATS.div_ceil(info.dim);
         for (page, keys) in table.keys().chunks(page_rows).enumerate() {
@@ -316,6 +390,9 @@ fn read_export(
 
 impl Drop for SavedModel {
     fn drop(&mut self) {
+        if let Some(reference) = self.reference.take() {
+            _ = self.cluster.block_on(reference.release());
+        }
         if let Storage::Job(session) = &self.storage {
             // If this fails, the session expires because it is no longer renewed.
             _ = self.cluster.block_on(async {

@@ -66,6 +66,8 @@ pub(crate) struct ReadOptions {
     pub(crate) epochs: u64,
     pub(crate) shuffle: bool,
     pub(crate) seed: u64,
+    /// The mean size of an encoded row, once the data has been checked.
+    pub(crate) row_bytes: u64,
 }
 
 impl ReadOptions {
@@ -660,7 +662,8 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         return Err(Error::usage("the training data has no splits; list at least one"));
     }
     let seed = read_options.shuffle_seed();
-    let layout = TaskLayout::new(dataset, &splits, read_options.batch_size, seed)?;
+    let layout =
+        TaskLayout::new(dataset, &splits, read_options.batch_size, read_options.row_bytes, seed)?;
     let plan = Plan {
         data: versioned_id(dataset)?,
         tasks: layout.tasks(),
@@ -669,6 +672,7 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         shuffled: read_options.shuffle,
         window_tasks: layout.window_tasks(),
         batch_size: layout.batch_size(),
+        shape: layout.shape(),
     };
     let fix = match dataset.versions() {
         [_, _, ..] => "; with this many tables, state their versions, as in PATH@v12",
@@ -704,7 +708,10 @@ mod tests {
         let schema = "[[key]]\ncolumn = \"user\"\ndim = 1\n[[label]]\ncolumn = \"click\"\n";
         let paths = [dir.path().display().to_string()];
         let dataset = downpour_data::open(&paths, &Schema::parse(schema)?)?;
-        plan(&ReadOptions { batch_size: 8, epochs, shuffle: false, seed: 0 }, &dataset)
+        plan(
+            &ReadOptions { batch_size: 8, epochs, shuffle: false, seed: 0, row_bytes: 0 },
+            &dataset,
+        )
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Starts a new job from the variables of another model (`docs/guides/warm-start.md`).
 //!
-//! The copy is a claim that is declared before the job has variables. One session copies, and the
-//! others wait. If that session ends, another starts again, which is safe because nothing trains in
-//! the meantime. Checkpoints contain the claim, so a restored job is not started again.
+//! The copy is a claim that is declared before the job has variables. The workers divide its parts.
+//! If a session ends, another repeats its part, which is safe because nothing trains in the
+//! meantime. Checkpoints contain the claim, so a restored job is not started again.
 
 mod copier;
 mod overlap;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
-use downpour_model::claims::{WarmStartDefinition, warm_start};
+use downpour_model::claims::{PinnedSource, WarmStartDefinition, warm_start};
 
 use super::saved::VariableShape;
 use super::{Job, JobBuilder, ModelSpec, claims, resume};
@@ -47,15 +47,18 @@ impl WarmStart {
     }
 
     /// Marks a new job as waiting for this warm start, before it has any variables.
-    pub(super) fn announce(&self, job: &Job) -> Result<()> {
-        job.declare(Work::WarmStart, serde_json::json!(self.definition()).to_string())?;
+    pub(super) fn announce(&self, job: &Job, pinned: Option<PinnedSource>) -> Result<()> {
+        let parts = pinned.as_ref().map_or(1, |pinned| pinned.parts);
+        let definition = serde_json::json!(self.definition(pinned)).to_string();
+        job.cluster()
+            .block_on_interruptible(job.claim(Work::WarmStart).declare(parts, definition))?;
         // The job may have had weights, or another worker's warm start.
         self.is_done(&job.job_name(), Some(&job.status()?)).map(drop)
     }
 
-    fn definition(&self) -> WarmStartDefinition {
+    fn definition(&self, pinned: Option<PinnedSource>) -> WarmStartDefinition {
         let Self { source, variables, overlap, .. } = self.clone();
-        WarmStartDefinition { source, variables, overlap }
+        WarmStartDefinition { source, variables, overlap, pinned }
     }
 
     /// Returns true if the job has finished this warm start. Fails if it has other weights.
@@ -68,7 +71,9 @@ impl WarmStart {
             Some((begun, _)) if begun.source != self.source => {
                 format!("was already warm-started from {}", begun.source)
             }
-            Some((begun, is_done)) if is_done || begun == self.definition() => return Ok(is_done),
+            Some((begun, is_done)) if is_done || begun == self.definition(begun.pinned.clone()) => {
+                return Ok(is_done);
+            }
             Some(_) => "has begun a warm start with other options".to_owned(),
         };
         let restored =
@@ -96,8 +101,9 @@ impl JobBuilder {
     }
 
     /// Checks the warm start before the job is created or replaced, and adopts its source's seed.
-    pub(super) fn check_warm_start(&mut self) -> Result<()> {
-        let Some(warm_start) = &self.warm_start else { return Ok(()) };
+    /// Returns the source, if it is read in parts.
+    pub(super) fn check_warm_start(&mut self) -> Result<Option<PinnedSource>> {
+        let Some(warm_start) = &self.warm_start else { return Ok(None) };
         let requested_seed = self.seed.take();
         let coordinators = self.cluster.coordinators();
         if !self.start_over {
@@ -110,7 +116,7 @@ impl JobBuilder {
             })?;
             if warm_start.is_done(&self.name, status.as_ref())? {
                 tracing::info!(source = warm_start.source, "the job has finished its warm start");
-                return Ok(());
+                return Ok(None);
             }
         }
         let source = self.cluster.saved_model(&warm_start.source)?;
@@ -135,16 +141,16 @@ impl JobBuilder {
             );
         }
         // Only the chief replaces a job, and whichever worker copies verifies the source again.
-        if self.worker == 0 {
+        if self.worker == 0 && (self.start_over || source.pinned().is_none()) {
             source.verify()?;
         }
-        Ok(())
+        Ok(source.pinned())
     }
 }
 
 impl Job {
-    /// Copies the variables of the [warm start](JobBuilder::warm_start), or waits while another
-    /// worker does. Returns at once if the job has no unfinished warm start.
+    /// Copies the variables of the [warm start](JobBuilder::warm_start) together with the other
+    /// workers. Returns at once if the job has no unfinished warm start.
     ///
     /// Call it after defining all variables and storing the model. Training loops call it when they
     /// start.
@@ -153,15 +159,19 @@ impl Job {
     /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
     /// limit, or if the warm start is unfinished and no worker has a source.
     pub fn finish_warm_start(&self) -> Result<()> {
-        if warm_start(&self.claims()?)?.is_none_or(|(_, is_done)| is_done) {
-            return Ok(());
-        }
-        match &self.inner.warm_start {
-            Some(own) => {
-                self.carry_out(Work::WarmStart, |report| Copier::new(self, own)?.run(report))
-            }
-            None => self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT),
-        }
+        let Some((definition, false)) = warm_start(&self.claims()?)? else { return Ok(()) };
+        let Some(own) = &self.inner.warm_start else {
+            return self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT);
+        };
+        let mut opened = None;
+        self.carry_out(Work::WarmStart, |part, report| {
+            let copier = match &mut opened {
+                Some(copier) => copier,
+                none => none.insert(Copier::new(self, own, definition.pinned.as_ref())?),
+            };
+            copier.copy(part, report)
+        })?;
+        opened.map_or(Ok(()), |copier| copier.log())
     }
 
     /// Returns true if the job has a warm start. A stop signal does not interrupt this.

@@ -1,22 +1,31 @@
+use serde::{Deserialize, Serialize};
+
 use super::{Coverage, Mean};
+
+/// The number of distinct scores up to which a bounded [`Auc`] is exact.
+const BINS_MAX: usize = 1 << 18;
 
 /// Area under the ROC curve: the probability that a positive sample scores higher than a negative
 /// one, with ties counting as one half.
 ///
-/// The result is exact for any score distribution, because all scores are stored and sorted.
-#[derive(Clone, Debug, Default)]
+/// By default, the result is exact, and the memory grows with the number of distinct scores.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Auc {
-    samples: Vec<Scored>,
+    /// A number that is ordered like the score, and the weights of its negatives and positives.
+    bins: Vec<(u32, [f64; 2])>,
+    /// The number of low bits that the scores have lost.
+    shift: u32,
+    is_bounded: bool,
 }
 
 /// The mean of per-user AUCs (GAUC), weighted by each user's total sample weight. Users with only
 /// one class are excluded.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct UserAuc {
     samples: Vec<(u64, Scored)>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Scored {
     score: f32,
     positive: bool,
@@ -24,19 +33,70 @@ struct Scored {
 }
 
 impl Auc {
+    /// Creates a metric that takes at most 24 MiB. Beyond 262,144 distinct scores, it drops as few
+    /// of their low bits as it must. The result does not depend on the order of the samples.
+    #[must_use]
+    pub fn bounded() -> Self {
+        Self { is_bounded: true, ..Self::default() }
+    }
+
     /// Adds a sample. A label above 0.5 is positive.
     pub fn add(&mut self, score: f32, label: f32, weight: f32) {
-        self.samples.push(Scored { score, positive: label > 0.5, weight });
+        // The sum turns -0 into 0.
+        let bits = (score + 0.0).to_bits();
+        let ordered = if score < 0.0 { !bits } else { bits | 1 << 31 };
+        let mut weights = [0.0; 2];
+        weights[usize::from(label > 0.5)] = weight.into();
+        self.bins.push((ordered >> self.shift, weights));
+        if self.is_bounded && self.bins.len() >= 2 * BINS_MAX {
+            self.compact();
+        }
     }
 
     /// Returns the AUC, or `None` unless both classes have positive weight.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
-        area(&mut self.samples.clone())
+        let mut all = self.clone();
+        all.compact();
+        area_of(all.bins.into_iter().map(|(_, weights)| weights))
+    }
+
+    pub(super) fn merge(&mut self, mut other: Self) {
+        self.coarsen(other.shift);
+        other.coarsen(self.shift);
+        self.bins.append(&mut other.bins);
+        self.compact();
+    }
+
+    /// Sorts the bins, and joins equal ones.
+    pub(super) fn compact(&mut self) {
+        self.bins.sort_by_key(|&(score, _)| score);
+        loop {
+            self.bins.dedup_by(|(score, weights), (kept, sums)| {
+                if score == kept {
+                    *sums = [sums[0] + weights[0], sums[1] + weights[1]];
+                }
+                score == kept
+            });
+            if !self.is_bounded || self.bins.len() <= BINS_MAX {
+                return;
+            }
+            self.coarsen(self.shift + 1);
+        }
+    }
+
+    fn coarsen(&mut self, shift: u32) {
+        let bits = shift.min(31).saturating_sub(self.shift);
+        self.bins.iter_mut().for_each(|(score, _)| *score >>= bits);
+        self.shift += bits;
     }
 }
 
 impl UserAuc {
+    pub(super) fn merge(&mut self, other: Self) {
+        self.samples.extend(other.samples);
+    }
+
     /// Adds a sample of `user`. A label above 0.5 is positive.
     pub fn add(&mut self, user: u64, score: f32, label: f32, weight: f32) {
         self.samples.push((user, Scored { score, positive: label > 0.5, weight }));
@@ -85,14 +145,20 @@ impl Scored {
 
 fn area(samples: &mut [Scored]) -> Option<f64> {
     samples.sort_unstable_by(Scored::order);
+    area_of(samples.chunk_by(|a, b| a.score == b.score).map(|tied| {
+        [false, true].map(|positive| {
+            let of_class = tied.iter().filter(|sample| sample.positive == positive);
+            of_class.map(|sample| f64::from(sample.weight)).sum()
+        })
+    }))
+}
+
+/// Takes the weights of the negatives and the positives at each score, in ascending order.
+fn area_of(bins: impl Iterator<Item = [f64; 2]>) -> Option<f64> {
     let mut positive = 0.0;
     let mut negative = 0.0;
     let mut area = 0.0;
-    for tied in samples.chunk_by(|a, b| a.score == b.score) {
-        let weight_of = |positive| {
-            tied.iter().filter(|s| s.positive == positive).map(|s| f64::from(s.weight)).sum::<f64>()
-        };
-        let (tied_positive, tied_negative): (f64, f64) = (weight_of(true), weight_of(false));
+    for [tied_negative, tied_positive] in bins {
         area += tied_positive * (negative + tied_negative / 2.0);
         positive += tied_positive;
         negative += tied_negative;
@@ -185,5 +251,25 @@ mod tests {
         assert_eq!((covered, left_out), (2, 2));
         assert_eq!(reasons, [("one_class", 1), ("no_covered_rows", 1)].into());
         assert_eq!(UserAuc::default().value(), None);
+    }
+
+    #[test]
+    fn bounded_parts_merge_to_within_1e_5_at_a_rare_label() {
+        let uniform = |seed: u64| downpour_core::hash::mix64(seed) as f32 / u64::MAX as f32;
+        let mut exact = Auc::default();
+        let mut whole = Auc::bounded();
+        let mut parts = [Auc::bounded(), Auc::bounded()];
+        for row in 0..700_000 {
+            let logit = -9.0 + 3.3 * uniform(row);
+            let label = f32::from(uniform(!row) < logit.exp());
+            for auc in [&mut exact, &mut whole, &mut parts[usize::from(row % 9 == 0)]] {
+                auc.add(logit, label, 1.0);
+            }
+        }
+        let [large, mut merged] = parts;
+        merged.merge(large);
+        assert!(merged.shift > 0 && merged.bins.len() <= BINS_MAX);
+        assert_eq!(merged.value(), whole.value());
+        assert!((merged.value().unwrap() - exact.value().unwrap()).abs() < 1e-5);
     }
 }

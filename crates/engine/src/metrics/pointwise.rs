@@ -1,3 +1,5 @@
+use serde::{Deserialize, Serialize};
+
 use super::Mean;
 
 /// Returns the binary cross-entropy −(y ln p + (1−y) ln(1−p)), where p = sigmoid(`logit`) and y =
@@ -8,7 +10,7 @@ pub fn log_loss_of_logit(logit: f64, label: f64) -> f64 {
 }
 
 /// Mean binary cross-entropy.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct LogLoss(Mean);
 
 impl LogLoss {
@@ -22,11 +24,15 @@ impl LogLoss {
     pub fn value(&self) -> Option<f64> {
         self.0.value()
     }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.0.merge(other.0);
+    }
 }
 
 /// The log loss divided by that of always predicting the mean label (He et al., 2014, "Practical
 /// Lessons from Predicting Clicks on Ads at Facebook"). A useful model is below 1.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct NormalizedEntropy {
     loss: LogLoss,
     label: Mean,
@@ -46,10 +52,15 @@ impl NormalizedEntropy {
         let entropy = -mean * mean.ln() - (1.0 - mean) * (-mean).ln_1p();
         Some(self.loss.value()? / entropy)
     }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.loss.merge(other.loss);
+        self.label.merge(other.label);
+    }
 }
 
 /// The mean predicted probability divided by the mean label. The best value is 1.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Calibration {
     probability: Mean,
     label: Mean,
@@ -67,10 +78,15 @@ impl Calibration {
     pub fn value(&self) -> Option<f64> {
         Some(self.probability.value()? / self.label.value().filter(|&mean| mean > 0.0)?)
     }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.probability.merge(other.probability);
+        self.label.merge(other.label);
+    }
 }
 
 /// Binary classification accuracy. A logit above 0 predicts the positive class.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Accuracy(Mean);
 
 impl Accuracy {
@@ -84,10 +100,14 @@ impl Accuracy {
     pub fn value(&self) -> Option<f64> {
         self.0.value()
     }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.0.merge(other.0);
+    }
 }
 
 /// Root mean squared error.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Rmse(Mean);
 
 impl Rmse {
@@ -100,6 +120,10 @@ impl Rmse {
     #[must_use]
     pub fn value(&self) -> Option<f64> {
         self.0.value().map(f64::sqrt)
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.0.merge(other.0);
     }
 }
 

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use downpour_core::hash::mix64;
 use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema};
 use downpour_model::signature::{OutputKind, Signature};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Accuracy, Auc, Calibration, Coverage, LogLoss, NormalizedEntropy, Objective, Rmse, UserAuc,
 };
 use crate::{Error, Result};
+
+/// The group AUC keeps every row of its users, so larger data is represented by a sample of users.
+const USER_ROWS_MAX: u64 = 1 << 23;
 
 /// The result of an evaluation. All metrics are weighted by the sample weights, if there are any.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -63,6 +67,7 @@ impl std::ops::Deref for Report {
 }
 
 /// Accumulates the metrics of every label, batch by batch.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Scorer {
     labels: Vec<(String, Accumulator)>,
     samples: u64,
@@ -76,7 +81,16 @@ impl Scorer {
         let labels = schema.labels().iter().map(|label| {
             let objective = label.objective.or(default);
             let rate = label.negative_sampling_rate;
-            (label.name.clone(), Accumulator { objective, rate, ..Accumulator::default() })
+            (
+                label.name.clone(),
+                Accumulator {
+                    objective,
+                    rate,
+                    auc: Auc::bounded(),
+                    user_stride: 1,
+                    ..Accumulator::default()
+                },
+            )
         });
         Self { labels: labels.collect(), samples: 0 }
     }
@@ -118,6 +132,32 @@ impl Scorer {
         }
     }
 
+    /// Bounds the memory for data that has a user column and about this many rows.
+    pub(crate) fn expect_user_rows(&mut self, rows: u64) {
+        for (_, metrics) in &mut self.labels {
+            metrics.user_stride = rows.div_ceil(USER_ROWS_MAX).max(1);
+        }
+    }
+
+    /// Returns the state for [`Scorer::merge`], which is JSON that is compressed with zstd.
+    pub(crate) fn into_bytes(mut self) -> Vec<u8> {
+        self.labels.iter_mut().for_each(|(_, metrics)| metrics.auc.compact());
+        let json = serde_json::to_vec(&self).expect("metrics serialize to JSON");
+        zstd::bulk::compress(&json, 1).expect("compressing in memory succeeds")
+    }
+
+    /// Adds the batches of another scorer of the same labels.
+    pub(crate) fn merge(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        let other: Self = serde_json::from_slice(&zstd::decode_all(bytes)?)?;
+        self.samples += other.samples;
+        if other.samples > 0 {
+            for ((_, metrics), (_, added)) in self.labels.iter_mut().zip(other.labels) {
+                metrics.merge(added);
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the model's output for `batch`, a row-major `[samples, labels]` matrix of logits or
     /// predictions.
     ///
@@ -148,24 +188,34 @@ impl Scorer {
         let first = self.labels.first().map(|(_, metrics)| metrics);
         let corrected = first.filter(|metrics| metrics.rate.is_some());
         let sampled = corrected.map(|metrics| metrics.is_sampled);
-        let warnings = Vec::from_iter(corrected.and_then(Accumulator::sampling_warning));
+        let mut warnings = Vec::from_iter(corrected.and_then(Accumulator::sampling_warning));
+        if let Some(stride @ 2..) = first.map(|metrics| metrics.user_stride) {
+            warnings.push(format!(
+                "user_auc covers one user in {stride}, because the data exceeds {USER_ROWS_MAX} rows"
+            ));
+        }
         Report { samples: self.samples, sampled, scores, labels, warnings }
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Accumulator {
     objective: Option<Objective>,
     /// True if the model returns probabilities.
     is_probability: bool,
     /// The rate at which the training data has kept its negatives.
+    #[serde(skip)]
     rate: Option<SamplingRate>,
     /// True if that rate applies to the evaluated data too.
     is_sampled: bool,
     sampling_check: SamplingCheck,
-    rows: Coverage,
+    covered_rows: u64,
+    unlabeled_rows: u64,
+    weightless_rows: u64,
     auc: Auc,
     user_auc: UserAuc,
+    /// The group AUC covers one in this many users.
+    user_stride: u64,
     log_loss: LogLoss,
     normalized_entropy: NormalizedEntropy,
     calibration: Calibration,
@@ -197,15 +247,18 @@ impl Accumulator {
             if let Some(rate) = self.rate.filter(|_| self.is_sampled) {
                 weight *= rate.weight(target);
             }
-            if let Some(&user) = batch.users.get(i) {
+            if let Some(&user) = batch.users.get(i)
+                && mix64(user).is_multiple_of(self.user_stride)
+            {
                 // Adding a row that is left out with weight 0 still counts its user.
                 self.user_auc.add(user, score, target, if target.is_nan() { 0.0 } else { weight });
             }
             if target.is_nan() || weight == 0.0 {
-                self.rows.leave_out(if target.is_nan() { "missing_label" } else { "zero_weight" });
+                self.unlabeled_rows += u64::from(target.is_nan());
+                self.weightless_rows += u64::from(!target.is_nan());
                 continue;
             }
-            self.rows.covered += 1;
+            self.covered_rows += 1;
             let probability = 1.0 / (1.0 + (-logit).exp());
             self.has_soft_labels |= target > 0.0 && target < 1.0;
             self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
@@ -223,6 +276,36 @@ impl Accumulator {
         Ok(())
     }
 
+    fn merge(&mut self, other: Self) {
+        // The model's results decide this, and a worker may have scored no batch itself.
+        self.objective = other.objective;
+        self.sampling_check.merge(&other.sampling_check);
+        self.covered_rows += other.covered_rows;
+        self.unlabeled_rows += other.unlabeled_rows;
+        self.weightless_rows += other.weightless_rows;
+        self.auc.merge(other.auc);
+        self.user_auc.merge(other.user_auc);
+        self.log_loss.merge(other.log_loss);
+        self.normalized_entropy.merge(other.normalized_entropy);
+        self.calibration.merge(other.calibration);
+        self.accuracy.merge(other.accuracy);
+        self.rmse_of_probability.merge(other.rmse_of_probability);
+        self.rmse.merge(other.rmse);
+        self.has_soft_labels |= other.has_soft_labels;
+        self.has_out_of_range_labels |= other.has_out_of_range_labels;
+    }
+
+    fn coverage(&self) -> Coverage {
+        let reasons =
+            [("missing_label", self.unlabeled_rows), ("zero_weight", self.weightless_rows)];
+        Coverage {
+            covered: self.covered_rows,
+            left_out: self.unlabeled_rows + self.weightless_rows,
+            reasons: reasons.into_iter().filter(|&(_, rows)| rows > 0).collect(),
+            ..Coverage::of("rows")
+        }
+    }
+
     fn sampling_warning(&self) -> Option<String> {
         let evidence = self.sampling_check.contradiction(self.is_sampled)?;
         let fix = match self.is_sampled {
@@ -238,7 +321,7 @@ impl Accumulator {
             None => self.has_out_of_range_labels || self.has_soft_labels,
         };
         // The reasons for which there are no valid labels, no probabilities and no classes.
-        let invalid = match self.rows.covered {
+        let invalid = match self.covered_rows {
             0 => Some("no row has the label and a positive weight"),
             _ => (!is_regression && self.has_out_of_range_labels)
                 .then_some("the objective is binary, but some labels are outside [0, 1]"),
@@ -248,6 +331,7 @@ impl Accumulator {
         let soft = self.has_soft_labels.then_some("some labels are between 0 and 1");
         let no_classes = no_probabilities.or(soft);
 
+        let all_rows = self.coverage();
         let mut coverage = BTreeMap::new();
         let mut metric =
             |name, value: Option<f64>, counts: &Coverage, undefined: Option<&'static str>| {
@@ -256,7 +340,7 @@ impl Accumulator {
                 value.filter(|_| undefined.is_none())
             };
         // Classification metrics do not apply to a regression, so they count nothing.
-        let rows = if is_regression { &Coverage::of("rows") } else { &self.rows };
+        let rows = if is_regression { &Coverage::of("rows") } else { &all_rows };
         let auc = self.auc.value();
         let entropy = self.normalized_entropy.value();
         let calibration = self.calibration.value();
@@ -275,7 +359,7 @@ impl Accumulator {
             logloss: metric("logloss", self.log_loss.value(), rows, no_probabilities),
             accuracy: metric("accuracy", self.accuracy.value(), rows, no_classes),
             user_auc: metric("user_auc", user_auc, &users, no_classes.or(no_users)),
-            rmse: metric("rmse", rmse.value(), &self.rows, invalid),
+            rmse: metric("rmse", rmse.value(), &all_rows, invalid),
             coverage,
         }
     }

@@ -52,6 +52,9 @@ pub struct Validation {
     /// The paths of the validation data. Before each validation, their Delta tables return to the
     /// version of the run's earlier validations. See [`Validation::with_data`]. Default: none.
     pub paths: Option<Paths>,
+    /// Whether this worker also gets [`Event::Validate`](super::Event::Validate) to help another.
+    /// It must then evaluate with [`Steps::sharing`](super::Steps::sharing). Default: false.
+    pub assists: bool,
 }
 
 /// Lowers all learning rates when the score stops improving, as
@@ -288,6 +291,7 @@ impl Validation {
             plateau: None,
             keep_best: false,
             paths: None,
+            assists: false,
             data: String::new(),
         }
     }

@@ -1,13 +1,17 @@
 //! The evaluation loop: the training pipeline without pushes.
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use downpour_data::CheckOptions;
+use downpour_data::{CheckOptions, DataCheck};
 
-use super::{Step, Steps, TrainBuilder};
-use crate::job::{Job, StartPosition};
+use super::reader::Assignment;
+use super::sharing::{Share, Sharing};
+use super::{LoopOptions, Step, Steps, TrainBuilder};
+use crate::job::{Job, ReadOptions, StartPosition};
 use crate::metrics::{Objective, Report, Scorer};
-use crate::spec::{Features, Source};
+use crate::spec::{Features, Layout, Source};
 use crate::{Error, Result};
 
 /// Number of batches to prefetch.
@@ -19,11 +23,37 @@ pub struct EvaluateBuilder {
     steps: TrainBuilder,
     objective: Option<Objective>,
     is_sampled: bool,
+    sharing: Option<Sharing>,
+}
+
+/// What an evaluation reads.
+struct Reading {
+    job: Job,
+    options: ReadOptions,
+    data: (Arc<Layout>, Arc<DataCheck>),
+}
+
+impl Reading {
+    fn start(&self, splits: Range<usize>) -> Result<Steps> {
+        let options =
+            (self.options, LoopOptions { depth: Some(PIPELINE_DEPTH), ..LoopOptions::default() });
+        let start = StartPosition::default();
+        Steps::start(
+            self.job.clone(),
+            options,
+            self.data.clone(),
+            None,
+            start,
+            Assignment::Splits(splits),
+        )
+    }
 }
 
 /// A running evaluation. Its steps create no rows and must be dropped, not pushed.
 pub struct Evaluation {
     steps: Steps,
+    reading: Reading,
+    share: Option<Share>,
     /// Accumulates the metrics. Add the model's output for each step to it.
     pub scorer: Scorer,
 }
@@ -33,11 +63,10 @@ impl Job {
     pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
         let steps = self
             .train(source, features)
-            .pipeline_depth(PIPELINE_DEPTH)
             .checks(CheckOptions::EVALUATION)
             .batch_size(4096)
             .shuffle(false);
-        EvaluateBuilder { steps, objective: None, is_sampled: false }
+        EvaluateBuilder { steps, objective: None, is_sampled: false, sharing: None }
     }
 }
 
@@ -52,6 +81,12 @@ impl EvaluateBuilder {
     /// training data. Each negative then counts `1 / rate` times. Default: the data is complete.
     pub fn sampled(self, is_sampled: bool) -> Self {
         Self { is_sampled, ..self }
+    }
+
+    /// Divides large data among the workers that take part. The loop then gets only this worker's
+    /// batches, and must add each of them to [`Evaluation::scorer`]. Default: `None`.
+    pub fn shared(self, sharing: Option<Sharing>) -> Self {
+        Self { sharing, ..self }
     }
 
     /// Sets the batch size, in samples. Default: 4096.
@@ -99,16 +134,26 @@ impl EvaluateBuilder {
         if self.is_sampled {
             scorer.expect_sampled_data()?;
         }
-        Ok(Evaluation {
-            steps: Steps::start(self.steps, (layout, data), None, StartPosition::default(), None)?,
-            scorer,
-        })
+        if self.steps.stream().is_some() {
+            return Err(Error::usage("a stream can only be trained on"));
+        }
+        if layout.schema.spec().user.is_some() {
+            scorer.expect_user_rows(data.dataset().estimated_rows().unwrap_or(0));
+        }
+        let TrainBuilder { job, read_options: options, .. } = self.steps;
+        let share = match self.sharing.filter(|_| !job.stopping()) {
+            Some(sharing) => Share::join(&job, sharing, &data, &scorer)?,
+            None => None,
+        };
+        let reading = Reading { job, options, data: (layout, data) };
+        let steps = reading.start(if share.is_some() { 0..0 } else { 0..usize::MAX })?;
+        Ok(Evaluation { steps, reading, share, scorer })
     }
 }
 
 impl Evaluation {
-    /// Waits for the next batch. Returns `None` at the end of the data. Only the first step
-    /// carries dense weights.
+    /// Waits for the next batch. Returns `None` at the end of the data. Only the first step of a
+    /// part carries dense weights.
     ///
     /// # Errors
     /// Returns [`Error::Stopped`] if the evaluation was canceled, because its metrics are partial.
@@ -117,12 +162,19 @@ impl Evaluation {
         reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
     )]
     pub fn next(&mut self) -> Result<Option<Step>> {
-        match self.steps.next()? {
-            None if self.steps.job.stopping() => Err(Error::Stopped),
-            None => Ok(None),
-            Some(step) => {
-                self.steps.context.losses.lock().add_labels(step.batch());
-                Ok(Some(step))
+        loop {
+            match (self.steps.next()?, &mut self.share) {
+                (None, _) if self.steps.job.stopping() => return Err(Error::Stopped),
+                (None, None) => return Ok(None),
+                (None, Some(share)) => match share.next_splits(&mut self.scorer)? {
+                    Some(splits) => self.steps = self.reading.start(splits)?,
+                    None => return Ok(None),
+                },
+                (Some(step), Some(share)) => return share.report_progress().map(|()| Some(step)),
+                (Some(step), None) => {
+                    self.steps.context.losses.lock().add_labels(step.batch());
+                    return Ok(Some(step));
+                }
             }
         }
     }
@@ -141,8 +193,11 @@ impl Evaluation {
         if let Some(data) = &self.steps.data {
             report.warnings.extend(data.warnings()?);
         }
-        let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
-        report.warnings.extend(loss);
+        // The labels of one worker's parts say little about the loss of all.
+        if self.share.is_none() {
+            let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
+            report.warnings.extend(loss);
+        }
         if report.samples > 0 {
             self.steps.job.log_evaluation(&report);
         }

@@ -6,6 +6,7 @@
 mod stream;
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -41,8 +42,8 @@ pub(crate) enum ReaderEvent {
 
 /// The rows that a reader is responsible for.
 pub(crate) enum Assignment {
-    /// All of the dataset.
-    All,
+    /// The dataset's splits at these positions.
+    Splits(Range<usize>),
     /// The dataset's tasks that the job assigns to this worker.
     Shared(Arc<Tasks>),
     /// The stream's tasks that the job assigns to this worker.
@@ -70,7 +71,7 @@ pub(crate) fn start(
             _ = rustix::process::nice(NICE);
         }
         let ended = catch_panic(|| match assignment {
-            Assignment::All => reader.read_all(),
+            Assignment::Splits(range) => reader.read_splits(&range),
             Assignment::Shared(tasks) => reader.read_shared(&tasks),
             Assignment::Stream(tasks, source) => StreamReader::new(&reader, &tasks, &source).run(),
         });
@@ -130,15 +131,20 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads every task in every epoch.
-    fn read_all(&self) -> std::result::Result<(), ReaderExit> {
+    /// Reads the same splits in every epoch.
+    fn read_splits(&self, range: &Range<usize>) -> std::result::Result<(), ReaderExit> {
         let batch_size = self.read_options.batch_size;
         for epoch in 0..self.read_options.epochs {
-            let options =
-                EpochOptions { batch_size, seed: self.read_options.shuffle_seed(), epoch };
+            let options = EpochOptions {
+                batch_size,
+                seed: self.read_options.shuffle_seed(),
+                epoch,
+                row_bytes: self.check.row_bytes(),
+            };
             let schema = self.layout.schema.as_ref().clone();
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
+            let splits = splits.into_iter().take(range.end).skip(range.start).collect();
             for encoded in read_epoch(self.dataset.clone(), schema, splits, options)? {
                 let encoded = encoded?;
                 if self.check.observe(&encoded) {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_core::hash::mix64;
+use downpour_core::protocol::claims::Work;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
 use downpour_core::setting::Setting;
 use downpour_data::Schema;
@@ -14,7 +15,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
-use super::{Step, Steps, TrainBuilder};
+use super::{Sharing, Step, Steps, TrainBuilder};
 use crate::job::{BestModel, Job, Tasks, ValidationPlan, versioned_id};
 use crate::spec::Source;
 use crate::{Error, Result};
@@ -49,6 +50,9 @@ pub(super) struct Validator {
     log: Option<(PathBuf, File)>,
     /// True once the work at the end of training is done.
     concluded: bool,
+    /// The latest validation of another worker that this one was asked to help with.
+    assisted: Option<u64>,
+    is_assisting: bool,
 }
 
 impl Validation {
@@ -122,7 +126,23 @@ impl Validator {
             );
         }
         let best = BestModel::new(job, &tasks);
-        Ok(Self { options, tasks, best, view, state, log: log.transpose()?, concluded: false })
+        Ok(Self {
+            options,
+            tasks,
+            best,
+            view,
+            state,
+            log: log.transpose()?,
+            concluded: false,
+            assisted: None,
+            is_assisting: false,
+        })
+    }
+
+    /// Takes the result of [`changed`].
+    pub(super) fn assist(&mut self, id: Option<u64>) {
+        self.is_assisting = id.is_some();
+        self.assisted = id.or(self.assisted);
     }
 
     /// Logs the latest result if it is new.
@@ -203,7 +223,10 @@ impl Steps {
             };
             validator.follow()?;
             self.job.optimizers().set_plateau_scale(validator.state.lr_scale as f32);
-            if !matches!(event, Some(Event::Validate)) || validator.tasks.is_validator() {
+            if !matches!(event, Some(Event::Validate))
+                || validator.is_assisting
+                || validator.tasks.is_validator()
+            {
                 break (event, validator);
             }
         };
@@ -236,6 +259,17 @@ impl Steps {
         Ok(event)
     }
 
+    /// Returns how to [share](super::EvaluateBuilder::shared) the evaluation that
+    /// [`Event::Validate`] asks for. Only one evaluation of a validation can be shared.
+    #[must_use]
+    pub fn sharing(&self) -> Option<Sharing> {
+        let validator = self.validator.as_ref()?;
+        if validator.is_assisting {
+            return validator.assisted.map(Sharing::Assistant);
+        }
+        validator.tasks.validation_id().map(Sharing::Validator)
+    }
+
     /// Answers [`Event::Validate`] and lets the job continue or stop.
     ///
     /// `metrics` is a [`Report`](crate::metrics::Report), or any other map from names to numbers. A
@@ -246,6 +280,9 @@ impl Steps {
     /// Fails if no validation is due, if `metrics` lacks the monitored metric, or if the checkpoint
     /// fails.
     pub fn validated(&mut self, metrics: &impl Serialize) -> Result<()> {
+        if matches!(self.sharing(), Some(Sharing::Assistant(_))) {
+            return Ok(());
+        }
         let Some(Validator { options: Some(options), tasks, best: best_model, state, .. }) =
             &self.validator
         else {
@@ -345,10 +382,18 @@ impl Steps {
     }
 }
 
-/// Waits until this worker must validate the model, or another worker may have done so.
-pub(super) async fn changed(validator: Option<&Validator>) {
-    match validator {
-        Some(Validator { tasks, view, .. }) => tasks.validation_changed(view.phase).await,
-        None => std::future::pending().await,
+/// Waits until this worker must validate the model, or another worker may have done so. Returns the
+/// ID of a validation if another worker has parts of it to share.
+pub(super) async fn changed(job: &Job, validator: Option<&Validator>) -> Option<u64> {
+    let Some(Validator { tasks, view, options, assisted, .. }) = validator else {
+        return std::future::pending().await;
+    };
+    let id = tasks.validation_id();
+    let assists = options.as_ref().is_some_and(|options| options.assists) && id != *assisted;
+    let declared = async { job.claim(Work::Evaluation(id?)).declared().await.ok() };
+    tokio::select! {
+        biased;
+        () = tasks.validation_changed(view.phase, id) => None,
+        Some(()) = declared, if assists => id,
     }
 }

@@ -87,6 +87,9 @@ pub struct Features {
     pub row_type: RowType,
     /// The embedding tables, by name.
     pub tables: BTreeMap<String, TableInfo>,
+    /// The files of a large model, each with a range of the hashes of all tables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<String>,
     /// The frozen variables, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub frozen: BTreeMap<String, FrozenBy>,
@@ -130,8 +133,12 @@ pub struct FileInfo {
 /// An embedding table of an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TableInfo {
-    /// The file's name.
+    /// The file's name. It is empty if the export has [parts](Features::parts).
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub file: String,
+    /// The salt of the hash that assigns the keys to parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part_salt: Option<u64>,
     /// The number of rows.
     pub rows: u64,
     /// The number of floats in a row.

@@ -2,16 +2,17 @@
 //!
 //! The functions that handle single rows are inlined, so they are optimized with their callers.
 
-use std::fs::File;
 use std::ops::Range;
+use std::sync::Arc;
 
+use downpour_core::model::item_set;
 use half::f16;
 use half::slice::HalfFloatSliceExt as _;
-use memmap2::{Advice, Mmap};
-use safetensors::{Dtype, SafeTensors};
+use memmap2::Advice;
+use safetensors::Dtype;
 use serde::{Deserialize, Serialize};
 
-use super::TableInfo;
+use super::mapping::{Mapping, Tensors};
 
 /// How an export stores the rows of its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -29,6 +30,12 @@ pub enum RowType {
 }
 
 impl RowType {
+    /// Returns the type of a table in an export of this type. Counts are too large to be rounded.
+    #[must_use]
+    pub fn of_table(self, name: &str) -> Self {
+        if item_set::owner(name).is_some() { Self::F32 } else { self }
+    }
+
     /// Returns the safetensors type and the size in bytes of one element.
     #[inline]
     #[must_use]
@@ -82,11 +89,11 @@ impl RowType {
     }
 }
 
-/// The keys and rows of an exported table. Opened by [`Export::table`](super::Export::table).
+/// The keys and rows of a part of a table. Opened by [`Export::part`](super::Export::part).
 pub struct TableFile {
     dim: usize,
     row_type: RowType,
-    file: Mmap,
+    file: Arc<Mapping>,
     /// The positions of the tensors in `file`, in bytes.
     keys: Range<usize>,
     rows: Range<usize>,
@@ -94,52 +101,65 @@ pub struct TableFile {
 }
 
 impl TableFile {
-    /// Maps the file into memory, and checks its header against `info`.
-    pub(super) fn open(file: &File, info: &TableInfo, row_type: RowType) -> Result<Self, String> {
-        // SAFETY: The files of an export are never modified. They are only created and deleted.
-        let file = unsafe { Mmap::map(file) }.map_err(|error| error.to_string())?;
-        // Reading ahead around every row would fill the page cache with cold rows.
-        _ = file.advise(Advice::Random);
-        let tensors = SafeTensors::deserialize(&file).map_err(|error| error.to_string())?;
-        let locate = |name: &str, (dtype, size): (Dtype, usize), shape: &[usize]| {
-            let tensor = tensors.tensor(name).map_err(|error| error.to_string())?;
-            let start = tensor.data().as_ptr().addr() - file.as_ptr().addr();
-            match (tensor.dtype(), tensor.shape()) == (dtype, shape) && start.is_multiple_of(size) {
-                true => Ok(start..start + tensor.data().len()),
-                false => Err(format!("{name} is not an aligned {dtype:?} {shape:?}")),
+    /// Finds and checks the tensors whose names start with `prefix`.
+    pub(super) fn open(
+        (file, tensors): &(Arc<Mapping>, Tensors),
+        prefix: &str,
+        dim: usize,
+        row_type: RowType,
+    ) -> Result<Self, String> {
+        let find = |name: &str| tensors.get(&format!("{prefix}{name}"));
+        let locate = |name: &str, (dtype, size): (Dtype, usize), shape: &[usize]| match find(name) {
+            Some((found, lengths, range))
+                if (*found, &lengths[..]) == (dtype, shape) && range.start.is_multiple_of(size) =>
+            {
+                Ok(range.clone())
             }
+            _ => Err(format!("{prefix}{name} is not an aligned {dtype:?} {shape:?}")),
         };
-        let count = info.rows as usize;
+        let count = find("keys").map_or(0, |(.., range)| range.len() / 8);
         Ok(Self {
-            dim: info.dim,
+            dim,
             row_type,
             keys: locate("keys", (Dtype::U64, 8), &[count])?,
-            rows: locate("rows", row_type.element(), &[count, info.dim])?,
+            rows: locate("rows", row_type.element(), &[count, dim])?,
             scales: match row_type {
                 RowType::Int8 => locate("scales", (Dtype::F32, 4), &[count, 2])?,
                 _ => 0..0,
             },
-            file,
+            file: file.clone(),
         })
+    }
+
+    /// Verifies the result of a binary search for a key: its row, or the keys around the place
+    /// where it would be. [`Export::damage`](super::Export::damage) reports a failure.
+    #[inline]
+    pub fn verify(&self, found: Result<usize, usize>) {
+        if !self.file.has_checksums() {
+            return;
+        }
+        let verify = |tensor: &Range<usize>, items: Range<usize>, bytes: usize| {
+            let offset = |item| tensor.end.min(tensor.start + item * bytes);
+            self.file.verify(offset(items.start)..offset(items.end));
+        };
+        let (Ok(index) | Err(index)) = found;
+        verify(&self.keys, index.saturating_sub(1)..index + 1, 8);
+        if found.is_ok() {
+            verify(&self.rows, index..index + 1, self.dim * self.row_type.element().1);
+            verify(&self.scales, index..index + 1, 8);
+        }
     }
 
     /// Tells the operating system that the rows will be read in order.
     pub fn read_ahead(&self) {
-        _ = self.file.advise(Advice::Sequential);
-    }
-
-    /// Returns how the rows are stored.
-    #[inline]
-    #[must_use]
-    pub fn row_type(&self) -> RowType {
-        self.row_type
+        _ = self.file.bytes.advise(Advice::Sequential);
     }
 
     /// Returns the keys, in ascending order.
     #[inline]
     #[must_use]
     pub fn keys(&self) -> &[u64] {
-        bytemuck::cast_slice(&self.file[self.keys.clone()])
+        bytemuck::cast_slice(&self.file.bytes[self.keys.clone()])
     }
 
     /// Returns the stored form of the row of `keys()[index]`.
@@ -147,13 +167,13 @@ impl TableFile {
     #[must_use]
     pub fn bytes(&self, index: usize) -> &[u8] {
         let bytes = self.dim * self.row_type.element().1;
-        &self.file[self.rows.start + index * bytes..][..bytes]
+        &self.file.bytes[self.rows.start + index * bytes..][..bytes]
     }
 
     /// Writes the row of `keys()[index]` to `out`, whose length is the table's dimension.
     #[inline]
     pub fn read(&self, index: usize, out: &mut [f32]) {
-        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
+        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file.bytes[self.scales.clone()]);
         let scale = scales.get(index).copied().unwrap_or_default();
         self.row_type.decode(self.bytes(index), scale, out);
     }

@@ -50,9 +50,9 @@ pub(super) fn blind_spots(
     for (feature, table) in exact.shared.feed.lookups() {
         let sampled = tables.entry(table).or_default();
         for &key in sample.iter().flat_map(|batch| &batch.features[feature].keys) {
-            if exported.tables[table].position(key).is_some() {
+            if exported.tables[table].contains(key) {
                 sampled.kept = true;
-            } else if exact.tables[table].position(key).is_some() {
+            } else if exact.tables[table].contains(key) {
                 sampled.dropped = true;
             } else {
                 sampled.unseen = true;
@@ -64,10 +64,10 @@ pub(super) fn blind_spots(
     for (index, sampled) in tables {
         let table = &exported.tables[index];
         let mut miss = |what| missed.entry(what).or_default().push(format!("{:?}", table.name));
-        if features.row_type != RowType::F32 && !table.keys().is_empty() && !sampled.kept {
+        if features.row_type != RowType::F32 && table.rows > 0 && !sampled.kept {
             miss("the rounded rows");
         }
-        if table.keys().len() < exact.tables[index].keys().len() && !sampled.dropped {
+        if table.rows < exact.tables[index].rows && !sampled.dropped {
             miss("the dropped rows");
         }
         let starts_at_zero = Init::from(features.tables[&table.name].init) == Init::Constant(0.0);
@@ -107,15 +107,10 @@ pub(super) struct Uncounted {
 
 impl Uncounted {
     pub(super) fn new(options: &Options) -> Self {
-        Self { are_kept: options.data.is_none(), tables: Vec::new() }
+        Self { are_kept: options.keeps_uncounted(), tables: Vec::new() }
     }
 
-    /// Returns true unless the user has chosen the data whose keys should stay.
-    pub(super) fn are_kept(&self) -> bool {
-        self.are_kept
-    }
-
-    pub(super) fn add(&mut self, table: &str, rows: usize) {
+    pub(super) fn add(&mut self, table: &str, rows: u64) {
         match rows {
             0 => {}
             1 => self.tables.push(format!("{table:?} (1 row)")),

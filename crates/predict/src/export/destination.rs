@@ -10,9 +10,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_model::export::{Export, FEATURES_FILE};
 
+use super::parts::ROWS_PREFIX;
+use super::sharing::{PART_PREFIX, PLAN_PREFIX};
+use super::{ONNX_FILE, PROFILE_FILE};
 use crate::{Error, Result, Scratch};
 
 /// The prefix of the object that names the files of an upload in progress. It lets a retry replace
@@ -34,6 +38,24 @@ impl Place {
             None => Ok(Self::Bucket(Store::open(location.uri(), Access::Read)?)),
         }
     }
+}
+
+/// Returns those of `names` that an export in parts may have left before it was complete.
+fn unfinished(names: &[String]) -> Vec<&String> {
+    let has_plan = names.iter().any(|name| name.starts_with(PLAN_PREFIX));
+    let is_own = |name: &str| {
+        [PLAN_PREFIX, PART_PREFIX, ROWS_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+            || [DENSE_FILE, IMPORTED_FILE, ONNX_FILE, PROFILE_FILE].contains(&name)
+    };
+    names.iter().filter(|name| has_plan && is_own(name)).collect()
+}
+
+fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
+}
+
+pub(super) fn overtaken(uri: &str) -> Error {
+    Error::model(uri, "another export has taken it; choose a new one")
 }
 
 /// A file whose reads fail once the function returns true, which aborts its upload.
@@ -66,23 +88,21 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Checks that `path`, a directory or `s3://bucket/prefix`, is empty or does not exist.
+    /// Checks that `path`, a directory or `s3://bucket/prefix`, is empty or does not exist. It may
+    /// also have the parts of an unfinished export.
     ///
     /// # Errors
     /// Fails if `path` is in use or cannot be written.
     pub async fn new(path: &str) -> Result<Self> {
         let place = Place::parse(path)?;
-        if let Place::Directory(directory) = &place {
-            Scratch::sweep(directory);
-        }
         let (is_empty, parent) = match &place {
             Place::Bucket(store) => {
                 let store = Store::connect(store.uri(), Access::Write).await?;
                 (leftovers(&store).await?.is_some(), std::env::temp_dir())
             }
-            Place::Directory(directory) => match fs::read_dir(directory) {
+            Place::Directory(directory) => match Self::is_free(directory) {
                 // An existing directory may be a mount point, which a rename cannot replace.
-                Ok(mut entries) => (entries.next().is_none(), directory.clone()),
+                Ok(is_free) => (is_free, directory.clone()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     // Missing parents are created last, so that a failed export leaves none.
                     let existing = directory.ancestors().find(|parent| parent.exists());
@@ -103,6 +123,15 @@ impl Destination {
         Ok(destination)
     }
 
+    /// Returns true if a directory is empty, or has only an unfinished export.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn is_free(directory: &Path) -> io::Result<bool> {
+        Scratch::sweep(directory);
+        names_in(directory).map(|names| unfinished(&names).len() == names.len())
+    }
+
     /// Makes an upload to a bucket call `progress` with the bytes done and their total.
     #[must_use]
     pub fn with_progress(self, progress: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
@@ -113,6 +142,47 @@ impl Destination {
     #[must_use]
     pub fn staging(&self) -> PathBuf {
         self.staging.path().join("model")
+    }
+
+    /// Opens the destination itself, to which the parts of a large model are written directly.
+    pub(super) fn store(&self) -> Result<Store> {
+        match &self.place {
+            Place::Bucket(store) => Ok(store.clone()),
+            Place::Directory(directory) => {
+                let location = Location::parse(&directory.to_string_lossy());
+                let location = location.map_err(downpour_checkpoint::Error::from)?;
+                Ok(Store::open(location.uri(), Access::Write)?)
+            }
+        }
+    }
+
+    async fn names(&self) -> Result<Vec<String>> {
+        match &self.place {
+            Place::Bucket(store) => Ok(store.list_sizes("").await?.into_keys().collect()),
+            Place::Directory(directory) if !directory.exists() => Ok(Vec::new()),
+            Place::Directory(directory) => names_in(directory).map_err(Error::io(directory)),
+        }
+    }
+
+    /// Deletes the files of unfinished exports in parts, except those that `keep` accepts. Fails if
+    /// an export is complete, unless that is kept too.
+    pub(super) async fn remove_unfinished(&self, keep: impl Fn(&str) -> bool) -> Result<()> {
+        let names = self.names().await?;
+        let mut surplus = unfinished(&names);
+        if !surplus.is_empty() && names.iter().any(|name| name == FEATURES_FILE && !keep(name)) {
+            return Err(overtaken(self.store()?.uri()));
+        }
+        surplus.retain(|name| !keep(name));
+        // Only a plan shows that the other files are Downpour's.
+        surplus.sort_by_key(|name| name.starts_with(PLAN_PREFIX));
+        for name in surplus {
+            match &self.place {
+                Place::Bucket(store) => store.delete(name).await?,
+                // An assisting process may have renamed the file.
+                Place::Directory(directory) => _ = fs::remove_file(directory.join(name)),
+            }
+        }
+        Ok(())
     }
 
     /// Makes the staged export visible at the destination, and returns a local directory that holds
@@ -129,28 +199,47 @@ impl Destination {
         let export = Export::open(&staged.to_string_lossy())?;
         let features = export.features();
         let names = features.files.keys().map(String::as_str).chain([FEATURES_FILE]);
-        match &self.place {
+        let (names, in_place): (Vec<_>, Vec<_>) =
+            names.partition(|name| staged.join(name).exists());
+        if in_place.is_empty() {
+            self.remove_unfinished(|_| false).await?;
+        } else {
+            let present = BTreeSet::from_iter(self.names().await?);
+            if !in_place.iter().all(|&name| present.contains(name)) {
+                return Err(overtaken(self.store()?.uri()));
+            }
+        }
+        let local = match &self.place {
             Place::Bucket(store) => {
-                let total = features.files.values().map(|file| file.bytes).sum();
+                let total =
+                    names.iter().filter_map(|&name| Some(features.files.get(name)?.bytes)).sum();
                 let progress = Arc::clone(&self.progress);
                 let progress = move |done: u64| progress(done.min(total), total);
-                upload(store, &staged, names.collect(), interrupted, progress).await?;
-                Ok(staged)
+                upload(store, &staged, names, interrupted, progress).await?;
+                staged
             }
             Place::Directory(directory) => {
-                let moved =
-                    match staged.ancestors().nth(2).is_some_and(|parent| same(parent, directory)) {
-                        true => move_files(&staged, directory, names.collect()),
-                        false => fs::create_dir_all(directory.parent().unwrap_or(directory))
-                            .and_then(|()| fs::rename(&staged, directory)),
-                    };
+                let is_inside =
+                    staged.ancestors().nth(2).is_some_and(|parent| same(parent, directory));
+                let moved = if is_inside || !in_place.is_empty() {
+                    move_files(&staged, directory, names)
+                } else {
+                    fs::create_dir_all(directory.parent().unwrap_or(directory))
+                        .and_then(|()| fs::rename(&staged, directory))
+                };
                 let sync = |path: &Path| File::open(path)?.sync_all();
                 let synced =
                     moved.and_then(|()| sync(directory)).and_then(|()| sync(&directory.join("..")));
                 synced.map_err(Error::io(directory))?;
-                Ok(directory.clone())
+                directory.clone()
             }
+        };
+        if !in_place.is_empty() {
+            let is_listed = |name: &str| name == FEATURES_FILE || features.files.contains_key(name);
+            // The export is complete, and markers that remain do no harm.
+            _ = self.remove_unfinished(is_listed).await;
         }
+        Ok(local)
     }
 }
 
@@ -189,7 +278,7 @@ async fn upload(
     interrupted: impl Fn() -> bool + Clone + Send + 'static,
     progress: impl Fn(u64) + Clone + Send + 'static,
 ) -> Result<()> {
-    let overtaken = || Error::model(store.uri(), "another export has taken it; choose a new one");
+    let overtaken = || overtaken(store.uri());
     let old = leftovers(store).await?.ok_or_else(overtaken)?;
     // The new list covers the old files too, in case this process is killed while it deletes them.
     let list = format!("{UPLOAD_PREFIX}{:016x}", RandomState::new().hash_one(()));
@@ -242,8 +331,11 @@ async fn withdraw(store: &Store, list: &str, names: &[&str]) -> Result<()> {
 /// Returns the objects of unfinished uploads, with their lists first. Returns `None` if the store
 /// holds anything else.
 async fn leftovers(store: &Store) -> Result<Option<Vec<String>>> {
+    let mut names = Vec::from_iter(store.list_sizes("").await?.into_keys());
+    let of_parts = BTreeSet::from_iter(unfinished(&names).into_iter().cloned());
+    names.retain(|name| !of_parts.contains(name));
     let (lists, files): (Vec<_>, Vec<_>) =
-        store.list_sizes("").await?.into_keys().partition(|name| name.starts_with(UPLOAD_PREFIX));
+        names.into_iter().partition(|name| name.starts_with(UPLOAD_PREFIX));
     let mut listed = BTreeSet::new();
     for list in &lists {
         let text = store.read(list, UPLOAD_LIST_BYTES_MAX).await?;

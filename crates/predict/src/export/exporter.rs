@@ -8,11 +8,11 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_mlflow::{Origin, Registered, Registry};
 use serde::Serialize;
 
-use super::{BYTES, Destination, Options, Summary, write};
+use super::{BYTES, Destination, Options, Summary, write_to};
 use crate::{Error, Predictor, Result, Scratch};
 
 /// Exports a checkpoint to a destination that is known to be usable. Dropping it removes the files
-/// that have not been published.
+/// that have not been published, except for the finished parts of a large model.
 pub struct Exporter {
     to: Option<String>,
     destination: Destination,
@@ -66,7 +66,8 @@ impl Exporter {
     /// so that it can delete what it has uploaded to a bucket.
     ///
     /// # Errors
-    /// Fails as [`write()`] and [`Destination::publish`] do, or if MLflow refuses the model.
+    /// Fails as [`write`](super::write) and [`Destination::publish`] do, or if MLflow refuses the
+    /// model.
     pub async fn run(&self, catalog: &Catalog, manifest: Manifest) -> Result<Exported> {
         let job = manifest.job.name.clone();
         let checkpoint = manifest.checkpoint.to_string();
@@ -102,7 +103,9 @@ impl Exporter {
             None => None,
         };
         let staging = self.destination.staging();
-        Ok((origin, write(catalog, manifest, &staging, self.options.clone()).await?))
+        // A registry gets its files from the staging directory.
+        let shared = Some(&self.destination).filter(|_| self.registry.is_none());
+        Ok((origin, write_to(catalog, manifest, &staging, shared, self.options.clone()).await?))
     }
 
     async fn register(
@@ -115,8 +118,7 @@ impl Exporter {
             Some(to) => format!("the export in {to} is complete, but cannot be registered"),
             None => "cannot register the model".into(),
         };
-        // The export has just computed the checksums of its tables.
-        let predictor = Predictor::load_verifying(&directory.to_string_lossy(), 0);
+        let predictor = Predictor::load(&directory.to_string_lossy());
         let predictor = predictor.map_err(|error| Error::model(&failure, error))?;
         let outputs = predictor.outputs().iter().filter(|output| !output.optional);
         let model = downpour_mlflow::Model {

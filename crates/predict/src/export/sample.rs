@@ -1,6 +1,5 @@
 //! Reads the training data of an export, to profile it and to count its keys.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow_array::BooleanArray;
@@ -13,6 +12,7 @@ use downpour_data::{
 };
 
 use super::Options;
+use super::parts::Counts;
 use crate::drift::{Profile, round_weights, with_novel_keys};
 use crate::{Error, Predictions, Predictor, Result};
 
@@ -157,44 +157,51 @@ impl Data {
         Ok(Self { files, sample, negative_sampling_rate: schema.negative_sampling_rate() })
     }
 
-    /// Counts how often the key of each row occurs in all of the data, for the tables that features
-    /// use.
-    pub(super) fn count_keys(
-        &self,
-        model: &Predictor,
-        options: &Options,
-    ) -> Result<BTreeMap<String, Vec<u16>>> {
+    /// Counts how often each key occurs in all of the data, for the tables that features use.
+    pub(super) fn count_keys(&self, model: &Predictor, options: &Options) -> Result<Counts> {
         let encoder = Encoder::new(model.shared.trained.for_profile());
         let splits = self.files.splits()?;
         let total = splits.len() as u64;
         let uses = model.shared.feed.lookups();
-        let mut counts = BTreeMap::<_, Vec<u16>>::new();
+        let mut counts = Counts::new();
         for (done, split) in (0..).zip(prefetching(self.files.clone(), splits).map(Arc::new)) {
             options.advance("counted the keys of", done, total, "splits")?;
             for chunk in self.files.open(&split)? {
                 let batch = model.with_computed_features(encoder.encode(&split, &chunk?)?)?;
                 for &(feature, table) in &uses {
-                    let rows = &model.tables[table];
-                    let counts = counts.entry(table).or_insert_with(|| vec![0; rows.keys().len()]);
-                    for row in
-                        batch.features[feature].keys.iter().filter_map(|&key| rows.position(key))
-                    {
-                        counts[row] = counts[row].saturating_add(1);
+                    let counts = counts.entry(model.tables[table].name.clone()).or_default();
+                    for &key in &batch.features[feature].keys {
+                        let count = counts.entry(key).or_default();
+                        *count = count.saturating_add(1);
                     }
                 }
             }
         }
-        Ok(counts
-            .into_iter()
-            .map(|(table, counts)| (model.tables[table].name.clone(), counts))
-            .collect())
+        Ok(counts)
     }
 
-    /// Adds the IDs that the model computes to the sample, and returns it.
-    pub(super) fn add_computed_features(&mut self, model: &Predictor) -> Result<&[Encoded]> {
+    /// Adds the IDs that the model computes to the sample.
+    pub(super) fn add_computed_features(&mut self, model: &Predictor) -> Result<()> {
         let extended = self.sample.drain(..).map(|batch| model.with_computed_features(batch));
         self.sample = extended.collect::<Result<_>>()?;
-        Ok(&self.sample)
+        Ok(())
+    }
+
+    pub(super) fn sample(&self) -> &[Encoded] {
+        &self.sample
+    }
+
+    /// Returns the distinct keys that the sample looks up in a table, in ascending order.
+    pub(super) fn keys_of(&self, model: &Predictor, name: &str) -> Vec<u64> {
+        let mut keys = Vec::new();
+        for (feature, table) in model.shared.feed.lookups() {
+            if model.tables[table].name == name {
+                keys.extend(self.sample.iter().flat_map(|batch| &batch.features[feature].keys));
+            }
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        keys
     }
 
     /// Profiles the sample, which must have its computed features, and its scores.

@@ -180,7 +180,7 @@ impl Predictor {
     ) -> Result<Vec<Vec<f32>>> {
         let whole = |lookups: &mut [Lookups]| {
             let inputs =
-                self.inputs_of(&self.network, &candidates.all, &candidates.shared, lookups);
+                self.inputs_of(&self.network, &candidates.all, &candidates.shared, lookups)?;
             self.network.run::<f32>(candidates.all.rows(), inputs, &self.shared.graph.outputs)
         };
         let Some(parts) = self.splits.get(&self.network, sides) else { return whole(lookups) };
@@ -204,13 +204,14 @@ impl Predictor {
         lookups: &mut [Lookups],
     ) -> Result<Vec<Vec<f32>>> {
         let rows = candidates.all.rows();
-        let inputs = self.inputs_of(&parts.user, &candidates.first, &[], lookups);
+        let inputs = self.inputs_of(&parts.user, &candidates.first, &[], lookups)?;
         let boundary = parts.user.run::<f32>(1, inputs, &parts.boundary)?;
         for (keys, unseen) in &mut *lookups {
             *keys *= rows as u64;
             *unseen *= rows as u64;
         }
-        let mut inputs = self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, lookups);
+        let mut inputs =
+            self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, lookups)?;
         inputs.extend(boundary.iter().map(|row| Values::Floats(row.repeat(rows))));
         parts.rest.run(rows, inputs, &self.shared.graph.outputs)
     }
@@ -222,11 +223,13 @@ impl Predictor {
         batch: &Encoded,
         shared: &[bool],
         lookups: &mut [Lookups],
-    ) -> Vec<Values> {
+    ) -> Result<Vec<Values>> {
         let index =
             |port: &Port| self.network.inputs().iter().position(|own| own.name == port.name);
         let inputs = part.inputs().iter().filter_map(index);
-        self.shared.feed.select(inputs, shared, &self.tables, &[batch], lookups)
+        let values = self.shared.feed.select(inputs, shared, &self.tables, &[batch], lookups);
+        self.shared.damage.check()?;
+        Ok(values)
     }
 }
 

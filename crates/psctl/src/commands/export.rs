@@ -9,7 +9,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_mlflow::Registry;
-use downpour_predict::export::{Exported, Exporter, Options};
+use downpour_predict::export::{Exported, Exporter, Options, assist};
 use downpour_predict::{RowType, Unseen};
 use futures::FutureExt as _;
 use indicatif::HumanBytes;
@@ -28,16 +28,19 @@ Examples:
   psctl export ctr --take --to s3://models/ctr/v2  # create a checkpoint now and export it
   psctl export ctr --from s3://checkpoints --to models/small --rows int8 --min-count 5 --unseen zero
   MLFLOW_TRACKING_URI=http://mlflow:5000 psctl export ctr --take --register ctr --alias champion
+  psctl export --assist --to s3://models/ctr/v2  # on other machines, to share the work
 
 An export holds everything that `psctl predict`, `downpour-serve` and `downpour.load` need. It appears only once it \
 is complete and its ONNX graph has reproduced results of the training model. See `docs/guides/export.md`.
 
-Retention keeps the checkpoint meanwhile, if this command may write to its location.")]
+Retention keeps the checkpoint meanwhile, if this command may write to its location. An interrupted export \
+of a large model resumes when the command is repeated for the same checkpoint.")]
 pub(crate) struct Args {
     /// Job name
+    #[arg(required_unless_present = "assist", default_value = "", hide_default_value = true)]
     job: String,
     /// Checkpoint location: a directory or s3://bucket/prefix
-    #[arg(long, value_name = "LOCATION", required_unless_present = "take")]
+    #[arg(long, value_name = "LOCATION", required_unless_present_any = ["take", "assist"])]
     from: Option<Location>,
     /// Checkpoint to export, or `best` for the one with the best validation score [default: the
     /// latest complete checkpoint]
@@ -47,7 +50,7 @@ pub(crate) struct Args {
     /// location of the job's scheduled checkpoints
     #[arg(long)]
     take: bool,
-    /// Time limit for the checkpoint that --take creates
+    /// Time limit for the checkpoint that --take creates, and for --assist to wait for progress
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
     /// Output directory or s3://bucket/prefix; must be empty or not exist
@@ -78,6 +81,12 @@ pub(crate) struct Args {
     /// Leave out the network. Such an export can start another job, but cannot score
     #[arg(long, conflicts_with_all = ["register", "min_count", "data"])]
     weights_only: bool,
+    /// Write parts of the export that another process makes to --to, and wait until it is complete
+    #[arg(long, requires = "to", conflicts_with_all = [
+        "job", "from", "take", "checkpoint", "register", "rows", "unseen", "min_count", "data",
+        "weights_only",
+    ])]
+    assist: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -96,6 +105,17 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         progress: Some(Arc::new(move |verb, done, total, unit| shown.set(verb, done, total, unit))),
         ..Options::default()
     };
+    if let Some(to) = args.to.as_ref().filter(|_| args.assist) {
+        let parts = tokio::select! {
+            parts = Box::pin(assist(to, args.within, options)) => parts?,
+            what = signals.recv() => bail!("the export was {what}"),
+        };
+        bar.clear();
+        return match format {
+            Format::Json => output::json(&serde_json::json!({ "directory": to, "parts": parts })),
+            Format::Table => output::line(&format!("Wrote {parts} of the parts of {to}.")),
+        };
+    }
     let stop = options.stop.clone();
     let (exporter, catalog, manifest) = tokio::select! {
         prepared = Box::pin(prepare(&args, options, &bar)) => prepared?,

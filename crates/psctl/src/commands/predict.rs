@@ -28,6 +28,7 @@ Examples:
   psctl predict --model models/ctr --data new.parquet --keep id --to scores.parquet
   psctl predict --model models/ctr --data 'clicks where day = 2026-12-01' --keep user,item,day --to scores.csv
   psctl predict --model s3://models/ctr --data s3://logs/new --keep id --to s3://scores/new.parquet --fail-on-drift
+  psctl predict --model models/ctr --data s3://logs/new --keep id --part 3/16 --to s3://scores/new/3.parquet
 
 The command needs no labels and no cluster. It writes one row per input row, in the same order: the kept columns, \
 then one column per output of the model. A binary label gives a probability. If a kept column has the name of an \
@@ -49,6 +50,15 @@ pub(crate) struct Args {
     /// Exit with status 3 if a feature or an output has drifted. The predictions are still written
     #[arg(long)]
     fail_on_drift: bool,
+    /// Score only one of N parts of the files, counted from 0. A file's name decides its part
+    #[arg(long, value_name = "I/N", default_value = "0/1", value_parser = parse_part)]
+    part: (u32, u32),
+}
+
+fn parse_part(text: &str) -> Result<(u32, u32), &'static str> {
+    let part =
+        text.split_once('/').and_then(|(index, count)| index.parse().ok().zip(count.parse().ok()));
+    part.filter(|(index, count)| index < count).ok_or("expected I/N with I below N, such as 0/16")
 }
 
 /// The options that `predict` and `recommend` share.
@@ -172,7 +182,8 @@ impl Args {
         let inputs = Vec::from_iter(model.schema().columns());
         let keep = distinct(&self.keep);
         let file = self.common.file_spec(&model)?;
-        let data = Unlabeled::open(&self.data, model.schema(), &file, &inputs, &keep)?;
+        let data =
+            Unlabeled::open_part(&self.data, model.schema(), &file, &inputs, &keep, self.part)?;
         destination.check_is_none_of(data.files())?;
 
         let mut warnings = data.summary().warnings.clone();

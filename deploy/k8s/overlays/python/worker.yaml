@@ -58,7 +58,8 @@ spec:
         - name: checkpoints
           persistentVolumeClaim:
             claimName: downpour-checkpoints
-        # PyTorch creates a cache directory when the first optimizer is built.
+        # PyTorch creates a cache directory when the first optimizer is built, and a shuffle
+        # keeps about 20 row groups of a bucket here.
         - name: tmp
           emptyDir:
-            sizeLimit: 1Gi
+            sizeLimit: 16Gi

@@ -48,8 +48,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
 const CHUNK_BYTES: usize = if cfg!(feature = "sim") { 256 } else { 256 << 10 };
-/// Number of chunks that are handed to the store at once.
-const BATCH_CHUNKS: usize = if cfg!(feature = "sim") { 1 } else { 8 };
+/// The size of the chunks that are handed to the store at once.
+const BATCH_BYTES: usize = if cfg!(feature = "sim") { 1 } else { 8 * CHUNK_BYTES };
 /// Number of shards of a job that are saved concurrently, so that some are read while others wait
 /// for the store.
 const CONCURRENCY: usize = 4;
@@ -272,15 +272,51 @@ async fn store(
     span: &Span,
 ) -> anyhow::Result<ShardEntry> {
     let shard = hosted.key.shard;
+    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
+    #[cfg(feature = "sim")]
+    crate::host::inspect::before_save(&view.spec.name, shard).await;
+    crate::host::eviction::finish(server, hosted).await;
+    let previous = hosted.last_increment.lock().take_if(|(uri, _)| *uri == spec.uri);
+    let previous = previous.filter(|_| newer_than == Lsn::ZERO).map(|(_, lsn)| lsn);
+    let (snapshot, changes, lsn, full_bytes) = {
+        let mut shard = hosted.shard.lock();
+        let open = if shard.epoch() == epoch { shard.open_checkpoint(newer_than) } else { None };
+        let open = open.context("this server is no longer the shard's primary")?;
+        let changes = previous.and_then(|lsn| shard.open_checkpoint(lsn));
+        (open, changes, shard.last(), shard.state().snapshot_bytes())
+    };
+    let guard = SnapshotGuard(hosted, snapshot);
+    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
+    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
+    let attempt = attempt(epoch, lsn, count);
+    let write = |guard, file| write_file(server, hosted, view, (spec, catalog), guard, file, span);
+    if let Some(changes) = changes {
+        // After more changes than this, a follower may as well read the full file.
+        let file = (ShardEntry::changes_attempt(attempt), full_bytes / 2);
+        write(SnapshotGuard(hosted, changes), file).await?;
+    }
+    let entry = write(guard, (attempt, u64::MAX)).await?;
+    if newer_than != Lsn::ZERO {
+        *hosted.last_increment.lock() = Some((spec.uri.clone(), lsn));
+    }
+    Ok(entry)
+}
+
+/// Streams a snapshot into the file of an `attempt`, unless that would exceed `bytes_max`.
+async fn write_file(
+    server: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    view: &JobView,
+    (spec, catalog): (&CheckpointSpec, &Catalog),
+    guard: SnapshotGuard<'_>,
+    (attempt, bytes_max): (u32, u64),
+    span: &Span,
+) -> anyhow::Result<ShardEntry> {
+    let shard = hosted.key.shard;
     let job = &view.spec;
     let name = CheckpointName::new(spec.checkpoint.as_str())?;
-    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
     let owner = ShardIdentity { job: job.name.clone(), shard, shards: job.shards, seed: job.seed };
-    #[cfg(feature = "sim")]
-    crate::host::inspect::before_save(&job.name, shard).await;
-    crate::host::eviction::finish(server, hosted).await;
     let read_span = span.child("read snapshot");
-    let guard = SnapshotGuard::new(hosted, epoch, newer_than)?;
     let snapshot = guard.1;
     let barrier = spec.barrier;
     let counted = Arc::clone(hosted);
@@ -298,10 +334,11 @@ async fn store(
     };
     let writer = threads::blocking(move || writer(&counted, snapshot, owner)).await;
     let mut batch = read_batch(writer.context("cannot count the shard's rows")?).await?;
-    let mut entry = batch.writer.entry().context("the snapshot has no header")?.clone();
-    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
-    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
-    entry.attempt = attempt(epoch, entry.lsn, count);
+    let entry = batch.writer.entry().context("the snapshot has no header")?;
+    let entry = ShardEntry { attempt, ..entry.clone() };
+    if entry.bytes > bytes_max {
+        return Ok(entry);
+    }
     let object = catalog.object(&job.name, &name, &entry.object(shard))?;
     let _store_span = span.child("store file");
     let mut upload =
@@ -344,14 +381,6 @@ async fn unless_stalled<T>(
 
 /// Closes a snapshot on drop, because an open snapshot makes every write more expensive.
 struct SnapshotGuard<'a>(&'a Hosted, SnapshotId);
-
-impl<'a> SnapshotGuard<'a> {
-    fn new(hosted: &'a Hosted, epoch: PrimaryEpoch, newer_than: Lsn) -> anyhow::Result<Self> {
-        let mut shard = hosted.shard.lock();
-        let open = if shard.epoch() == epoch { shard.open_checkpoint(newer_than) } else { None };
-        Ok(SnapshotGuard(hosted, open.context("this server is no longer the shard's primary")?))
-    }
-}
 
 impl Drop for SnapshotGuard<'_> {
     fn drop(&mut self) {
@@ -406,8 +435,9 @@ fn read(
     stopped: impl Fn() -> bool,
 ) -> anyhow::Result<Batch> {
     let mut extents = Vec::new();
-    let mut chunks = 0;
-    while chunks < BATCH_CHUNKS || extents.is_empty() {
+    let mut batch_bytes = 0;
+    // Each of hundreds of small tables has a chunk of its own.
+    while batch_bytes < BATCH_BYTES || extents.is_empty() {
         if stopped() {
             bail!("the server is stopping or the checkpoint has ended");
         }
@@ -417,7 +447,7 @@ fn read(
         if writer.write_piece(chunk, &mut extents)? {
             return Ok(Batch { writer, extents, is_last: true });
         }
-        chunks += 1;
+        batch_bytes += bytes;
         pace(started.elapsed(), bytes);
     }
     Ok(Batch { writer, extents, is_last: false })

@@ -231,11 +231,16 @@ impl Setup {
     }
 
     /// Evaluates the model and returns the report as a JSON object.
-    pub(crate) fn evaluate(&self, data: &Paths) -> Result<serde_json::Value> {
+    pub(crate) fn evaluate(
+        &self,
+        data: &Paths,
+        sharing: Option<downpour::Sharing>,
+    ) -> Result<serde_json::Value> {
         let report = match &self.builtin {
             BuiltinModel::Predictor { model, objective } => {
                 let evaluation = self.job.evaluation(data.clone(), self.features());
-                let evaluation = evaluation.device(self.device).objective(*objective);
+                let evaluation =
+                    evaluation.device(self.device).objective(*objective).shared(sharing);
                 serde_json::to_value(evaluation.run(|step| model.forward(step, false))?)
             }
             BuiltinModel::Ranker(model) => {
@@ -251,7 +256,7 @@ impl Setup {
 
     /// Like [`Setup::evaluate`], with all warnings of this process in the report.
     pub(crate) fn final_report(&self, data: &Paths) -> Result<serde_json::Value> {
-        let mut report = self.evaluate(data)?;
+        let mut report = self.evaluate(data, None)?;
         let warnings = self.data.warnings(&self.schema, &self.job)?;
         if !warnings.is_empty() {
             report["warnings"] = warnings.into();

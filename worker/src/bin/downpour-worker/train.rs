@@ -116,7 +116,7 @@ fn train_on(
     if let Some(validation) = validation {
         let data = required(&setup.data.validation, "--eval-data")?.clone();
         let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
-        builder = builder.validation(validation);
+        builder = builder.validation(Validation { assists: true, ..validation });
     }
     let mut steps = builder.dynamic_sharding().start()?;
     if options.worker_index.unwrap_or(0) == 0 {
@@ -151,7 +151,7 @@ fn run_steps(
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
             let data = required(&setup.data.validation, "--eval-data")?;
-            steps.validated(&setup.evaluate(data)?)?;
+            steps.validated(&setup.evaluate(data, steps.sharing())?)?;
             continue;
         };
         let loss = loss(setup, steps, &step, l2)?;
@@ -233,7 +233,7 @@ fn report_to_psctl(setup: &Setup, local: &Local) -> anyhow::Result<()> {
     if let Some(test) = &setup.data.test
         && local.wait_to_evaluate(&setup.job)?
     {
-        let mut result = setup.evaluate(test)?;
+        let mut result = setup.evaluate(test, None)?;
         result["model"] = model.into();
         evaluation = result.as_object().cloned();
     }

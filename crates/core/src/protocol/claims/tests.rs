@@ -105,3 +105,21 @@ fn checkpoint_lacks_the_work_that_was_finished_after_it() {
         assert_eq!(job.claims.finished_since(&job.claims.without_claimants()), None);
     }
 }
+
+#[test]
+fn evaluation_and_its_results_end_with_its_last_session() {
+    let work = Work::Evaluation(7);
+    let [first, second] = [SessionId(1), SessionId(2)];
+    let mut claims = Claims::default();
+    claims.advance(&work, first, 1, &Action::Declare { parts: 1, definition: String::new() });
+    for (turn, action) in
+        (1..).zip([Action::Take { patience_ms: 1 }, Action::Finish, Action::Release])
+    {
+        claims.advance(&work, second, turn, &action);
+    }
+    assert!(!claims.has_outlived_claim(&work.result_label(0)));
+    assert_eq!(claims.finished_since(&Claims::default()), None);
+    claims.close(first);
+    assert!(claims.has_outlived_claim(&work.result_label(0)));
+    assert!(!claims.has_outlived_claim("features/0"));
+}

@@ -112,7 +112,16 @@ impl Plan {
     #[must_use]
     pub fn stream(data: String, batch_size: u32) -> Self {
         let tasks = STREAM_TASKS;
-        Plan { data, tasks, epochs: 1, seed: 0, shuffled: false, window_tasks: 1, batch_size }
+        Plan {
+            data,
+            tasks,
+            epochs: 1,
+            seed: 0,
+            shuffled: false,
+            window_tasks: 1,
+            batch_size,
+            shape: super::WindowShape::default(),
+        }
     }
 
     /// Returns true if workers cut the tasks as the data arrives.

@@ -12,6 +12,7 @@ fn plan(tasks: u32, epochs: u64) -> Plan {
         seed: 1,
         shuffled: true,
         window_tasks: 1,
+        shape: Default::default(),
         batch_size: 1,
     }
 }
@@ -139,6 +140,14 @@ fn windows_are_leased_whole_and_halved_for_late_workers() {
     assert_eq!(lease(3, wants(5, 2)), (vec![12, 13, 14, 15], vec![]));
     let (started, ahead) = lease(3, Advance { waiting: true, ..wants(5, 2) });
     assert_eq!((started[0], ahead), (10, vec![11]), "the worker stays in its window");
+}
+
+#[test]
+fn windows_of_a_stripe_go_to_one_worker() {
+    let shape = WindowShape { stripe_windows: 3, ..WindowShape::default() };
+    let mut task_queue = TaskQueue::new(Plan { window_tasks: 2, shape, ..plan(10, 1) }, 1);
+    assert!(advance(&mut task_queue, 1, wants(1, 1)).ahead.into_iter().eq(1..6));
+    assert!(advance(&mut task_queue, 2, wants(1, 1)).ahead.into_iter().eq(7..10));
 }
 
 fn leaves_at(position: u32, rows: u64) -> Advance {

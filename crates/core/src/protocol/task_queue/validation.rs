@@ -232,6 +232,7 @@ mod tests {
             seed: 0,
             shuffled: false,
             window_tasks: 1,
+            shape: Default::default(),
             batch_size: 1,
         };
         let mut queue = TaskQueue::new(plan, 1);

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use downpour_core::hash::{mix64, salt};
+use downpour_core::routing::shard_of;
 use lru::LruCache;
 
 use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, columns_of, describe};
@@ -136,6 +137,25 @@ impl Listed {
     /// Fails as [`open`](super::open) does.
     pub fn open(self, schema: &Schema) -> Result<Files> {
         Ok(Files::new(self.finish(None)?, Some(columns_of(schema))))
+    }
+
+    /// Leaves only the files of a part. If it has none, one file stays to give the columns their
+    /// types, and the result is false.
+    pub(super) fn keep_part(&mut self, (index, count): (u32, u32)) -> bool {
+        // With a file's position instead of its name, a new file would move others between parts.
+        let is_own = |(found, _): &(Found, u64)| {
+            let name = salt(storage::file_name(&found.object.path));
+            let values = found.partitions.iter().filter_map(|(_, value)| value.as_deref());
+            shard_of(values.fold(name, |hash, value| mix64(hash ^ salt(value))), 0, count).0
+                == index
+        };
+        let has_files = self.found.iter().any(is_own);
+        if has_files {
+            self.found.retain(is_own);
+        } else {
+            self.found.truncate(1);
+        }
+        has_files
     }
 
     /// Returns a hash that changes when a file does.

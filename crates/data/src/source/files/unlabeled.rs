@@ -45,7 +45,22 @@ impl Unlabeled {
         inputs: &[&str],
         keep: &[&str],
     ) -> Result<Self> {
-        let listing = list(paths, schema, file, inputs, false)?;
+        Self::open_part(paths, schema, file, inputs, keep, (0, 1))
+    }
+
+    /// Like [`Unlabeled::open`], for only the files of `part`, which is an index and the number of
+    /// parts. A file's name and partition values decide its part. The other files are not opened.
+    pub fn open_part<S: AsRef<str>>(
+        paths: &[S],
+        schema: &Schema,
+        file: &FileSpec,
+        inputs: &[&str],
+        keep: &[&str],
+        part: (u32, u32),
+    ) -> Result<Self> {
+        let mut listed = Listed::new(paths, file, &[])?;
+        let has_files = listed.keep_part(part);
+        let listing = examine(listed, schema, inputs, false)?;
         let wanted = BTreeSet::from_iter(inputs.iter().chain(keep));
         let wanted = wanted.into_iter().map(|&name| name.into()).collect();
         let structs = keep.iter().map(|&name| name.into()).collect();
@@ -79,6 +94,9 @@ impl Unlabeled {
                 }
             }
         }
+        if !has_files {
+            files.splits.get_or_init(Vec::new);
+        }
         Ok(Self { files, kept: kept.into() })
     }
 
@@ -96,7 +114,7 @@ impl Unlabeled {
         file: &FileSpec,
         columns: &[&'a str],
     ) -> Result<Vec<&'a str>> {
-        let files = list(paths, schema, file, columns, true)?.files;
+        let files = examine(Listed::new(paths, file, &[])?, schema, columns, true)?.files;
         let has = |file: &DataFile, name| match file.content {
             Content::Libfm if libfm::is_column(name) => true,
             _ => names(file).contains(&name) || file.has_object(name),
@@ -162,15 +180,9 @@ impl Unlabeled {
     }
 }
 
-fn list<S: AsRef<str>>(
-    paths: &[S],
-    schema: &Schema,
-    file: &FileSpec,
-    inputs: &[&str],
-    partial: bool,
-) -> Result<Listing> {
+fn examine(listed: Listed, schema: &Schema, inputs: &[&str], partial: bool) -> Result<Listing> {
     let expected = Expected { inputs, partial, labels: schema.label_columns() };
-    Listed::new(paths, file, &[])?.finish(Some(&expected))
+    listed.finish(Some(&expected))
 }
 
 impl Files {

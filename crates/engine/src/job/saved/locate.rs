@@ -84,10 +84,10 @@ impl Cluster {
             Ok(name) => catalog.manifest(job, &name).await?,
             Err(_) => catalog.latest(job).await?.manifest,
         };
-        catalog.check_files(&manifest).await?;
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
         require_finished(&name, &manifest.claims)?;
         let chain = catalog.chain(manifest.clone()).await?;
+        catalog.check_chain(&chain).await?;
         let variables = listed(&manifest.variables);
         self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain.into()))
             .map(Some)
@@ -111,6 +111,7 @@ impl Cluster {
             model: export.features().model.clone(),
             variables,
             storage: Storage::Export(export.into()),
+            reference: Default::default(),
         })
     }
 
@@ -122,7 +123,14 @@ impl Cluster {
         storage: Storage,
     ) -> Result<SavedModel> {
         let model = DESCRIPTION.get(labels)?.unwrap_or_default();
-        Ok(SavedModel { cluster: self.clone(), name, model, variables, storage })
+        Ok(SavedModel {
+            cluster: self.clone(),
+            name,
+            model,
+            variables,
+            storage,
+            reference: Default::default(),
+        })
     }
 }
 

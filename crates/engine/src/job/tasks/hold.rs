@@ -7,6 +7,7 @@
 use std::sync::PoisonError;
 use std::time::Instant;
 
+use downpour_core::hash::mix64;
 use downpour_proto::v1;
 
 use super::{TaskRows, Tasks};
@@ -27,6 +28,7 @@ pub(crate) struct ValidationPlan {
 pub(super) struct Hold {
     plan: Option<ValidationPlan>,
     session: u64,
+    generation: u64,
     /// The job's state, as of the latest response.
     view: v1::Validation,
     first_clock: u64,
@@ -59,6 +61,7 @@ impl Hold {
         Self {
             plan,
             session,
+            generation: view.generation,
             view: validation,
             first_clock: view.clock,
             admitted: 0,
@@ -176,9 +179,19 @@ impl Tasks {
         self.state().closed
     }
 
-    /// Waits until this worker is the validator, or the phase differs from `known`.
-    pub(crate) async fn validation_changed(&self, known: u64) {
-        while !self.is_validator() && self.state().hold.view.phase == known {
+    /// Identifies the current hold and its validator, once it has one.
+    pub(crate) fn validation_id(&self) -> Option<u64> {
+        let Hold { generation, view, .. } = &self.state().hold;
+        (view.validator != 0)
+            .then(|| mix64(mix64(mix64(*generation) ^ view.phase) ^ view.validator))
+    }
+
+    /// Waits until this worker is the validator, or the phase or the ID differs from the known one.
+    pub(crate) async fn validation_changed(&self, phase: u64, id: Option<u64>) {
+        while !self.is_validator()
+            && self.validation_id() == id
+            && self.state().hold.view.phase == phase
+        {
             self.wake_caller.notified().await;
         }
     }

@@ -442,6 +442,7 @@ mod tests {
             seed: 0,
             shuffled: true,
             window_tasks: 16,
+            shape: Default::default(),
             batch_size: 1,
         };
         let mut queue = TaskQueue::new(plan, 7);
@@ -483,6 +484,7 @@ mod tests {
                 seed: 0,
                 shuffled: false,
                 window_tasks: 1,
+                shape: Default::default(),
                 batch_size: 1,
             };
             let mut task_queue = TaskQueue::new(plan, 7);

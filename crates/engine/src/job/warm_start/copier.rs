@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use downpour_client::{Assignment, Content};
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
+use downpour_core::setting::Setting;
+use downpour_model::claims::PinnedSource;
 use downpour_model::export::{FrozenBy, InitInfo};
 
 use super::WarmStart;
@@ -18,12 +20,19 @@ use crate::{Error, Result};
 
 /// Interval between progress messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// From this many rows on, a worker's share tells the size of a table within a tenth.
+const ESTIMATED_ROWS_MIN: usize = 2000;
 
 /// A source, and the plan by which it fits the job's variables.
 pub(super) struct Copier<'a> {
     job: &'a Job,
     source: SavedModel,
     plan: Plan,
+    parts: u32,
+    parts_done: u32,
+    /// What this worker has copied, by variable.
+    copied: BTreeMap<String, Copied>,
+    logged: Instant,
 }
 
 /// What has been copied into one variable.
@@ -37,22 +46,48 @@ struct Copied {
 
 impl<'a> Copier<'a> {
     /// Opens the source. The job must have all of its variables.
-    pub(super) fn new(job: &'a Job, warm_start: &WarmStart) -> Result<Self> {
-        let source = job.cluster().saved_model(&warm_start.source)?;
+    pub(super) fn new(
+        job: &'a Job,
+        warm_start: &WarmStart,
+        pinned: Option<&PinnedSource>,
+    ) -> Result<Self> {
+        let location = pinned.map_or(&warm_start.source, |pinned| &pinned.location);
+        let source = job.cluster().saved_model(location)?;
+        if pinned.is_some() && source.pinned().as_ref() != pinned {
+            return Err(Error::usage(format!(
+                "{} was replaced during the warm start; use {} to begin again",
+                source.name(),
+                Setting::Fresh
+            )));
+        }
         let state = job.session().state();
         let specs = state.view.variables.iter().map(|variable| &variable.spec);
         let shapes = specs.map(|spec| (spec.name.clone(), (&spec.shape).into()));
         let plan = Plan::new(warm_start, &source, &job.model()?, &shapes.collect())?;
-        Ok(Self { job, source, plan })
+        tracing::info!("warm start from {}", source.name());
+        let parts = pinned.map_or(1, |pinned| pinned.parts);
+        let copier = Self {
+            job,
+            source,
+            plan,
+            parts,
+            parts_done: 0,
+            copied: BTreeMap::new(),
+            logged: Instant::now(),
+        };
+        copier.inherit_settings()?;
+        Ok(copier)
     }
 
-    pub(super) fn run(&self, report: ReportProgress<'_>) -> Result<()> {
-        tracing::info!("warm start from {}", self.source.name());
-        self.inherit_settings()?;
+    pub(super) fn copy(&mut self, part: u32, report: ReportProgress<'_>) -> Result<()> {
         let state = self.job.session().state();
-        let mut all = BTreeMap::<String, Copied>::new();
-        let mut logged = Instant::now();
-        self.source.read(
+        let mut all = std::mem::take(&mut self.copied);
+        // A single part is repeated only after a rollback.
+        all.retain(|_, _| self.parts > 1);
+        all.values_mut().for_each(|copied| copied.pinned_rows = 0);
+        let mut logged = self.logged;
+        self.source.read_part(
+            (part, self.parts),
             |name| self.plan.taken.contains_key(name),
             |name, piece| {
                 let found = state.variable_named(name).zip(self.plan.taken.get(name));
@@ -74,10 +109,41 @@ impl<'a> Copier<'a> {
                 report()
             },
         )?;
-        for variable in &state.view.variables {
-            let copied = all.get(&variable.spec.name).copied().unwrap_or_default();
-            self.log_outcome(&variable.spec, copied);
-            self.warn_of_evictions(variable, copied.rows)?;
+        // The other parts count toward a budget too.
+        for variable in
+            state.view.variables.iter().filter(|variable| variable.spec.row_budget().is_some())
+        {
+            if all.get(&variable.spec.name).is_some_and(|copied| copied.pinned_rows > 0) {
+                let count = self.job.session().count_rows(variable);
+                let count = self.job.cluster().block_on_interruptible(count)?;
+                check_budget(&variable.spec, count.pinned as usize)?;
+            }
+        }
+        self.copied = all;
+        self.logged = logged;
+        self.parts_done += 1;
+        Ok(())
+    }
+
+    /// Logs what this worker has copied.
+    pub(super) fn log(&self) -> Result<()> {
+        let Self { parts, parts_done, .. } = *self;
+        let has_all = parts_done >= parts;
+        if !has_all {
+            tracing::info!("warm start: this worker has copied {parts_done} of {parts} parts");
+        }
+        for variable in &self.job.session().state().view.variables {
+            let copied = self.copied.get(&variable.spec.name).copied().unwrap_or_default();
+            if has_all || copied.rows > 0 || self.plan.fresh.contains_key(&variable.spec.name) {
+                self.log_outcome(&variable.spec, copied);
+            }
+            // Keys are spread evenly, so this is a low estimate of the rows of all parts.
+            let estimate = copied.rows * (parts as usize - 1) / parts_done.max(1) as usize * 9 / 10;
+            let is_reliable = copied.rows > ESTIMATED_ROWS_MIN;
+            self.warn_of_evictions(
+                variable,
+                if is_reliable { estimate.max(copied.rows) } else { copied.rows },
+            )?;
         }
         if let Some(change) = &self.plan.other_labels {
             tracing::warn!(

@@ -43,6 +43,7 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
         seed: 0,
         shuffled: false,
         window_tasks: 1,
+        shape: Default::default(),
         batch_size: 1,
     };
     operator.run_json("job set-consistency ctr sync");

@@ -1,0 +1,204 @@
+//! Lets several processes write the parts of an export, and a later one resume it.
+//!
+//! They meet at the destination, so they need no cluster. The exporting process stores its plan
+//! there. A process takes a part by creating a marker, and stores a receipt once the rows are in
+//! place. Markers only save work: a part has the same bytes whoever writes it, so the exporting
+//! process simply repeats the ones that take too long.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Cursor;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use downpour_checkpoint::Error as StoreError;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Location, Store};
+use downpour_model::export::FEATURES_FILE;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::parts::{Converter, Counts, Plan, Receipt};
+use super::{Destination, Options};
+use crate::{Error, Result};
+
+pub(super) const PLAN_PREFIX: &str = ".downpour-plan-";
+pub(super) const PART_PREFIX: &str = ".downpour-part-";
+const TAKEN: &str = "taken";
+const DONE: &str = "done";
+/// How long other processes may take for a part, beyond twice the time of this one's slowest.
+const PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Shared {
+    store: Store,
+    converter: Arc<Converter>,
+}
+
+/// Creates an object. Returns false if it exists.
+async fn create(store: &Store, object: &str, content: Bytes) -> Result<bool> {
+    match store.create(object, content.len() as u64, Cursor::new(content)).await {
+        Err(StoreError::Exists(_)) => Ok(false),
+        created => Ok(created.map(|_| true)?),
+    }
+}
+
+async fn read<T: Message + Default>(store: &Store, object: &str) -> Result<T> {
+    T::decode(store.read(object, u64::MAX).await?).map_err(|error| {
+        Error::model(store.full_name(object), format!("{error}; delete the unfinished export"))
+    })
+}
+
+impl Shared {
+    fn plan_name(&self) -> String {
+        format!("{PLAN_PREFIX}{}", self.converter.id)
+    }
+
+    fn marker(&self, part: u32, state: &str) -> String {
+        format!("{PART_PREFIX}{}-{part:05}.{state}", self.converter.id)
+    }
+
+    /// Returns the parts that have no marker of these states.
+    async fn parts_without(&self, states: &[&str]) -> Result<Vec<u32>> {
+        let files = self.store.list_sizes("").await?;
+        if !files.contains_key(&self.plan_name()) {
+            return Err(super::destination::overtaken(self.store.uri()));
+        }
+        let has = |part, state| files.contains_key(&self.marker(part, state));
+        let parts = 0..self.converter.plan.parts;
+        Ok(parts.filter(|&part| states.iter().all(|state| !has(part, state))).collect())
+    }
+
+    /// Writes the parts that nobody has taken. Returns how long each one took.
+    async fn write_free_parts(&self) -> Result<Vec<Duration>> {
+        let mut free = self.parts_without(&[TAKEN, DONE]).await?;
+        // In the same order, all processes would compete for every part.
+        let order = RandomState::new();
+        free.sort_by_key(|part| order.hash_one(part));
+        let free = Mutex::new(free);
+        let next = || free.lock().pop();
+        let lane = |_| async {
+            let mut times = Vec::new();
+            while let Some(part) = next() {
+                let started = Instant::now();
+                if create(&self.store, &self.marker(part, TAKEN), Bytes::new()).await? {
+                    self.write(part).await?;
+                    times.push(started.elapsed());
+                } else {
+                    let left = self.parts_without(&[TAKEN, DONE]).await?;
+                    free.lock().retain(|part| left.binary_search(part).is_ok());
+                }
+                let left = free.lock().len();
+                self.converter.report(self.converter.plan.parts as usize - left)?;
+            }
+            Ok::<_, Error>(times)
+        };
+        Ok(try_join_all((0..self.converter.concurrency()).map(lane)).await?.concat())
+    }
+
+    async fn write(&self, part: u32) -> Result<()> {
+        let (receipt, contents) = self.converter.convert(part).await?;
+        // The export may have been completed or replaced meanwhile.
+        if !self.store.exists(&self.plan_name()).await? {
+            self.store.delete(&self.marker(part, TAKEN)).await?;
+            return Err(super::destination::overtaken(self.store.uri()));
+        }
+        for (file, content) in receipt.files.iter().zip(contents) {
+            create(&self.store, &file.name, content).await?;
+        }
+        create(&self.store, &self.marker(part, DONE), receipt.encode_to_vec().into())
+            .await
+            .map(drop)
+    }
+}
+
+/// Puts all parts into `destination`, and keeps those of an earlier attempt with the same plan.
+pub(super) async fn write_all(
+    converter: &Arc<Converter>,
+    destination: &Destination,
+) -> Result<Vec<Receipt>> {
+    let shared = Shared { store: destination.store()?, converter: converter.clone() };
+    create(&shared.store, &shared.plan_name(), converter.plan.encode_to_vec().into()).await?;
+    destination.remove_unfinished(|name| name.contains(&converter.id)).await?;
+    let mut patience = PATIENCE;
+    loop {
+        let slowest = shared.write_free_parts().await?.into_iter().max().unwrap_or_default();
+        patience = patience.max(PATIENCE + 2 * slowest);
+        let waiting = Instant::now();
+        let mut missing = shared.parts_without(&[DONE]).await?;
+        while !missing.is_empty() && waiting.elapsed() < patience {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            missing = shared.parts_without(&[DONE]).await?;
+        }
+        if missing.is_empty() {
+            break;
+        }
+        for part in missing {
+            shared.store.delete(&shared.marker(part, TAKEN)).await?;
+        }
+    }
+    let mut receipts = Vec::new();
+    for part in 0..converter.plan.parts {
+        receipts.push(read(&shared.store, &shared.marker(part, DONE)).await?);
+    }
+    Ok(receipts)
+}
+
+/// Writes parts of the export that another process makes to `path`, and waits until it is complete.
+/// Returns the number of parts that this call has written, which is 0 for a small model.
+///
+/// Of `options`, only `progress` and `stop` apply.
+///
+/// # Errors
+/// Fails if nothing changes at `path` for `timeout`, or if this process cannot read the checkpoint
+/// or write to `path`.
+pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<usize> {
+    let location = Location::parse(path).map_err(StoreError::from)?;
+    let mut written = 0;
+    let mut known = BTreeMap::new();
+    let mut changed = Instant::now();
+    while !options.stop.is_cancelled() {
+        if location.directory().is_none_or(std::path::Path::is_dir) {
+            let store = Store::open(location.uri(), Access::Read)?;
+            let files = store.list_sizes("").await?;
+            if files.contains_key(FEATURES_FILE) {
+                return Ok(written);
+            }
+            let is_new =
+                |name: &&String| name.starts_with(PLAN_PREFIX) && !known.contains_key(*name);
+            for plan in files.keys().filter(is_new) {
+                match follow_plan(&store, plan, &options).await {
+                    Ok(parts) => written += parts,
+                    Err(error) if store.exists(plan).await? => return Err(error),
+                    Err(_) => {}
+                }
+            }
+            if files != known {
+                known = files;
+                changed = Instant::now();
+            }
+        }
+        if changed.elapsed() > timeout {
+            let problem = format!(
+                "no export has advanced here for {timeout:?}; check that another process exports \
+                 to this path, and that both see the same files"
+            );
+            return Err(Error::model(path, problem));
+        }
+        tokio::time::sleep((changed.elapsed() / 50).max(POLL_INTERVAL)).await;
+    }
+    Err(Error::Interrupted)
+}
+
+async fn follow_plan(store: &Store, name: &str, options: &Options) -> Result<usize> {
+    let plan: Plan = read(store, name).await?;
+    let catalog = Catalog::new(Store::open(&plan.location, Access::Read)?);
+    let checkpoint = CheckpointName::new(&plan.checkpoint);
+    let checkpoint = checkpoint.map_err(|error| Error::model(name, error.problem))?;
+    let chain = catalog.chain(catalog.manifest(&plan.job, &checkpoint).await?).await?;
+    let converter = Converter::new(plan, (catalog, chain.into()), Counts::new(), options.clone())?;
+    Ok(Shared { store: store.clone(), converter }.write_free_parts().await?.len())
+}
