@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 22] = [
+pub(crate) static BENCHMARKS: [Benchmark; 23] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -55,6 +55,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 22] = [
             script.arg("--peer").arg(peer.python());
             Ok(script)
         },
+    },
+    Benchmark {
+        name: "size",
+        description: "Many files, wide rows, hundreds of tables, and exports of large models",
+        prepare: |build| build.on_wheel("size.py", &["onnx onnxruntime pandas psutil"]),
     },
     Benchmark {
         name: "time-to-quality",
