@@ -30,7 +30,7 @@ def data(tmp_path):
 
 
 class Meeting(downpour.models.DLRM):
-    """Calls `meet` at its first batch in evaluation mode, and records what it scores."""
+    """Calls `meet` at its second batch in evaluation mode, and records what it scores."""
 
     def __init__(self, meet):
         super().__init__(SCHEMA, hidden=[4])
@@ -40,7 +40,8 @@ class Meeting(downpour.models.DLRM):
     def forward(self, batch):
         logits = super().forward(batch)
         if not self.training:
-            if not self.scored:
+            # The threads of a process take turns at their first batches.
+            if len(self.scored) == 1:
                 self.meet()
             self.scored.append(torch.stack([batch.labels, logits]))
         return logits
