@@ -142,8 +142,11 @@ class TrainerSupport:
                 yield
             return
         place = _Folder(folder)
-        is_remote = session.checkpoints and not session.is_on_this_machine
-        location = state_dicts.default_location if is_remote else place.new_location()
+        if session.checkpoints and not session.is_on_this_machine:
+            # Among the other state dicts, the trainer's best checkpoint would be pruned.
+            location = f"{session.checkpoints.rstrip('/')}/trainer-state-dicts"
+        else:
+            location = place.new_location()
         with state_dicts.saving_to(location):
             yield
         place.remove_earlier()

@@ -302,3 +302,17 @@ def test_retention_spares_the_state_dict_of_a_closed_job(cluster, saved):
             later.save()
         model.load_state_dict(state)
         assert scores(model) == expected
+
+
+def test_a_trainer_on_other_machines_keeps_its_best_checkpoint(saved, monkeypatch, tmp_path):
+    monkeypatch.setattr("downpour._state_dict._KEPT_MAX", 2)
+    saved._worker.session.is_on_this_machine = False
+    model, optimizer = trained(saved)
+    expected = scores(model)
+    states = []
+    for name in ["best", *["last"] * 7]:
+        with saved.trainer_support.saving_to(tmp_path / name):
+            states.append(kept(model))
+        train(model, optimizer)
+    model.load_state_dict(states[0])
+    assert scores(model) == expected
