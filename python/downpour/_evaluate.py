@@ -3,7 +3,7 @@
 import hashlib
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
@@ -37,8 +37,7 @@ def validator(
     subject = given.evaluate
     if callable(subject):
         return lambda sharing: subject()
-    # The result of `Path.glob` can be read only once.
-    plain = load(list(subject) if isinstance(subject, Iterator) else subject)
+    plain = load(subject)
     options = _retrieval.Options(seen=_retrieval.Seen(trained_on))
     return lambda sharing: evaluate(worker, plain, options, given.predict, sharing=sharing)
 

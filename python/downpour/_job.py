@@ -336,6 +336,7 @@ class Job:
             raise ValueError(f"schema is required, because job {self.name!r} has none yet")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
+        # The data is read more than once, which the result of `Path.glob` does not allow.
         data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
         if isinstance(data, Stream) and not train:
             raise ValueError("a stream can only be trained on; evaluate on finished data")

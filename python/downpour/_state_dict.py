@@ -54,8 +54,8 @@ class StateDicts:
         self._restore_job = restore
         own = session.checkpoints
         # This is a location of its own, so that scheduled checkpoints do not displace these.
-        self.default_location = own and f"{own.rstrip('/')}/state-dicts"
-        self._location = self.default_location
+        self._default_location = own and f"{own.rstrip('/')}/state-dicts"
+        self._location = self._default_location
         #: New locations by their last component, for a trainer's checkpoint that may have moved.
         self._moved: dict[str, str] = {}
         #: The state in which the job was closed.
@@ -124,7 +124,7 @@ class StateDicts:
         if self._location is None or not self._session.saves.is_due_for(stamp, self._location):
             return stamp
         checkpoint = self._session.save(stamp, self._location)
-        if self._location == self.default_location and not self._session.keeps_all:
+        if self._location == self._default_location and not self._session.keeps_all:
             self._prune(checkpoint)
         return replace(stamp, checkpoint=checkpoint)
 

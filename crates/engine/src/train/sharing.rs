@@ -1,7 +1,7 @@
 //! Divides an evaluation among workers (docs/internals/protocol.md 7.17).
 //!
 //! The parts of a claim are ranges of splits. A worker attaches the sums of a part before it
-//! finishes it, so each row counts once, whoever fails.
+//! finishes the part, so each row counts once even if a worker fails.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -2,7 +2,7 @@
 //!
 //! They meet at the destination, so they need no cluster. The exporting process stores its plan
 //! there. A process takes a part by creating a marker, and stores a receipt once the rows are in
-//! place. Markers only save work: a part has the same bytes whoever writes it, so the exporting
+//! place. Markers only save work: all processes write a part identically, so the exporting
 //! process simply repeats the ones that take too long.
 
 use std::collections::BTreeMap;
@@ -72,7 +72,7 @@ impl Shared {
         Ok(parts.filter(|&part| states.iter().all(|state| !has(part, state))).collect())
     }
 
-    /// Writes the parts that nobody has taken. Returns how long each one took.
+    /// Writes the parts that have no marker. Returns the duration of each write.
     async fn write_free_parts(&self) -> Result<Vec<Duration>> {
         let mut free = self.parts_without(&[TAKEN, DONE]).await?;
         // In the same order, all processes would compete for every part.
