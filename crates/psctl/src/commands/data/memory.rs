@@ -30,6 +30,8 @@ const SLAB_ROWS_MIN: u64 = 8;
 const CHUNK_BYTES: u64 = 2 << 20;
 /// Rows per index page: at most, and on average in a large index.
 const INDEX_PAGE_ROWS: (u64, u64) = (676, 600);
+/// Up to this many rows need no index page.
+const UNPAGED_ROWS_MAX: u64 = 32;
 /// The measured memory of a server outside its chunks during training: code, buffers and the log.
 const PROCESS_BYTES: u64 = 36 << 20;
 
@@ -245,11 +247,17 @@ fn rows_per_shard(keys: &Distinct, salt: u64, shards: u32) -> Vec<u64> {
 
 /// Returns the memory of a table's slabs and index on one shard, for rows of `floats` floats.
 fn shard_bytes(rows: u64, floats: u64) -> u64 {
-    if rows == 0 {
-        return 0;
-    }
     let row_bytes = HEADER_BYTES + floats * FLOAT_BYTES;
-    let mut bytes = (rows / INDEX_PAGE_ROWS.0 + 1).max(rows / INDEX_PAGE_ROWS.1) * PAGE_BYTES;
+    let index_pages = (rows / INDEX_PAGE_ROWS.0 + 1).max(rows / INDEX_PAGE_ROWS.1);
+    let mut bytes = if rows > UNPAGED_ROWS_MAX { index_pages * PAGE_BYTES } else { 0 };
+    // Below a page, the only slab grows by a quarter at a time.
+    let mut capacity = 0;
+    while capacity * row_bytes < PAGE_BYTES {
+        if capacity >= rows {
+            return bytes + capacity * row_bytes;
+        }
+        capacity += 1 + capacity / 4;
+    }
     let mut left = rows;
     for (size, slabs_max) in SLABS {
         let least = size.max(SLAB_ROWS_MIN * row_bytes);
@@ -307,9 +315,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_shards_take_pages_and_large_ones_23_extra_bytes() {
-        assert_eq!([0, 1, 28, 29].map(|rows| shard_bytes(rows, 32) / PAGE_BYTES), [0, 2, 2, 3]);
+    fn few_rows_take_no_page_and_many_23_extra_bytes() {
+        assert_eq!([0, 1, 5].map(|rows| shard_bytes(rows, 32)), [0, 144, 6 * 144]);
+        assert_eq!([29, 33].map(|rows| shard_bytes(rows, 32) / PAGE_BYTES), [2, 3]);
         assert_eq!(shard_bytes(10_000_000, 32) / 1_000_000, 1508);
-        assert_eq!(shard_bytes(1, 65_536), 4 * 1024 * 1024 + PAGE_BYTES);
+        assert_eq!(shard_bytes(1, 65_536), 4 * 1024 * 1024);
     }
 }
