@@ -50,7 +50,7 @@ impl Shard {
     /// Does one page of each table's pending expiry and eviction, if this replica is serving.
     /// `seconds` is the Unix time. Returns true if more may be pending.
     pub fn evict_pending(&mut self, seconds: u64) -> bool {
-        if !matches!(self.role, Role::Primary(_)) {
+        if !matches!(self.role, Role::Primary(_)) || !self.state.has_bounded_table {
             return false;
         }
         let mut pending = false;

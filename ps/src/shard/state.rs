@@ -66,6 +66,8 @@ pub struct ShardState {
     identity: ShardIdentity,
     /// The variables, with variable `id` at index `id - 1`.
     variables: Vec<VariableState>,
+    /// Whether a table has ever had a budget or an expiry. Otherwise, sweeps skip this shard.
+    pub(super) has_bounded_table: bool,
     dedup_table: DedupTable,
     lineage: Lineage,
     /// No value has changed after this LSN. A replica from a snapshot knows only the snapshot's.
@@ -168,6 +170,7 @@ impl ShardState {
         ShardState {
             identity,
             variables: Vec::new(),
+            has_bounded_table: false,
             dedup_table: DedupTable::default(),
             lineage: Lineage::default(),
             changed: Lsn::ZERO,
@@ -433,6 +436,7 @@ impl ShardState {
             return false;
         }
         for (at, (variable, steps)) in variables.into_iter().enumerate() {
+            self.has_bounded_table |= is_bounded(&variable);
             if at == self.variables.len() {
                 self.variables.push(VariableState::new(&variable, self.identity));
             }
@@ -708,6 +712,7 @@ impl ShardState {
     }
 
     fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        self.has_bounded_table |= is_bounded(variable);
         if variable.id.0 != self.variable_count() + 1 {
             return self.redefine(variable, lsn);
         }
@@ -815,6 +820,10 @@ enum UninitializedBlocks {
 fn shared(variable: &Variable) -> Arc<Variable> {
     static SHARED: Interner<Variable> = Interner::new();
     SHARED.intern(salt(&variable.spec.name), variable)
+}
+
+fn is_bounded(variable: &Variable) -> bool {
+    variable.spec.row_budget().is_some() || variable.spec.storage().expire_after.is_some()
 }
 
 impl VariableState {

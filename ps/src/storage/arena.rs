@@ -30,6 +30,8 @@ pub(crate) struct Arena {
     /// The slab that was emptied last. A table at its budget would otherwise free and allocate one
     /// over and over.
     spare: Option<Slab>,
+    /// Every report needs this of every table on every shard, and `slabs` would be a cache miss.
+    bytes: usize,
     /// Number of low bits of a row number that hold the offset within the slab.
     offset_bits: u32,
     len: usize,
@@ -53,6 +55,7 @@ impl Arena {
             width,
             slabs: Vec::new(),
             spare: None,
+            bytes: 0,
             offset_bits: capacity.next_power_of_two().ilog2(),
             len: 0,
             has_small_slabs: false,
@@ -76,7 +79,7 @@ impl Arena {
 
     /// Returns the total size of the slabs, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.slabs.iter().map(|rows| &rows.slab).chain(&self.spare).map(Slab::bytes).sum()
+        self.bytes
     }
 
     /// Adds a row with arbitrary contents and returns its number.
@@ -104,13 +107,16 @@ impl Arena {
         let outgrown = self.slabs.pop_if(|rows| rows.slab.bytes() < PAGE_BYTES);
         let small_bytes = (self.len + 1 + self.len / 4) * self.row_bytes();
         let slowdown = if self.has_small_slabs { SMALL_SLABS_SLOWDOWN } else { 1 };
+        self.bytes -= self.spare.as_ref().map_or(0, Slab::bytes);
         let mut slab = match self.spare.take() {
             Some(spare) => spare,
             None if self.slabs.is_empty() && small_bytes < PAGE_BYTES => Slab::small(small_bytes),
             None => Slab::new(slab_bytes(self.slabs.len() / slowdown, self.width)),
         };
+        self.bytes += slab.bytes();
         let mut len = 0;
         if let Some(rows) = outgrown {
+            self.bytes -= rows.slab.bytes();
             slab.words_mut()[..rows.slab.words().len()].copy_from_slice(rows.slab.words());
             len = rows.len;
         }
@@ -138,7 +144,7 @@ impl Arena {
         }
         self.len -= 1;
         if let Some(empty) = self.slabs.pop_if(|last| last.len == 0) {
-            self.spare = Some(empty.slab);
+            self.bytes -= self.spare.replace(empty.slab).map_or(0, |dropped| dropped.bytes());
         }
     }
 

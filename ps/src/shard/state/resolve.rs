@@ -7,7 +7,7 @@ use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
-use super::{FiniteCheck, RejectedNewKeys, ShardState};
+use super::{FiniteCheck, RejectedNewKeys, ShardState, is_bounded};
 use crate::storage::record::{Change, Push, ReadVersion, Update};
 use crate::storage::table::{Admission, Table, remove_items};
 
@@ -77,7 +77,9 @@ impl ShardState {
                 update.scalars = StepScalars { missed_steps, ..scalars };
             }
         }
-        push.updates.retain_mut(|update| self.drop_refused_items(update));
+        if self.has_bounded_table {
+            push.updates.retain_mut(|update| self.drop_refused_items(update));
+        }
         let late = self.drop_late(&mut push);
         if let Some(variable) = self.oversized_contribution(&push) {
             return rejected(push, RejectionReason::RoundTooLarge, variable);
@@ -95,22 +97,17 @@ impl ShardState {
         }
         let name = item_set::owner(&spec.name)?;
         let owner = &self.variables.iter().find(|state| state.variable.spec.name == name)?.variable;
-        let is_bounded =
-            owner.spec.row_budget().is_some() || owner.spec.storage().expire_after.is_some();
-        self.table(owner.id).filter(|_| owner.spec.optimizer.frozen && is_bounded)
+        self.table(owner.id).filter(|_| owner.spec.optimizer.frozen && is_bounded(owner))
     }
 
     /// Keeps an item set within the rows of a frozen table. Returns false if no item is left.
     fn drop_refused_items(&self, update: &mut Update) -> bool {
         let owner =
             self.bounded_frozen_owner(update.variable).filter(|_| update.change.is_gradient());
-        let Some((owner, (keys, rows))) = owner.zip(update.change.rows_mut()) else { return true };
+        let Some((owner, (keys, _))) = owner.zip(update.change.rows()) else { return true };
         let is_refused = |(at, key)| owner.words(key).is_none().then_some(at);
         let refused = Vec::from_iter(Keys::trusted(keys).iter().enumerate().filter_map(is_refused));
-        *rows = remove_items(rows, rows.len() / (keys.len() / KEY_BYTES).max(1), &refused);
-        *keys = remove_items(keys, KEY_BYTES, &refused);
-        update.summaries = remove_items(&update.summaries, FLOAT_BYTES, &refused);
-        !keys.is_empty()
+        remove_rows(update, &refused)
     }
 
     /// Returns true if a push would fit into `headroom` even if all its keys were new.
@@ -165,8 +162,7 @@ impl ShardState {
         push.updates.retain_mut(|update| {
             let variable = update.variable;
             let admission = admission(&update.change);
-            let (Some(table), Some((keys, gradients))) =
-                (self.table(variable), update.change.rows_mut())
+            let (Some(table), Some((keys, _))) = (self.table(variable), update.change.rows())
             else {
                 return true;
             };
@@ -179,18 +175,23 @@ impl ShardState {
             let sum =
                 rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
             sum.keys += rejected.len() as u64;
-            // There is one gradient row per key, because the lengths were checked.
-            let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
-            *keys = remove_items(keys, KEY_BYTES, &rejected);
-            *gradients = remove_items(gradients, row_bytes, &rejected);
-            update.summaries = remove_items(&update.summaries, FLOAT_BYTES, &rejected);
-            !keys.is_empty()
+            remove_rows(update, &rejected)
         });
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {
             Rejection { reason: RejectionReason::MemoryLimit, variable }
         });
         rejected_keys
     }
+}
+
+/// Removes the rows at the ascending `positions`. Returns false if no row is left.
+fn remove_rows(update: &mut Update, positions: &[usize]) -> bool {
+    let Some((keys, rows)) = update.change.rows_mut() else { return true };
+    // There is one row per key, because the lengths were checked.
+    *rows = remove_items(rows, rows.len() / (keys.len() / KEY_BYTES).max(1), positions);
+    *keys = remove_items(keys, KEY_BYTES, positions);
+    update.summaries = remove_items(&update.summaries, FLOAT_BYTES, positions);
+    !keys.is_empty()
 }
 
 /// Rejects a push entirely. It consumes its sequence number and applies nothing.
