@@ -36,6 +36,8 @@ use crate::state::deletions::CheckpointRef;
 use crate::state::{Cluster, Job};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A chain of increments that were requested one by one may get this long, however much they weigh.
+const REQUESTED_CHAIN_MIN: usize = 10;
 /// Time without progress after which a checkpoint is aborted. Extended by the time needed to save
 /// the job's largest shard.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -565,10 +567,11 @@ async fn base(
         Err(error) if error.is_damage() => return Ok(None),
         chain => chain?,
     };
-    let schedule = job.checkpoints.schedule.as_ref().filter(|_| !is_needed);
-    let is_full = match schedule.map(|schedule| schedule.full_every) {
-        Some(0) => is_full_due(&Vec::from_iter(chain.iter().map(Manifest::bytes))),
-        None | Some(1) => chain.len() >= CHAIN_MAX,
+    let is_heavy = is_full_due(&Vec::from_iter(chain.iter().map(Manifest::bytes)));
+    let is_full = match job.checkpoints.schedule.as_ref().map(|schedule| schedule.full_every) {
+        _ if is_needed => chain.len() >= CHAIN_MAX,
+        Some(0) => is_heavy,
+        None | Some(1) => is_heavy && chain.len() >= REQUESTED_CHAIN_MIN,
         Some(full_every) => chain.len() >= full_every as usize,
     };
     Ok(chain.pop().filter(|manifest| !is_full && !was_skipped(job, manifest)))
