@@ -144,7 +144,9 @@ impl Listed {
     pub(super) fn keep_part(&mut self, (index, count): (u32, u32)) -> bool {
         // With a file's position instead of its name, a new file would move others between parts.
         let is_own = |(found, _): &(Found, u64)| {
-            let name = salt(storage::file_name(&found.object.path));
+            let path = &found.object.path;
+            let pattern = &self.paths[self.positions.get(path).copied().unwrap_or(0)];
+            let name = salt(matched_path(pattern, path));
             let values = found.partitions.iter().filter_map(|(_, value)| value.as_deref());
             shard_of(values.fold(name, |hash, value| mix64(hash ^ salt(value))), 0, count).0
                 == index
@@ -156,6 +158,12 @@ impl Listed {
             self.found.truncate(1);
         }
         has_files
+    }
+
+    /// Leaves up to `count` files, which are the same in every process.
+    pub(super) fn keep_sample(&mut self, count: usize) {
+        let step = self.found.len().div_ceil(count).max(1);
+        self.found = self.found.drain(..).step_by(step).collect();
     }
 
     /// Returns a hash that changes when a file does.
@@ -190,4 +198,11 @@ impl Listed {
             footers,
         })
     }
+}
+
+/// Returns the end of `path` that the wildcards of `pattern` have matched, or else its file name.
+/// The rest may differ between machines.
+fn matched_path<'a>(pattern: &str, path: &'a str) -> &'a str {
+    let base = pattern.split_once('*').map(|(start, _)| start.trim_end_matches(|last| last != '/'));
+    base.and_then(|base| path.strip_prefix(base)).unwrap_or_else(|| storage::file_name(path))
 }

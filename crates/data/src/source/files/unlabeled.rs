@@ -14,6 +14,9 @@ use crate::source::survey::{Content, DataFile, Expected};
 use crate::source::{kept, libfm, nested};
 use crate::{Chunk, Dataset as _, Error, FileSpec, Listed, Result, Schema, Split, prefetching};
 
+/// The number of files that give the kept columns of all parts their types.
+const TYPED_FILES_MAX: usize = 256;
+
 /// A dataset that needs no labels, and that is read once and in order.
 pub struct Unlabeled {
     files: Files,
@@ -45,11 +48,11 @@ impl Unlabeled {
         inputs: &[&str],
         keep: &[&str],
     ) -> Result<Self> {
-        Self::open_part(paths, schema, file, inputs, keep, (0, 1))
+        Self::new(Listed::new(paths, file, &[])?, schema, inputs, keep)
     }
 
     /// Like [`Unlabeled::open`], for only the files of `part`, which is an index and the number of
-    /// parts. A file's name and partition values decide its part. The other files are not opened.
+    /// parts. A file's name and partition values decide its part. All parts get the same types.
     pub fn open_part<S: AsRef<str>>(
         paths: &[S],
         schema: &Schema,
@@ -60,6 +63,37 @@ impl Unlabeled {
     ) -> Result<Self> {
         let mut listed = Listed::new(paths, file, &[])?;
         let has_files = listed.keep_part(part);
+        let mut own = Self::new(listed, schema, inputs, keep)?;
+        if !has_files {
+            own.files.splits.get_or_init(Vec::new);
+        }
+        if part.1 == 1 || keep.is_empty() {
+            return Ok(own);
+        }
+        let mut sample = Listed::new(paths, file, &[])?;
+        sample.keep_sample(TYPED_FILES_MAX);
+        let shared = Self::new(sample, schema, inputs, keep)?.kept;
+        let has_rows = has_files && own.summary().rows > 0;
+        for (shared, field) in shared.iter().zip(&own.kept).filter(|_| has_rows) {
+            if kept::widen(shared, field).is_none_or(|wide| wide.data_type() != shared.data_type())
+            {
+                return Err(Error::Column {
+                    file: super::describe(&own.files.listing.paths),
+                    column: field.name().clone(),
+                    reason: format!(
+                        "its type is {} in this part and {} in the others; give it one type in all \
+                         files, or score them as one part",
+                        field.data_type(),
+                        shared.data_type()
+                    ),
+                });
+            }
+        }
+        own.kept = shared;
+        Ok(own)
+    }
+
+    fn new(listed: Listed, schema: &Schema, inputs: &[&str], keep: &[&str]) -> Result<Self> {
         let listing = examine(listed, schema, inputs, false)?;
         let wanted = BTreeSet::from_iter(inputs.iter().chain(keep));
         let wanted = wanted.into_iter().map(|&name| name.into()).collect();
@@ -93,9 +127,6 @@ impl Unlabeled {
                     })?;
                 }
             }
-        }
-        if !has_files {
-            files.splits.get_or_init(Vec::new);
         }
         Ok(Self { files, kept: kept.into() })
     }
