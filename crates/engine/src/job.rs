@@ -96,6 +96,8 @@ struct Inner {
     sessions: Sessions,
     checkpoints: Option<Checkpoints>,
     warm_start: Option<WarmStart>,
+    /// Protects the checkpoint of the warm start until it is copied.
+    pinned_source: Mutex<Option<SavedModel>>,
     network: network::Network,
     /// The stored model, as last seen.
     model: Mutex<Option<ModelSpec>>,

@@ -182,6 +182,7 @@ impl JobBuilder {
     /// Fails if an option that was set conflicts with the existing job, if the cluster cannot write
     /// to the checkpoint location, if a restore fails, or if the cluster is unreachable.
     pub fn open(mut self) -> Result<Job> {
+        self.check_start_over()?;
         if let Some(Checkpoints { to, .. }) = &mut self.checkpoints {
             *to = temporary::parse_location(to)?.uri().into();
         }
@@ -246,6 +247,7 @@ impl JobBuilder {
             sessions: Sessions::new(session, self.session),
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
+            pinned_source: Mutex::default(),
             network: super::network::Network::new(self.compression),
             model: Mutex::default(),
             temporary: OnceLock::new(),

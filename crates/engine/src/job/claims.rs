@@ -31,9 +31,9 @@ impl Job {
         of(&self.status()?)
     }
 
-    /// Declares work of one part, as [`Claim::declare`] does.
-    pub(super) fn declare(&self, work: Work, definition: String) -> Result<bool> {
-        self.cluster().block_on_interruptible(self.claim(work).declare(1, definition))
+    /// Declares work, as [`Claim::declare`] does.
+    pub(super) fn declare(&self, work: Work, parts: u32, definition: String) -> Result<bool> {
+        self.cluster().block_on_interruptible(self.claim(work).declare(parts, definition))
     }
 
     /// Returns once `work` is done. Calls `write` for each part that falls to this session, and

@@ -17,7 +17,7 @@ impl Job {
     pub fn announce_initial_rows(&self, tables: Vec<String>) -> Result<Vec<String>> {
         let mut due = Vec::new();
         for table in tables {
-            if self.declare(Work::InitialRows(table.clone()), String::new())? {
+            if self.declare(Work::InitialRows(table.clone()), 1, String::new())? {
                 due.push(table);
             }
         }

@@ -40,7 +40,7 @@ impl Job {
         if listed.unknown_files() < SHARED_FILES_MIN {
             return Ok(());
         }
-        self.declare(Work::Inventory, String::new())?;
+        self.declare(Work::Inventory, 1, String::new())?;
         let mut claim = self.claim(Work::Inventory);
         let is_stored = self.store_inventory(&mut claim, known, listed);
         self.cluster().block_on_interruptible(claim.release())?;

@@ -66,6 +66,19 @@ impl JobBuilder {
         })
     }
 
+    /// Refuses a fresh start under a launcher that would repeat it after every failure.
+    pub(super) fn check_start_over(&self) -> crate::Result<()> {
+        if !self.start_over || std::env::var_os("DOWNPOUR_RESUMES").is_none() {
+            return Ok(());
+        }
+        Err(crate::Error::usage(format!(
+            "{} would delete job {:?} again whenever this run restarts a worker; omit it and choose \
+             a new job name, or allow the run no restarts",
+            Setting::Fresh,
+            self.name
+        )))
+    }
+
     /// Replaces the job by an empty one if this worker is the chief, and otherwise waits for that.
     pub(super) async fn start_fresh(&self) -> Result<(), Error> {
         let coordinators = self.cluster.coordinators();

@@ -169,6 +169,16 @@ impl SavedModel {
         matches!(&self.storage, Storage::Job(session) if session.state().view.spec.name == name)
     }
 
+    /// Keeps retention from deleting a checkpoint while this value lives.
+    pub(super) fn protect(&self) -> Result<()> {
+        if let Storage::Checkpoint(catalog, chain) = &self.storage
+            && let (Some(manifest), None) = (chain.last(), self.reference.get())
+        {
+            _ = self.reference.set(self.cluster.block_on_interruptible(catalog.protect(manifest))?);
+        }
+        Ok(())
+    }
+
     /// Fails if the model is an export with a damaged table. This reads all of the export.
     pub(super) fn verify(&self) -> Result<()> {
         let Storage::Export(export) = &self.storage else { return Ok(()) };
@@ -273,11 +283,7 @@ impl SavedModel {
             }
             Storage::Checkpoint(catalog, chain) => {
                 let Some(manifest) = chain.last() else { return Ok(()) };
-                if self.reference.get().is_none() {
-                    _ = self
-                        .reference
-                        .set(self.cluster.block_on_interruptible(catalog.protect(manifest))?);
-                }
+                self.protect()?;
                 let shards = manifest.job.shards as usize;
                 let is_dense_part = part == 0 && parts > 1;
                 let files = if is_dense_part {

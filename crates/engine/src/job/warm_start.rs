@@ -15,7 +15,7 @@ use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_model::claims::{PinnedSource, WarmStartDefinition, warm_start};
 
-use super::saved::VariableShape;
+use super::saved::{SavedModel, VariableShape};
 use super::{Job, JobBuilder, ModelSpec, claims, resume};
 use crate::{Error, Result};
 use copier::Copier;
@@ -47,11 +47,12 @@ impl WarmStart {
     }
 
     /// Marks a new job as waiting for this warm start, before it has any variables.
-    pub(super) fn announce(&self, job: &Job, pinned: Option<PinnedSource>) -> Result<()> {
+    pub(super) fn announce(&self, job: &Job, source: Option<SavedModel>) -> Result<()> {
+        let pinned = source.as_ref().and_then(SavedModel::pinned);
+        *job.inner.pinned_source.lock() = source;
         let parts = pinned.as_ref().map_or(1, |pinned| pinned.parts);
         let definition = serde_json::json!(self.definition(pinned)).to_string();
-        job.cluster()
-            .block_on_interruptible(job.claim(Work::WarmStart).declare(parts, definition))?;
+        job.declare(Work::WarmStart, parts, definition)?;
         // The job may have had weights, or another worker's warm start.
         self.is_done(&job.job_name(), Some(&job.status()?)).map(drop)
     }
@@ -102,7 +103,7 @@ impl JobBuilder {
 
     /// Checks the warm start before the job is created or replaced, and adopts its source's seed.
     /// Returns the source, if it is read in parts.
-    pub(super) fn check_warm_start(&mut self) -> Result<Option<PinnedSource>> {
+    pub(super) fn check_warm_start(&mut self) -> Result<Option<SavedModel>> {
         let Some(warm_start) = &self.warm_start else { return Ok(None) };
         let requested_seed = self.seed.take();
         let coordinators = self.cluster.coordinators();
@@ -144,7 +145,11 @@ impl JobBuilder {
         if self.worker == 0 && (self.start_over || source.pinned().is_none()) {
             source.verify()?;
         }
-        Ok(source.pinned())
+        if source.pinned().is_none() {
+            return Ok(None);
+        }
+        source.protect()?;
+        Ok(Some(source))
     }
 }
 
@@ -159,6 +164,7 @@ impl Job {
     /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
     /// limit, or if the warm start is unfinished and no worker has a source.
     pub fn finish_warm_start(&self) -> Result<()> {
+        let _protected = self.inner.pinned_source.lock().take();
         let Some((definition, false)) = warm_start(&self.claims()?)? else { return Ok(()) };
         let Some(own) = &self.inner.warm_start else {
             return self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT);

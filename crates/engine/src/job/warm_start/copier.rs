@@ -52,7 +52,14 @@ impl<'a> Copier<'a> {
         pinned: Option<&PinnedSource>,
     ) -> Result<Self> {
         let location = pinned.map_or(&warm_start.source, |pinned| &pinned.location);
-        let source = job.cluster().saved_model(location)?;
+        let source = job.cluster().saved_model(location).inspect_err(|_| {
+            if pinned.is_some() {
+                tracing::warn!(
+                    "the warm start began with {location}; if that is gone, use {} to begin again",
+                    Setting::Fresh
+                );
+            }
+        })?;
         if pinned.is_some() && source.pinned().as_ref() != pinned {
             return Err(Error::usage(format!(
                 "{} was replaced during the warm start; use {} to begin again",
