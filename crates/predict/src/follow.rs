@@ -108,7 +108,8 @@ impl Follower {
         let restored = claim.as_ref().filter(|claim| claim.life_was_restored);
         let life =
             restored.map(|claim| claim.life.as_str()).or_else(|| self.life()).map(str::to_owned);
-        let version = self.version().filter(|_| life.as_deref() == self.life());
+        let version =
+            self.version().filter(|_| life.as_deref() == self.life() && !self.is_damaged());
         let mut history = History::new(&catalog, &job, claim).await?.since(version);
         while let Some((name, manifest)) = history.next_servable().await? {
             let moved = match manifest {
@@ -135,6 +136,10 @@ impl Follower {
         Ok(None)
     }
 
+    fn is_damaged(&self) -> bool {
+        self.current.as_ref().is_some_and(|model| model.check_intact().is_err())
+    }
+
     /// Returns the life of the job that the current version comes from.
     fn life(&self) -> Option<&str> {
         self.current.as_ref().map(|model| model.shared.features.life.as_str())
@@ -156,6 +161,7 @@ impl Follower {
     /// Fails as [`Follower::poll`] does, or if there is no such checkpoint.
     pub async fn go_to(&mut self, version: &str) -> Result<Arc<Predictor>> {
         if let Some(current) = self.current.as_ref().filter(|current| current.version() == version)
+            && !self.is_damaged()
         {
             return Ok(current.clone());
         }
@@ -197,6 +203,7 @@ impl Follower {
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
         require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
         let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
+            _ if self.is_damaged() => Box::pin(self.export(catalog, &target)).await?,
             (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
             // The files of changes are optional, so a problem with them is no error.
             _ => match Box::pin(self.apply_across_full(catalog, &target)).await {

@@ -152,6 +152,14 @@ impl Predictor {
         &self.shared.features.job
     }
 
+    /// Checks that no row that was used so far is damaged. A damaged model scores nothing.
+    ///
+    /// # Errors
+    /// Fails with the name of the damaged file.
+    pub fn check_intact(&self) -> Result<()> {
+        Ok(self.shared.damage.check()?)
+    }
+
     /// Returns the name of the checkpoint that this version was made from.
     #[must_use]
     pub fn version(&self) -> &str {

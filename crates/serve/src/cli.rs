@@ -17,7 +17,7 @@ use crate::catalog::Updater;
 use crate::config::Config;
 use crate::credentials::{Contents, Credentials};
 use crate::follow::Versions;
-use crate::server::{PROGRAM, Server};
+use crate::server::{PROGRAM, Served, Server};
 use crate::{admin, listener};
 
 /// Time between updates of the drift window, the model's age and the credentials.
@@ -81,7 +81,10 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     let seen = Arc::downgrade(&server);
     node.readiness.check("model", move || {
         let ready = seen.upgrade().filter(|server| server.has_all_models());
-        ready.map(drop).ok_or_else(|| "waiting for a checkpoint".into())
+        let server = ready.ok_or("waiting for a checkpoint")?;
+        let mut models = server.models.iter().filter_map(Served::current);
+        models
+            .try_for_each(|model| model.predictor.check_intact().map_err(|error| error.to_string()))
     });
     let drain = Duration::from_millis(config.drain_ms);
     node.shutdown.before_stop("drain", async move {
