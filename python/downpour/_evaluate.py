@@ -42,12 +42,11 @@ def validator(
     return lambda sharing: evaluate(worker, plain, options, given.predict, sharing=sharing)
 
 
-def as_peer(worker: Worker, predict: Callable[[Batch], Any] | None, outputs: Outputs) -> Sharing:
+def as_peer(worker: Worker, name: bool | str, outputs: Outputs) -> Sharing:
     """Identifies a shared evaluation, so that only the same call of each worker joins it."""
     version = worker.state_dicts.current(worker.require_model()).version
     worker.shared_evaluations[version] += 1
-    line = getattr(getattr(predict, "__code__", None), "co_firstlineno", predict is None)
-    call = repr((version, worker.shared_evaluations[version], line, outputs))
+    call = repr((version, worker.shared_evaluations[version], name, outputs))
     return {"peer": int(hashlib.sha256(call.encode()).hexdigest()[:15], 16)}
 
 

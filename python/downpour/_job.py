@@ -423,7 +423,7 @@ class Job:
         items: Data | ArrayLike | None = None,
         exclude: Data | ArrayLike | None = None,
         item_feature: str | None = None,
-        shared: bool = False,
+        shared: bool | str = False,
         batch_size: int = _evaluate.BATCH_SIZE,
         progress: bool | None = None,
     ) -> dict[str, Any]:
@@ -449,7 +449,8 @@ class Job:
             item_feature: The feature with the item's ID. Default: the one in the job's `signature`,
                 or else the feature "item", or the only one besides the schema's `user`.
             shared: Whether to divide the rows among all workers that make this call at the same
-                time. Each gets the metrics of all rows. Rankings are not divided.
+                time. Each gets the metrics of all rows. Rankings are not divided. With `predict`,
+                pass a name for that function, so that only the calls with this name share rows.
 
         The other arguments are those of `loader`.
 
@@ -464,9 +465,14 @@ class Job:
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """
         self._worker.require_model()
+        if shared and predict is not None and not isinstance(shared, str):
+            raise ValueError(
+                "shared=True cannot tell whether all workers pass the same `predict`; give that "
+                'function a name, as in shared="logits"'
+            )
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         retrieval = _retrieval.Options(items, exclude, item_feature)
-        sharing = _evaluate.as_peer(self._worker, predict, outputs) if shared else None
+        sharing = _evaluate.as_peer(self._worker, shared, outputs) if shared else None
         return _evaluate.evaluate(
             self._worker, loader, retrieval, predict, outputs, k, bool(sampled), sharing
         )
@@ -516,7 +522,7 @@ class Job:
         It has the rows, the dense weights, the optimizer state and the loader's position.
 
         Args:
-            location: A directory or an `s3://` URI that the servers can write to. Default: the
+            location: A directory or a bucket's URI that the servers can write to. Default: the
                 job's `checkpoints`.
         """
         if location is None and self.checkpoints is None:
@@ -572,6 +578,7 @@ class Job:
         data: Data | None = None,
         sampled: bool = False,
         weights_only: bool = False,
+        checkpoint: str | None = None,
         register: str | None = None,
         alias: str | None = None,
     ) -> dict[str, Any]:
@@ -583,7 +590,7 @@ class Job:
         --follow` can use later checkpoints (docs/guides/export.md).
 
         Args:
-            path: A directory or an `s3://` URI, which must be empty or not exist.
+            path: A directory or a bucket's URI, which must be empty or not exist.
             example: The arguments of the model for a batch of at least 2 samples, as a tuple or a
                 `Batch`. Default: the example, `predict` and `outputs` of the previous call, or else
                 a batch of the last training loader. Without any, the stored network is exported.
@@ -605,6 +612,8 @@ class Job:
             sampled: Whether the given `data` is sampled, as for `evaluate`.
             weights_only: Leaves out the network. The export can then start another job, but cannot
                 score.
+            checkpoint: A name from `save`, to export in place of a new checkpoint. An export of it
+                that was killed continues with its finished parts.
             register: The name of an MLflow model, to which the export is added as a version.
             alias: An alias for that version, such as "champion".
 
@@ -629,6 +638,9 @@ class Job:
             data=None if source is None else source.paths,
             sampled=bool(sampled),
             weights_only=bool(weights_only),
+            checkpoint=None
+            if checkpoint is None
+            else _check.instance("checkpoint", checkpoint, str),
             register=None if register is None else _check.instance("register", register, str),
             alias=None if alias is None else _check.instance("alias", alias, str),
         )

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pandas as pd
+import pyarrow.parquet as pq
 import pytest
 import torch
 from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, wait_until
@@ -99,9 +100,14 @@ def test_shared_evaluations_do_not_mix_their_predictions(cluster, job, data):
         job.fit(model, FRAME[:500])
         barrier.wait()
         functions = [lambda batch, sign=sign: sign * model(batch) for sign in (1, -1)]
-        options = {"outputs": "logits", "shared": True}
+        options = {"outputs": "logits", "shared": "signed"}
         reports = [job.evaluate(data, predict=function, **options) for function in functions]
         assert torch.cat(model.scored, 1).shape[1] < 2 * ROWS
+        own = int(job.is_chief)
+        with pytest.raises(ValueError, match="give that function a name"):
+            job.evaluate(data, predict=functions[own], shared=True)
+        alone = job.evaluate(data, predict=functions[own], outputs="logits", shared=f"sign {own}")
+        assert_equal(alone, reports[own])
         return reports
 
     for plain, negated in in_two_workers(cluster, job, work):
@@ -129,7 +135,8 @@ def test_workers_copy_one_version_of_a_checkpoint(cluster, job, tmp_path):
     name = f"{job.name}-warm"
     jobs = [cluster.job(name, worker=index, warm_start=tmp_path, shards=3) for index in range(2)]
     job.table("t").write(np.arange(100), -rows[:100])
-    job.save(tmp_path)
+    psctl(cluster, "checkpoint", "create", job.name, "--to", tmp_path)
+    psctl(cluster, "checkpoint", "delete", tmp_path, job.name, "--keep=1", "--yes")
 
     def work(warm):
         with warm:
@@ -145,16 +152,29 @@ def test_workers_copy_one_version_of_a_checkpoint(cluster, job, tmp_path):
 def test_parts_of_the_files_are_scored_once(job, tmp_path):
     job.fit(downpour.models.DLRM(SCHEMA, hidden=[4]), FRAME[:100])
     job.export(tmp_path / "model")
-    (tmp_path / "new").mkdir()
     for day in range(3):
-        FRAME[:5].assign(day=day).to_parquet(tmp_path / f"new/{day}.parquet")
+        (tmp_path / f"new/{day}").mkdir(parents=True)
+        frame = FRAME[:5].assign(day=day, tag=None if day else "a")
+        frame.to_parquet(tmp_path / f"new/{day}/data.parquet")
     rows = []
     for part in range(4):
-        flags = f"--model model --data new --keep day --part {part}/4 --to scores/{part}.parquet"
+        flags = f"--model model --data new/*/* --keep day,tag --part {part}/4"
+        flags += f" --to scores/{part}.parquet"
         output = subprocess.check_output(f"psctl predict {flags} -o json".split(), cwd=tmp_path)
         rows.append(json.loads(output)["rows"])
-    assert 0 in rows
+    assert {0, 5} <= set(rows)
+    assert len({tuple(pq.read_schema(path).types) for path in tmp_path.glob("scores/*")}) == 1
     assert pd.read_parquet(tmp_path / "scores").day.value_counts().to_dict() == {0: 5, 1: 5, 2: 5}
+
+
+def test_an_earlier_checkpoint_is_exported(cluster, tmp_path):
+    with cluster.job("earlier", checkpoints=tmp_path / "own", shards=1) as job:
+        counter = Counter(job)
+        counter.push([1])
+        name = job.save()
+        counter.push([2])
+        exported = job.export(tmp_path / "model", weights_only=True, checkpoint=name)
+    assert (exported["checkpoint"], exported["rows"]) == (name, 1)
 
 
 def test_a_follower_reads_only_the_changes_of_a_full_checkpoint(tmp_path):

@@ -37,6 +37,7 @@ class Options:
     data: tuple[str, ...] | None
     sampled: bool
     weights_only: bool
+    checkpoint: str | None
     register: str | None
     alias: str | None
 
@@ -49,6 +50,8 @@ def export(
     directory = destination.directory()
     if directory and os.path.exists(directory) and not _native.is_free_for_export(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
+    if job.checkpoints is None and options.checkpoint:
+        raise ValueError("checkpoint needs the job's location; pass `checkpoints` to cluster.job()")
     if job.checkpoints is None and not worker.session.is_on_this_machine:
         raise UsageError(
             "an export is made from a checkpoint; pass a location that the servers can write to "
@@ -71,7 +74,7 @@ def export(
         source = {
             "location": location,
             "job": worker.session.native.name(),
-            "checkpoint": job.save(location),
+            "checkpoint": options.checkpoint or job.save(location),
         }
         target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
