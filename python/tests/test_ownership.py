@@ -1,13 +1,16 @@
 """Who owns a server's shards and a checkpoint location, and what a resume or a follower gets."""
 
+import os
 import shutil
 import subprocess
 import sys
 import urllib.error
 from contextlib import ExitStack
 
+import azurite
 import pandas as pd
 import pytest
+import seaweedfs
 from clusters import (
     JOB,
     KEYS,
@@ -24,12 +27,48 @@ from clusters import (
 import downpour
 
 
-@pytest.fixture(params=["directory", pytest.param("bucket", marks=pytest.mark.full)])
+@pytest.fixture(scope="module")
+def azure(tmp_path_factory):
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        try:
+            variables = stack.enter_context(azurite.start(tmp_path_factory.mktemp("azure")))
+        except seaweedfs.NotInstalled as error:
+            pytest.skip(str(error))
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        yield
+
+
+@pytest.fixture(scope="module")
+def mount(tmp_path_factory):
+    """A bucket that is mounted as a directory, which has no hard links."""
+    if not (shutil.which("fusermount3") and os.access("/dev/fuse", os.W_OK)):
+        pytest.skip("needs fuse3, and access to /dev/fuse")
+    directory = tmp_path_factory.mktemp("mount")
+    command = [seaweedfs.install("rclone", "rclone=1.73.3"), "mount", ":memory:data", directory]
+    with subprocess.Popen(
+        [*command, "--vfs-cache-mode=writes", f"--cache-dir={directory}-cache"]
+    ) as rclone:
+        try:
+            wait_until(directory.is_mount)
+            yield directory
+        finally:
+            rclone.terminate()
+
+
+@pytest.fixture(
+    params=[
+        "directory",
+        *(pytest.param(kind, marks=pytest.mark.full) for kind in ("s3", "az", "mount")),
+    ]
+)
 def location(request, tmp_path):
     if request.param == "directory":
         return tmp_path / "checkpoints"
-    request.getfixturevalue("store")
-    return f"s3://data/{tmp_path.name}"
+    if request.param == "mount":
+        return request.getfixturevalue("mount") / tmp_path.name
+    request.getfixturevalue("store" if request.param == "s3" else "azure")
+    return f"{request.param}://data/{tmp_path.name}"
 
 
 def all_keys(count):
@@ -264,3 +303,22 @@ def test_temporary_job_of_a_killed_process_is_deleted(tmp_path):
         subprocess.run([sys.executable, "-c", code, cluster.address, location], check=True)
         wait_until(lambda: cluster.connection.jobs() == [JOB])
         assert cluster.coordinator.count("deleting a temporary job")
+
+
+@pytest.mark.full
+def test_large_files_are_saved_exported_and_deleted(tmp_path, location):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location, shards=1, keep_checkpoints=1)
+        model = Counter(job, 1024)
+        model.push(list(range(5000)))
+        first = export(job, f"{location}-model")
+        assert (
+            downpour.load(f"{location}-model").predict(pd.DataFrame({"key": [7]})).iloc[0, 0] == 1
+        )
+        model.push()
+        cluster.psctl("checkpoint", "create", JOB, "--to", location)
+        wait_until(
+            lambda: (
+                first not in str(listed(location)) and cluster.coordinator.count("deleted files")
+            )
+        )

@@ -2,13 +2,14 @@
 //!
 //! The newest version of a row wins, and a file's removals apply only to older files.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use downpour_core::id::{RowStamp, ShardId, VariableId};
 use downpour_core::model::tensor_bytes;
 use downpour_proto::v1::snapshot_chunk::Chunk;
+use foldhash::HashSet;
 
 use crate::catalog::{Catalog, chain_files};
 use crate::layout::Scope;

@@ -1,7 +1,7 @@
 //! The directory or bucket that stores checkpoints.
 //!
 //! Objects are never overwritten. In a directory, a file is written under a staging name, synced
-//! and hard-linked to its final name (this fails if the name exists); then the directory is synced.
+//! and given its final name with [`rename_new`]; then the directory is synced.
 //! In a bucket, a write uses `If-None-Match: *`. Large files use multipart uploads, which not every
 //! S3 implementation can make conditional. For those, the store first checks that the object does
 //! not exist, and the epoch, position and attempt in the name make it unique to one writer.
@@ -28,7 +28,7 @@ use tracing::info;
 pub use downpour_store::{InvalidLocation, Location, Place};
 
 pub(crate) use self::download::Download;
-pub use self::upload::{Extent, Upload};
+pub use self::upload::{Extent, Upload, rename_new};
 use crate::{Error, blocking};
 
 /// Objects up to this size are held in memory and transferred in a single request.
@@ -108,9 +108,8 @@ impl Store {
             object: uri.into(),
             problem: Problem { kind: Kind::Misconfigured, message },
         };
-        let bucket = downpour_store::s3(path.bucket, retry).map_err(misconfigured)?;
+        let objects = downpour_store::connect(path, retry).map_err(misconfigured)?;
         let prefix = Path::parse(path.key).map_err(|error| misconfigured(error.to_string()))?;
-        let objects = Arc::new(bucket);
         let backend = Backend::Bucket(Arc::clone(&objects) as _);
         Ok(Store { uri: uri.into(), objects, prefix, backend })
     }
@@ -118,12 +117,12 @@ impl Store {
     fn open_dir(uri: &str, dir: &std::path::Path, access: Access) -> Result<Store, Error> {
         let failed = |problem| Error::Store { object: uri.into(), problem };
         if access == Access::Write {
-            fs::create_dir_all(dir).map_err(|error| failed(Problem::of(&error)))?;
+            fs::create_dir_all(dir).map_err(|error| failed(Problem::of(uri, &error)))?;
         } else if !dir.is_dir() {
             return Err(Error::Missing(uri.into()));
         }
         let files = LocalFileSystem::new_with_prefix(dir)
-            .map_err(|error| failed(Problem::of(&error)))?
+            .map_err(|error| failed(Problem::of(uri, &error)))?
             .with_fsync(true)
             .with_automatic_cleanup(true);
         let files = Arc::new(files);
@@ -303,7 +302,7 @@ impl Store {
             work().map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => Error::Missing(object),
                 io::ErrorKind::AlreadyExists => Error::Exists(object),
-                _ => Error::Store { object, problem: Problem::of(&error) },
+                _ => Error::Store { problem: Problem::of(&object, &error), object },
             })
         })
         .await
@@ -311,7 +310,7 @@ impl Store {
 
     fn map_error(&self, object: &str, source: object_store::Error) -> Error {
         let name = self.full_name(object);
-        let problem = Problem::of(&source);
+        let problem = Problem::of(&self.uri, &source);
         match source {
             // A missing bucket must not look like a missing object.
             _ if matches!(problem.kind, Kind::Misconfigured | Kind::Unreachable) => {

@@ -195,10 +195,10 @@ impl Table {
     pub(crate) fn with(&self, mut changes: Changes) -> Result<Self> {
         let mut bytes = Vec::new();
         for row in changes.floats.chunks_exact_mut(self.dim) {
-            if !self.row_type.encode(row, &mut bytes) {
-                return Err(too_large(&self.name));
-            }
-            self.row_type.decode(&bytes, RowType::scale(row), row);
+            bytes.clear();
+            let scale =
+                self.row_type.encode(row, &mut bytes).ok_or_else(|| too_large(&self.name))?;
+            self.row_type.decode(&bytes, scale, row);
         }
         let mut table = self.clone();
         while let Some(older) =

@@ -472,8 +472,19 @@ async fn stopped_export_resumes_with_the_parts_of_an_assistant() {
             names.map(|name| (path.join(&name).metadata().unwrap().modified().unwrap(), name)),
         )
     };
-    let before = parts();
+    let mut before = parts();
     assert!(before.len() >= 8);
+    // A copy of an unfinished export may have lost or truncated files.
+    let receipts = names_in(&path).into_iter().filter(|name| name.contains(".done"));
+    for (damage, receipt) in receipts.take(3).enumerate() {
+        let part = receipt.replace(".downpour-part", "rows").replace(".done", ".safetensors");
+        match damage {
+            0 => fs::remove_file(path.join(&part)).unwrap(),
+            1 => fs::write(path.join(&part), "").unwrap(),
+            _ => fs::write(path.join(receipt), "").unwrap(),
+        }
+        before.retain(|(_, name)| *name != part);
+    }
     let (model, _) = fixture.export("model", in_parts(12, &Options::default())).await.unwrap();
     assert!(before.iter().all(|part| parts().contains(part)));
     let (whole, _) = fixture.export("whole", Options::default()).await.unwrap();
@@ -512,8 +523,11 @@ async fn damaged_page_of_a_part_fails_when_it_is_used() {
         let mut damaged = intact.clone();
         damaged[at] ^= 1;
         fs::write(directory.join(&name), damaged).unwrap();
-        let error = load(&directory).unwrap().predict(&batch(&samples)).unwrap_err().to_string();
+        let model = Arc::new(load(&directory).unwrap());
+        let error = model.predict(&batch(&samples)).unwrap_err().to_string();
         assert!(error.contains(&format!("{name}: the checksum does not match")), "{error}");
+        let repaired = fixture.follow(Some(model)).poll().await.unwrap().unwrap();
+        repaired.predict(&batch(&samples)).unwrap();
     }
 }
 

@@ -1,6 +1,6 @@
 //! What checkpoints, exports and datasets need to reach their storage.
 //!
-//! [`Location`] parses paths and URIs, [`s3`] connects to an S3-compatible object store, and
+//! [`Location`] parses paths and URIs, [`connect`] reaches an object store, and
 //! [`Problem`] turns the errors of `object_store` into short messages that name a fix.
 
 #![forbid(unsafe_code)]
@@ -10,27 +10,104 @@ mod location;
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use http::header::CONTENT_RANGE;
 use http::{StatusCode, Uri};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3CopyIfNotExists};
+use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
-use object_store::{ClientOptions, RetryConfig};
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::multipart::MultipartStore;
+use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
 pub use location::{
     BucketPath, InvalidLocation, Location, Place, restore_slashes, strip_file_scheme,
 };
 
-/// Creates a client for the bucket `name`. Its credentials, region and endpoint come from the
-/// `AWS_*` environment variables. Sends no request.
+/// The API of an object store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Provider {
+    /// Amazon S3, or a compatible store.
+    #[default]
+    S3,
+    /// Google Cloud Storage.
+    Google,
+    /// Azure Blob Storage.
+    Azure,
+}
+
+impl Provider {
+    /// Names the environment variables with the credentials.
+    #[must_use]
+    pub fn credentials(self) -> &'static str {
+        match self {
+            Provider::S3 => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            Provider::Google => "GOOGLE_APPLICATION_CREDENTIALS",
+            Provider::Azure => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
+        }
+    }
+
+    fn variable_prefix(self) -> &'static str {
+        match self {
+            Provider::S3 => "AWS",
+            Provider::Google => "GOOGLE",
+            Provider::Azure => "AZURE",
+        }
+    }
+
+    /// Returns what to check after a failure that has no known cause.
+    #[must_use]
+    pub fn advice(self) -> String {
+        match self {
+            Provider::S3 => "check that AWS_ENDPOINT is the address of a working S3 API".into(),
+            _ => format!("check the network, {}", self.credentials()),
+        }
+    }
+
+    /// Describes a store that did not answer because of `cause`, and the fix.
+    #[must_use]
+    pub fn unreachable(self, cause: &str) -> String {
+        match self {
+            Provider::S3 => unreachable_s3(cause),
+            _ => format!("cannot reach the store ({cause}); {}", self.advice()),
+        }
+    }
+}
+
+/// A client for one bucket.
+pub trait Bucket: ObjectStore + MultipartStore {}
+
+impl<T: ObjectStore + MultipartStore> Bucket for T {}
+
+/// Creates a client for the bucket of `path`. Its credentials and endpoint come from the provider's
+/// environment variables. Sends no request.
 ///
 /// # Errors
-/// Returns a message if the name or a variable is invalid.
-pub fn s3(name: &str, retry: RetryConfig) -> Result<AmazonS3, String> {
+/// Returns a message if the scheme, the name or a variable is invalid.
+pub fn connect(path: BucketPath<'_>, retry: RetryConfig) -> Result<Arc<dyn Bucket>, String> {
     downpour_http::install_crypto_provider();
+    let provider = Provider::of(path.root).ok_or_else(|| {
+        format!("cannot read from {}://; use a local path, s3://, gs:// or az://", path.scheme)
+    })?;
+    let invalid = |error| format!("{error}; check the bucket's name, {}", provider.credentials());
+    Ok(match provider {
+        Provider::S3 => Arc::new(s3(path.bucket, retry)?),
+        Provider::Google => {
+            let builder = GoogleCloudStorageBuilder::from_env().with_url(path.root);
+            Arc::new(builder.with_retry(retry).build().map_err(invalid)?)
+        }
+        Provider::Azure => {
+            let builder = MicrosoftAzureBuilder::from_env().with_url(path.root);
+            Arc::new(builder.with_retry(retry).build().map_err(invalid)?)
+        }
+    })
+}
+
+fn s3(name: &str, retry: RetryConfig) -> Result<AmazonS3, String> {
     let builder = AmazonS3Builder::from_env();
     check_settings(name, &builder)?;
     let builder = builder
@@ -76,9 +153,7 @@ fn configured_endpoint(builder: &AmazonS3Builder) -> Option<String> {
     keys.iter().find_map(|key| builder.get_config_value(key))
 }
 
-/// Describes an S3 endpoint that did not answer because of `cause`, and the fix.
-#[must_use]
-pub fn unreachable(cause: &str) -> String {
+fn unreachable_s3(cause: &str) -> String {
     match configured_endpoint(&AmazonS3Builder::from_env()) {
         Some(url) => {
             format!(
@@ -147,9 +222,10 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Explains an error of `object_store` or of the file system.
+    /// Explains an error of `object_store` or of the file system at `uri`.
     #[must_use]
-    pub fn of(error: &(dyn Error + 'static)) -> Self {
+    pub fn of(uri: &str, error: &(dyn Error + 'static)) -> Self {
+        let provider = Provider::of(uri).unwrap_or_default();
         let chain = || std::iter::successors(Some(error), |&error| error.source());
         let text = error.to_string();
         let root = chain().last().unwrap_or(error).to_string();
@@ -160,14 +236,14 @@ impl Problem {
                            or give this machine an IAM role";
             problem(Kind::Unreachable, message)
         } else if let Some((_, response)) = text.split_once("status code: ") {
-            Self::of_response(response)
+            Self::of_response(provider, response)
         } else if root.contains("redirect without LOCATION") {
             problem(Kind::Misconfigured, "the bucket is in another region; set AWS_REGION")
         } else if root.contains("URL scheme is not allowed") {
-            let message = "the endpoint does not use HTTPS; set AWS_ALLOW_HTTP=true to allow that";
-            problem(Kind::Misconfigured, message)
+            let fix = format!("set {}_ALLOW_HTTP=true to allow that", provider.variable_prefix());
+            problem(Kind::Misconfigured, &format!("the endpoint does not use HTTPS; {fix}"))
         } else if chain().any(<dyn Error>::is::<HttpError>) {
-            problem(Kind::Unreachable, &unreachable(&root))
+            problem(Kind::Unreachable, &provider.unreachable(&root))
         } else {
             match chain().find_map(|cause| cause.downcast_ref()).map(io::Error::kind) {
                 Some(
@@ -188,7 +264,8 @@ impl Problem {
     }
 
     /// Explains a response such as `404 Not Found: <Error><Code>NoSuchBucket</Code>…`.
-    fn of_response(response: &str) -> Self {
+    fn of_response(provider: Provider, response: &str) -> Self {
+        let credentials = provider.credentials();
         let element = |name: &str| {
             let (_, rest) = response.split_once(&format!("<{name}>"))?;
             rest.split(['<', '\n']).next()
@@ -196,12 +273,16 @@ impl Problem {
         let status = response.split(':').next().unwrap_or_default();
         let code = element("Code").unwrap_or(status);
         let (kind, message) = match code {
-            "NoSuchBucket" | "InvalidBucketName" => (
+            "NoSuchBucket" | "InvalidBucketName" | "ContainerNotFound" => (
                 Kind::Misconfigured,
                 "the bucket does not exist; create it or correct its name".into(),
             ),
-            "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken" | "ExpiredToken" => {
-                let fix = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            "InvalidAccessKeyId"
+            | "SignatureDoesNotMatch"
+            | "InvalidToken"
+            | "ExpiredToken"
+            | "AuthenticationFailed" => {
+                let fix = format!("check {credentials}");
                 (Kind::Misconfigured, format!("the store rejected the credentials ({code}); {fix}"))
             }
             "AuthorizationHeaderMalformed" => (
@@ -209,7 +290,7 @@ impl Problem {
                 format!("the store rejected the request ({code}); check AWS_REGION"),
             ),
             _ if status.starts_with("401") || status.starts_with("403") => {
-                let fix = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions";
+                let fix = format!("check {credentials}, and their permissions");
                 (Kind::Denied, format!("access was denied ({code}); {fix}"))
             }
             _ => {

@@ -6,11 +6,24 @@ use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 use std::{env, fmt, fs};
 
-const FILE: &str = "file://";
-/// The schemes of the stores that data can be read from.
-const BUCKET_SCHEMES: [&str; 6] = ["s3", "s3a", "gs", "az", "abfs", "abfss"];
+use crate::Provider;
 
-/// A directory, or a prefix in an S3 bucket, that holds checkpoints, an export or other results.
+const FILE: &str = "file://";
+
+impl Provider {
+    /// Returns the provider of a URI, or `None` for a path or an unknown scheme.
+    #[must_use]
+    pub fn of(uri: &str) -> Option<Self> {
+        match uri.split_once(":/")?.0 {
+            "s3" | "s3a" => Some(Provider::S3),
+            "gs" => Some(Provider::Google),
+            "az" | "abfs" | "abfss" => Some(Provider::Azure),
+            _ => None,
+        }
+    }
+}
+
+/// A directory, or a prefix in a bucket, that holds checkpoints, an export or other results.
 ///
 /// A process turns what its user wrote into a location with [`Location::parse`], and sends the
 /// [`uri`](Location::uri) to other processes, which read it with [`Location::from_uri`]. The
@@ -25,13 +38,13 @@ pub struct Location {
 pub enum Place<'a> {
     /// An absolute path.
     Directory(&'a Path),
-    /// A prefix in an S3 bucket.
+    /// A prefix in a bucket.
     Bucket(BucketPath<'a>),
 }
 
 /// The error for a text that is not a [`Location`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} {problem}; expected a directory or s3://bucket/prefix")]
+#[error("{text:?} {problem}; expected a directory or s3://, gs:// or az://bucket/prefix")]
 pub struct InvalidLocation {
     text: String,
     problem: String,
@@ -78,11 +91,11 @@ impl Location {
         let (start, path) = match uri.split_once("://") {
             Some(("file", path)) if path.starts_with('/') => ("file:///", path),
             Some(("file", _)) => return invalid("needs an absolute path after file://"),
-            Some(("s3", path)) if path.is_empty() || path.starts_with('/') => {
+            Some(_) if Provider::of(uri).is_none() => return invalid("has an unsupported scheme"),
+            Some((_, path)) if path.is_empty() || path.starts_with('/') => {
                 return invalid("has no bucket name");
             }
-            Some(("s3", path)) => ("s3://", path),
-            Some(_) => return invalid("has an unsupported scheme"),
+            Some((_, path)) => (&uri[..uri.len() - path.len()], path),
             None => return invalid("is not a valid URI"),
         };
         let segments = Vec::from_iter(path.split('/').filter(|name| !matches!(*name, "" | ".")));
@@ -182,7 +195,7 @@ pub fn strip_file_scheme(text: &str) -> &str {
 #[must_use]
 pub fn restore_slashes(text: &str) -> String {
     match text.split_once(":/") {
-        Some((scheme, rest)) if BUCKET_SCHEMES.contains(&scheme) && !rest.starts_with('/') => {
+        Some((scheme, rest)) if Provider::of(text).is_some() && !rest.starts_with('/') => {
             format!("{scheme}://{rest}")
         }
         _ => text.into(),
@@ -275,7 +288,7 @@ mod tests {
     #[test]
     fn mistyped_uri_is_not_taken_for_a_directory() {
         let mistyped = ["s3:/b", "s3:b", "S3://b", "s3://", "s3:///b", "s3://b/../c", "file:/a"];
-        for text in mistyped.into_iter().chain(["", "file://a", "gs://b", "gs:/b"]) {
+        for text in mistyped.into_iter().chain(["", "file://a", "ftp://b", "gs:/b"]) {
             let error = Location::parse(text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("{text:?} ")), "{error}");
         }

@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use downpour_proto::transport::threads;
-use downpour_store::{Kind, Problem};
+use downpour_store::{Kind, Problem, Provider};
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -97,11 +97,14 @@ impl Store {
             Err(Error::Store { problem, .. }) if problem.kind == Kind::Denied => Ok(()),
             Ok(_) => Ok(()),
             Err(error @ Error::Store { problem: Problem { kind: Kind::Other, .. }, .. }) => {
-                let fix = "check that AWS_ENDPOINT is the address of a working S3 API";
-                Err(self.failed("cannot list the bucket", error, fix))
+                Err(self.failed("cannot list the bucket", error, &self.provider().advice()))
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn provider(&self) -> Provider {
+        Provider::of(&self.uri).unwrap_or_default()
     }
 
     async fn read_back(&self, name: String) -> Result<(), Error> {
@@ -123,7 +126,7 @@ impl Store {
             let cause = format!("no answer within {TIMEOUT:?}");
             let message = match self.backend {
                 Backend::Directory(_) => format!("{cause}; check the mount"),
-                Backend::Bucket(_) => downpour_store::unreachable(&cause),
+                Backend::Bucket(_) => self.provider().unreachable(&cause),
             };
             let problem = Problem { kind: Kind::Unreachable, message };
             Err(Error::Store { object: self.uri.clone(), problem })

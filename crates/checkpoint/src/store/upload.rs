@@ -90,13 +90,23 @@ impl Store {
         content: impl Read + Send + 'static,
     ) -> Result<Stored, Error> {
         let mut upload = self.upload(object, bytes).await?;
-        match upload.copy(content).await {
-            Ok(()) => upload.finish().await,
-            Err(error) => {
-                upload.abort().await;
-                Err(error)
-            }
+        let written = upload.copy(content).await;
+        upload.end(written).await
+    }
+
+    /// Like [`Store::create`], for content that is in memory.
+    ///
+    /// # Errors
+    /// Fails if the object already exists or the store fails.
+    pub async fn create_from(&self, object: &str, content: Bytes) -> Result<Stored, Error> {
+        let bytes = content.len() as u64;
+        if matches!(self.backend, Backend::Bucket(_)) {
+            // This limits the parts in flight.
+            return self.create(object, bytes, io::Cursor::new(content)).await;
         }
+        let mut upload = self.upload(object, bytes).await?;
+        let written = upload.write(vec![(0, content)]).await;
+        upload.end(written).await
     }
 }
 
@@ -170,6 +180,16 @@ impl Upload {
         stored
     }
 
+    async fn end(self, written: Result<(), Error>) -> Result<Stored, Error> {
+        match written {
+            Ok(()) => self.finish().await,
+            Err(error) => {
+                self.abort().await;
+                Err(error)
+            }
+        }
+    }
+
     async fn complete(&mut self) -> Result<Stored, Error> {
         let crc32 = self.checksum.finish(self.bytes).ok_or_else(|| self.wrong_size())?;
         let store = &self.store;
@@ -182,11 +202,21 @@ impl Upload {
                 let stale = planted(Bug::StaleCheckpoint);
                 let mode = if stale { PutMode::Overwrite } else { PutMode::Create };
                 let path = store.path(object);
-                let payload = std::mem::take(content).into();
-                store.objects.put_opts(&path, payload, mode.into()).await.map_err(failed)?;
+                let content = Bytes::from(std::mem::take(content));
                 if let Backend::Directory(files) = &store.backend {
                     let path = files.path_to_filesystem(&path).map_err(failed)?;
-                    _ = threads::blocking(|| File::open(path).map(|file| evict(&file))).await;
+                    let write = || {
+                        let staged = StagedFile::create(path)?;
+                        let written = staged.write(&[(0, content)], false);
+                        written.and_then(|()| staged.publish()).inspect_err(|_| staged.remove())
+                    };
+                    store.on_disk(object, write).await?;
+                } else {
+                    store
+                        .objects
+                        .put_opts(&path, content.into(), mode.into())
+                        .await
+                        .map_err(failed)?;
                 }
             }
             Target::File(staged) => {
@@ -245,14 +275,31 @@ impl StagedFile {
     fn publish(&self) -> io::Result<()> {
         self.file.sync_all()?;
         evict(&self.file);
-        // Unlike a rename, a link fails if the name exists.
-        fs::hard_link(&self.staged, &self.path)?;
-        self.remove();
+        // A mounted bucket uploads a file when one of its descriptors is closed.
+        drop(self.file.try_clone()?);
+        rename_new(&self.staged, &self.path)?;
         File::open(parent(&self.path))?.sync_all()
     }
 
     fn remove(&self) {
         _ = fs::remove_file(&self.staged);
+    }
+}
+
+/// Renames a file, unless the new name exists. That check is atomic if the file system has hard
+/// links. A mounted bucket has none.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::AlreadyExists`], or with the error of the file system.
+pub fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::hard_link(from, to) {
+        Ok(()) => {
+            _ = fs::remove_file(from);
+            Ok(())
+        }
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
+        Err(_) if to.try_exists()? => Err(io::ErrorKind::AlreadyExists.into()),
+        Err(_) => fs::rename(from, to),
     }
 }
 

@@ -467,7 +467,7 @@ async fn create_manifest_checks_markers_if_manifest_exists() {
 
 #[test]
 fn invalid_store_uri_is_rejected() {
-    for uri in ["/tmp/x", "file://x", "gs://b/c", "s3://", "file:///not/there/at/all"] {
+    for uri in ["/tmp/x", "file://x", "ftp://b/c", "s3://", "file:///not/there/at/all"] {
         assert!(Store::open(uri, Access::Read).is_err(), "{uri}");
     }
 }

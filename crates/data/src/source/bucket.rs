@@ -13,12 +13,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use downpour_store::{BucketPath, Kind, Problem};
+use downpour_store::{BucketPath, Kind, Problem, Provider};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use lru::LruCache;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
 use object_store::{
     Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
@@ -46,54 +44,24 @@ const NO_ANSWER: &str = "the store does not answer";
 
 /// Creates a client for the bucket of `url`. Its credentials come from the environment.
 pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
-    fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
-        Arc::new(store)
-    }
-    downpour_http::install_crypto_provider();
-    let BucketPath { scheme, bucket, root, .. } = BucketPath::split(url).unwrap_or_default();
     let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
-    let store = match scheme {
-        "s3" | "s3a" => {
-            let store = downpour_store::s3(bucket, retry);
-            return store.map(shared).map_err(|problem| Error::file(url, problem));
-        }
-        "gs" => {
-            let builder = GoogleCloudStorageBuilder::from_env();
-            builder.with_url(root).with_retry(retry).build().map(shared)
-        }
-        "az" | "abfs" | "abfss" => {
-            MicrosoftAzureBuilder::from_env().with_url(root).with_retry(retry).build().map(shared)
-        }
-        _ => {
-            let fix = "use a local path, s3://, gs:// or az://";
-            return Err(Error::file(url, format!("cannot read from {scheme}://; {fix}")));
-        }
-    };
-    store.map_err(|error| inaccessible(url, &error))
+    let bucket = downpour_store::connect(BucketPath::split(url).unwrap_or_default(), retry);
+    Ok(bucket.map_err(|problem| Error::file(url, problem))?)
 }
 
 fn inaccessible(url: &str, error: &StoreError) -> Error {
-    let problem = Problem::of(error);
+    let problem = Problem::of(url, error);
     let is_temporary =
         problem.kind == Kind::Unreachable || error.to_string().contains("status code: 5");
     let failed = |reason| match is_temporary {
         true => Error::Unavailable { path: url.into(), reason },
         false => Error::file(url, reason),
     };
-    let scheme = BucketPath::split(url).unwrap_or_default().scheme;
-    if matches!(scheme, "s3" | "s3a") && problem.kind != Kind::Other {
+    if problem.kind != Kind::Other {
         return failed(problem.to_string());
     }
-    let settings = match scheme {
-        "s3" | "s3a" => {
-            "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another store than \
-             Amazon's, AWS_ENDPOINT and AWS_ALLOW_HTTP"
-        }
-        "gs" => "GOOGLE_APPLICATION_CREDENTIALS",
-        _ => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
-    };
-    let cause = describe(error);
-    failed(format!("cannot access the bucket ({cause}); check its name, {settings}"))
+    let advice = Provider::of(url).unwrap_or_default().advice();
+    failed(format!("cannot access the bucket ({}); {advice}", describe(error)))
 }
 
 /// Returns the error's message and its root cause on one line.

@@ -48,30 +48,46 @@ impl RowType {
     }
 
     /// Returns the scale and offset that map -127..=127 to the range of `row`.
-    #[inline]
-    #[must_use]
-    pub fn scale(row: &[f32]) -> [f32; 2] {
-        let (low, high) = row.iter().fold((f32::MAX, f32::MIN), |(a, b), &x| (x.min(a), x.max(b)));
+    #[inline(always)]
+    fn scale(row: &[f32]) -> [f32; 2] {
+        // Integers in the order of the floats let the compiler vectorize the search.
+        let flip = |bits: i32| bits ^ ((bits >> 31) & i32::MAX);
+        let mut range = [i32::MAX, i32::MIN];
+        for value in row {
+            let ordered = flip(value.to_bits().cast_signed());
+            range = [range[0].min(ordered), range[1].max(ordered)];
+        }
+        let [low, high] = range.map(|ordered| f32::from_bits(flip(ordered).cast_unsigned()));
         [high / 254.0 - low / 254.0, high / 2.0 + low / 2.0]
     }
 
-    /// Replaces `out` by the stored form of `row`. Returns false if a value does not fit.
-    #[inline]
-    pub fn encode(self, row: &[f32], out: &mut Vec<u8>) -> bool {
-        out.clear();
+    /// Appends the stored form of a finite `row` to `out`. Returns its scale and offset, or `None`
+    /// if a value does not fit.
+    #[inline(always)]
+    pub fn encode(self, row: &[f32], out: &mut Vec<u8>) -> Option<[f32; 2]> {
+        /// Adding this rounds a small float, and leaves the integer in the lowest bits.
+        const ROUNDER: f32 = (3 << 22) as f32;
         match self {
             Self::F32 => out.extend(bytemuck::cast_slice::<_, u8>(row)),
             Self::Fp16 => out.extend(row.iter().flat_map(|&x| f16::from_f32(x).to_le_bytes())),
             Self::Int8 => {
                 let [scale, offset] = Self::scale(row);
-                // A constant row has the scale 0, and the cast turns the resulting NaN into 0.
-                out.extend(row.iter().map(|x| ((x - offset) / scale).round() as i8 as u8));
+                let start = out.len();
+                out.resize(start + row.len(), 0);
+                if scale > 0.0 {
+                    for (byte, value) in out[start..].iter_mut().zip(row) {
+                        let steps = ((value - offset) / scale).clamp(-127.0, 127.0);
+                        *byte = (steps + ROUNDER).to_bits() as u8;
+                    }
+                }
+                return Some([scale, offset]);
             }
         }
-        self != Self::Fp16 || row.iter().all(|&x| f16::from_f32(x).is_finite())
+        (self != Self::Fp16 || row.iter().all(|&x| f16::from_f32(x).is_finite()))
+            .then_some([1.0, 0.0])
     }
 
-    /// Writes the values of a stored row to `out`. Only 8-bit rows use the [scale](Self::scale).
+    /// Writes the values of a stored row to `out`. Only 8-bit rows use the scale.
     #[inline]
     pub fn decode(self, bytes: &[u8], [scale, offset]: [f32; 2], out: &mut [f32]) {
         match self {
@@ -191,14 +207,13 @@ mod tests {
         {
             let mut bytes = Vec::new();
             let mut back = [0.0; 4];
-            let scale = RowType::scale(row);
-            assert!(row_type.encode(row, &mut bytes));
+            let scale = row_type.encode(row, &mut bytes).unwrap();
             row_type.decode(&bytes, scale, &mut back);
             for (x, y) in row.iter().zip(back) {
                 let step = if row_type == RowType::Int8 { scale[0] } else { x.abs() / 1024.0 };
                 assert!((x - y).abs() <= step * 0.501, "{row_type:?}: {x} became {y}");
             }
         }
-        assert!(!RowType::Fp16.encode(&[1e5], &mut Vec::new()));
+        assert!(RowType::Fp16.encode(&[1e5], &mut Vec::new()).is_none());
     }
 }

@@ -250,18 +250,8 @@ fn same(a: &Path, b: &Path) -> bool {
 /// Moves files in order. After a failure, it deletes them, so that the export can be retried.
 fn move_files(staged: &Path, directory: &Path, names: Vec<&str>) -> io::Result<()> {
     for (done, name) in names.iter().enumerate() {
-        let from = staged.join(name);
-        let to = directory.join(name);
-        let cwd = rustix::fs::CWD;
-        let flags = rustix::fs::RenameFlags::NOREPLACE;
-        let moved = match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
-            // Some network file systems do not support the flag.
-            Err(rustix::io::Errno::INVAL) if to.symlink_metadata().is_ok() => {
-                Err(io::ErrorKind::AlreadyExists.into())
-            }
-            Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
-            renamed => renamed.map_err(Into::into),
-        };
+        let moved =
+            downpour_checkpoint::store::rename_new(&staged.join(name), &directory.join(name));
         if moved.is_err() {
             names[..done].iter().for_each(|name| _ = fs::remove_file(directory.join(name)));
             return moved;

@@ -14,6 +14,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_core::hash::{fnv1a, mix64};
 use downpour_core::id::ShardId;
 use downpour_core::routing::shard_of;
+use downpour_core::simd::instruction_set::InstructionSet;
 use foldhash::{HashMap, HashSet};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
@@ -174,6 +175,11 @@ impl Converter {
         (fitting as usize).clamp(1, CONCURRENT_PARTS_MAX)
     }
 
+    /// Returns the name of the file of one of several parts.
+    pub(super) fn file(&self, part: u32) -> String {
+        format!("{ROWS_PREFIX}{}-{part:05}.safetensors", self.id)
+    }
+
     pub(super) fn report(&self, parts_done: usize) -> Result<()> {
         let share = parts_done as f64 / f64::from(self.plan.parts);
         self.options.advance("read", (self.bytes as f64 * share) as u64, self.bytes, BYTES)
@@ -227,6 +233,14 @@ struct Part {
 
 impl Part {
     fn add(&mut self, piece: Rows) -> Result<()> {
+        InstructionSet::best().run(
+            #[inline(always)]
+            || self.convert(&piece),
+        )
+    }
+
+    #[inline(always)]
+    fn convert(&mut self, piece: &Rows) -> Result<()> {
         let Converter { plan, sampled, counts, options, .. } = &*self.converter;
         if options.stop.is_cancelled() {
             return Err(Error::Interrupted);
@@ -275,7 +289,7 @@ impl Part {
     }
 
     fn finish(self) -> (Receipt, Vec<Bytes>) {
-        let Converter { plan, id, .. } = &*self.converter;
+        let plan = &self.converter.plan;
         let (rows, tables): (Vec<_>, _) = self.tables.into_iter().unzip();
         let rows = plan.tables.iter().zip(rows);
         let describe = |name, content: Vec<u8>| {
@@ -287,7 +301,7 @@ impl Part {
             rows.map(|(table, rows)| describe(table.file(), alone(rows))).unzip()
         } else {
             let prefixed = rows.map(|(table, rows)| (format!("{}/", table.name), rows));
-            let name = format!("{ROWS_PREFIX}{id}-{:05}.safetensors", self.number);
+            let name = self.converter.file(self.number);
             [describe(name, rows::file(prefixed.collect(), true))].into_iter().unzip()
         };
         (Receipt { files, tables }, contents)

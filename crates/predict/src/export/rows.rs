@@ -1,9 +1,14 @@
 //! Converts and sorts the rows of a part, and lays out their files.
 
 use downpour_checkpoint::export::header;
+use downpour_core::simd::prefetch::Prefetcher;
 use downpour_model::export::{CHECKED_BYTES, CHECKSUMS};
 
 use crate::RowType;
+
+const BLOCK_ROWS: usize = 256;
+/// Sorted rows are copied from random places, which are prefetched this many rows ahead.
+const PREFETCH_ROWS: usize = 16;
 
 /// The rows of one table in their stored form, in the order in which they were read.
 pub(super) struct TableRows {
@@ -12,8 +17,8 @@ pub(super) struct TableRows {
     /// Each key with the index of its row.
     keys: Vec<(u64, usize)>,
     scales: Vec<[f32; 2]>,
-    rows: Vec<u8>,
-    buffer: Vec<u8>,
+    /// A single vector would be copied whenever it grows.
+    blocks: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, Copy)]
@@ -25,29 +30,40 @@ enum Column {
 
 impl TableRows {
     pub(super) fn new(dim: usize, row_type: RowType) -> Self {
-        let (keys, scales, rows, buffer) = Default::default();
-        Self { dim, row_type, keys, scales, rows, buffer }
+        let (keys, scales, blocks) = Default::default();
+        Self { dim, row_type, keys, scales, blocks }
     }
 
     /// Adds a row. Returns false if a value does not fit the type.
+    #[inline(always)]
     pub(super) fn push(&mut self, key: u64, row: &[f32]) -> bool {
-        self.keys.push((key, self.keys.len()));
-        if self.row_type == RowType::Int8 {
-            self.scales.push(RowType::scale(row));
+        let index = self.keys.len();
+        if index.is_multiple_of(BLOCK_ROWS) {
+            self.blocks.push(Vec::with_capacity(self.blocks.last().map_or(0, Vec::len)));
         }
-        let fits = self.row_type.encode(row, &mut self.buffer);
-        self.rows.extend_from_slice(&self.buffer);
-        fits
+        self.keys.push((key, index));
+        let scale = self.row_type.encode(row, &mut self.blocks[index / BLOCK_ROWS]);
+        if self.row_type == RowType::Int8 {
+            self.scales.extend(scale);
+        }
+        scale.is_some()
     }
 
     fn append(&self, column: Column, file: &mut Vec<u8>) {
         let row_bytes = self.dim * self.row_type.element().1;
-        for &(key, index) in &self.keys {
+        let row = |index: usize| {
+            &self.blocks[index / BLOCK_ROWS][index % BLOCK_ROWS * row_bytes..][..row_bytes]
+        };
+        let prefetcher = Prefetcher::best();
+        for (position, &(key, index)) in self.keys.iter().enumerate() {
             match column {
                 Column::Keys => file.extend_from_slice(&key.to_le_bytes()),
                 Column::Scales => file.extend_from_slice(bytemuck::bytes_of(&self.scales[index])),
                 Column::Rows => {
-                    file.extend_from_slice(&self.rows[index * row_bytes..][..row_bytes]);
+                    if let Some(&(_, later)) = self.keys.get(position + PREFETCH_ROWS) {
+                        prefetcher.range(row(later).as_ptr(), row_bytes);
+                    }
+                    file.extend_from_slice(row(index));
                 }
             }
         }

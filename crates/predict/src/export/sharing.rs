@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::Cursor;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,16 +39,10 @@ struct Shared {
 
 /// Creates an object. Returns false if it exists.
 async fn create(store: &Store, object: &str, content: Bytes) -> Result<bool> {
-    match store.create(object, content.len() as u64, Cursor::new(content)).await {
+    match store.create_from(object, content).await {
         Err(StoreError::Exists(_)) => Ok(false),
         created => Ok(created.map(|_| true)?),
     }
-}
-
-async fn read<T: Message + Default>(store: &Store, object: &str) -> Result<T> {
-    T::decode(store.read(object, u64::MAX).await?).map_err(|error| {
-        Error::model(store.full_name(object), format!("{error}; delete the unfinished export"))
-    })
 }
 
 impl Shared {
@@ -99,6 +92,35 @@ impl Shared {
         Ok(try_join_all((0..self.converter.concurrency()).map(lane)).await?.concat())
     }
 
+    /// Deletes what an earlier attempt has left of the parts that are not whole.
+    async fn discard_damaged_parts(&self) -> Result<()> {
+        let files = self.store.list_sizes("").await?;
+        for part in 0..self.converter.plan.parts {
+            let done = self.marker(part, DONE);
+            if files.contains_key(&done) && self.receipt(part, &files).await?.is_none() {
+                self.discard(part).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn discard(&self, part: u32) -> Result<()> {
+        for object in [self.converter.file(part), self.marker(part, DONE), self.marker(part, TAKEN)]
+        {
+            self.store.delete(&object).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the receipt of a part, if it agrees with the sizes of `files`.
+    async fn receipt(&self, part: u32, files: &BTreeMap<String, u64>) -> Result<Option<Receipt>> {
+        let content = self.store.read(&self.marker(part, DONE), u64::MAX).await?;
+        Ok(Receipt::decode(content).ok().filter(|receipt| {
+            receipt.tables.len() == self.converter.plan.tables.len()
+                && matches!(&receipt.files[..], [file] if files.get(&file.name) == Some(&file.bytes))
+        }))
+    }
+
     async fn write(&self, part: u32) -> Result<()> {
         let (receipt, contents) = self.converter.convert(part).await?;
         // The export may have been completed or replaced meanwhile.
@@ -123,6 +145,7 @@ pub(super) async fn write_all(
     let shared = Shared { store: destination.store()?, converter: converter.clone() };
     create(&shared.store, &shared.plan_name(), converter.plan.encode_to_vec().into()).await?;
     destination.remove_unfinished(|name| name.contains(&converter.id)).await?;
+    shared.discard_damaged_parts().await?;
     let mut patience = PATIENCE;
     loop {
         let slowest = shared.write_free_parts().await?.into_iter().max().unwrap_or_default();
@@ -140,9 +163,12 @@ pub(super) async fn write_all(
             shared.store.delete(&shared.marker(part, TAKEN)).await?;
         }
     }
+    let files = shared.store.list_sizes("").await?;
     let mut receipts = Vec::new();
     for part in 0..converter.plan.parts {
-        receipts.push(read(&shared.store, &shared.marker(part, DONE)).await?);
+        let problem = "the file has changed during the export; export again to replace it";
+        let changed = || Error::model(shared.store.full_name(&converter.file(part)), problem);
+        receipts.push(shared.receipt(part, &files).await?.ok_or_else(changed)?);
     }
     Ok(receipts)
 }
@@ -153,11 +179,12 @@ pub(super) async fn write_all(
 /// Of `options`, only `progress` and `stop` apply.
 ///
 /// # Errors
-/// Fails if nothing changes at `path` for `timeout`, or if this process cannot read the checkpoint
-/// or write to `path`.
+/// Fails if nothing changes at `path` for `timeout`. A process that cannot read the checkpoint or
+/// write to `path` logs a warning and only waits.
 pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<usize> {
     let location = Location::parse(path).map_err(StoreError::from)?;
     let mut written = 0;
+    let mut failure = None;
     let mut known = BTreeMap::new();
     let mut changed = Instant::now();
     while !options.stop.is_cancelled() {
@@ -170,9 +197,14 @@ pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<u
             let is_new =
                 |name: &&String| name.starts_with(PLAN_PREFIX) && !known.contains_key(*name);
             for plan in files.keys().filter(is_new) {
+                failure = None;
                 match follow_plan(&store, plan, &options).await {
                     Ok(parts) => written += parts,
-                    Err(error) if store.exists(plan).await? => return Err(error),
+                    // The plan may be of a killed export, which the next one will replace.
+                    Err(error) if store.exists(plan).await? => {
+                        tracing::warn!("cannot assist the export to {path}: {error}");
+                        failure = Some(error);
+                    }
                     Err(_) => {}
                 }
             }
@@ -186,7 +218,7 @@ pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<u
                 "no export has advanced here for {timeout:?}; check that another process exports \
                  to this path, and that both see the same files"
             );
-            return Err(Error::model(path, problem));
+            return Err(failure.unwrap_or_else(|| Error::model(path, problem)));
         }
         tokio::time::sleep((changed.elapsed() / 50).max(POLL_INTERVAL)).await;
     }
@@ -194,7 +226,8 @@ pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<u
 }
 
 async fn follow_plan(store: &Store, name: &str, options: &Options) -> Result<usize> {
-    let plan: Plan = read(store, name).await?;
+    let plan = Plan::decode(store.read(name, u64::MAX).await?);
+    let plan = plan.map_err(|error| Error::model(store.full_name(name), error))?;
     let catalog = Catalog::new(Store::open(&plan.location, Access::Read)?);
     let checkpoint = CheckpointName::new(&plan.checkpoint);
     let checkpoint = checkpoint.map_err(|error| Error::model(name, error.problem))?;

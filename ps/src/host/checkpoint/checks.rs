@@ -45,7 +45,7 @@ pub(crate) fn update(server: &Arc<ServerState>, requested: Vec<v1::StoreCheck>) 
                 Ok(true) => String::new(),
                 Ok(false) | Err(Error::Missing(_)) => format!(
                     "{}: this is not the same storage as on the coordinator; mount one shared \
-                     directory on all of them, or give them the same AWS_ENDPOINT",
+                     directory on all of them, or give them the same endpoint and account",
                     check.uri
                 ),
                 Err(error) => error.to_string(),

@@ -127,9 +127,12 @@ impl Destination {
                     builder.permissions(Permissions::from_mode(0o666)).tempfile_in(folder)?;
                 io::copy(&mut content, &mut copy)?;
                 copy.as_file().sync_all()?;
-                let named =
-                    if self.replace { copy.persist(path) } else { copy.persist_noclobber(path) };
-                named.map_err(|failure| failure.error)?;
+                let copy = copy.into_temp_path();
+                if self.replace {
+                    fs::rename(&copy, path)?;
+                } else {
+                    downpour_checkpoint::store::rename_new(&copy, path)?;
+                }
             }
             Place::Bucket { store, object, runtime } => {
                 // A store never overwrites an object.

@@ -82,7 +82,7 @@ fn failure_leaves_no_file_and_replaces_none() {
     folder.assert_fails("--to old.csv", 2, "pass --force");
     folder.assert_fails("--to in.csv --force", 2, "part of the input");
     folder.assert_fails("--to out.json", 2, "must end in");
-    folder.assert_fails("--to gs://bucket/out.csv", 2, "s3://");
+    folder.assert_fails("--to ftp://bucket/out.csv", 2, "s3://");
     folder.assert_fails("--to s3:/bucket/out.csv", 2, "s3://");
     folder.assert_fails("--to out.csv --keep uesr", 1, "did you mean \"user\"");
     folder.assert_fails("--to out.csv --outputs clack", 2, "it has click");
