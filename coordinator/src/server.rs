@@ -29,6 +29,10 @@ use crate::service::{Service, random};
 
 /// Time allowed for connections to close after their streams have ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for servers that got their signal together with this member to report that they stop.
+const STOP_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// The default time limit of a server's final save.
+const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a coordinator until the node's shutdown token is canceled or a fatal error occurs.
 /// Transfers leadership before shutting down.
@@ -76,6 +80,7 @@ pub async fn run_on<D: Disk>(
         ),
     });
     node.readiness.started();
+    node.shutdown.before_stop("final saves", outlive_final_saves(handle.clone()));
     let liveness = Arc::new(Mutex::new(Liveness::new(Instant::now())));
     let placer = Placer::new(handle.clone());
     let reconciling = reconciler::run(
@@ -153,6 +158,23 @@ pub async fn run_on<D: Disk>(
     }
     queues.close();
     result
+}
+
+/// Waits while servers that stop at the same time need this member (protocol 8.9).
+async fn outlive_final_saves(handle: Handle) -> anyhow::Result<()> {
+    let signaled = Instant::now();
+    let mut needed = signaled;
+    while needed.elapsed() < STOP_REPORT_DELAY && signaled.elapsed() < FINAL_SAVE_TIMEOUT {
+        let cluster = handle.cluster();
+        if cluster.jobs.is_empty() || cluster.nodes.values().all(|node| !node.view.alive) {
+            break;
+        }
+        if cluster.has_stopping_server() && handle.status().leader.is_some() {
+            needed = Instant::now();
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
 }
 
 async fn leave(handle: &Handle, ended: oneshot::Receiver<Result<(), Fatal>>) -> anyhow::Result<()> {

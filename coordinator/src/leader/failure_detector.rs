@@ -112,7 +112,36 @@ impl<'a> FailureDetector<'a> {
         }
         self.delete_temporary_jobs(status, cluster, now).await;
         self.evict_stalled_holders(status, cluster, now).await;
+        if status.is_leader() {
+            self.evict_duplicate_workers(cluster).await;
+        }
         ControlFlow::Continue(())
+    }
+
+    /// Evicts the later of two workers that train under one index.
+    async fn evict_duplicate_workers(&self, cluster: &Cluster) {
+        let mut evictions = Vec::new();
+        for (id, job) in &cluster.jobs {
+            let mut latest = BTreeMap::new();
+            for (session, name) in job.workers().filter(|(_, name)| name.starts_with("worker-")) {
+                let older = latest.insert(name, session);
+                if older.is_some_and(|older| self.liveness.lock().have_both_trained(older, session))
+                {
+                    let reason = format!(
+                        "another {name} is training this job; give each worker its own index in \
+                         DOWNPOUR_WORKER, or start them with `psctl run`"
+                    );
+                    evictions.push(v1::EvictSessionRequest {
+                        job: id.0,
+                        session: session.0,
+                        reason,
+                    });
+                }
+            }
+        }
+        for eviction in evictions {
+            propose(self.handle, Body::EvictSession(eviction)).await;
+        }
     }
 
     /// Evicts the holders of claims that renew their sessions but make no progress.

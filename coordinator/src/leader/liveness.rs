@@ -67,6 +67,22 @@ struct Renewal {
     at: Instant,
     progress: Option<v1::WorkerProgress>,
     trained_at: Option<Instant>,
+    /// The first and the last but one renewal that reported further steps.
+    first_steps_at: Option<Instant>,
+    previous_steps_at: Option<Instant>,
+}
+
+impl Renewal {
+    fn new(job: JobId, at: Instant) -> Self {
+        Self {
+            job,
+            at,
+            progress: None,
+            trained_at: None,
+            first_steps_at: None,
+            previous_steps_at: None,
+        }
+    }
 }
 
 impl Liveness {
@@ -211,9 +227,21 @@ impl Liveness {
             progress.as_ref().map_or(0, |progress| progress.clock)
         };
         let has_trained = clock(&progress) > clock(&before);
-        let trained_at = if has_trained { Some(now) } else { self.trained_at(session) };
-        self.sessions
-            .insert(session, Renewal { job, at: now, progress: progress.or(before), trained_at });
+        let renewal = self.sessions.entry(session).or_insert_with(|| Renewal::new(job, now));
+        renewal.at = now;
+        renewal.progress = progress.or(before);
+        if has_trained {
+            renewal.first_steps_at.get_or_insert(now);
+            renewal.previous_steps_at = renewal.trained_at.replace(now);
+        }
+    }
+
+    /// Returns true if `older` has gone on training after `newer` began, so it is no predecessor.
+    #[must_use]
+    pub fn have_both_trained(&self, older: SessionId, newer: SessionId) -> bool {
+        let began = self.sessions.get(&newer).and_then(|renewal| renewal.first_steps_at);
+        let went_on = self.sessions.get(&older).and_then(|renewal| renewal.previous_steps_at);
+        began.is_some() && went_on > began
     }
 
     /// Records that a session has finished a task.
@@ -342,7 +370,7 @@ impl Liveness {
             .iter()
             .flat_map(|(&job, state)| state.sessions.keys().map(move |&session| (job, session)));
         let closed = sessions.filter(|&(job, session)| {
-            let fresh = Renewal { job, at: now, progress: None, trained_at: None };
+            let fresh = Renewal::new(job, now);
             let last_heartbeat = self.sessions.entry(session).or_insert(fresh).at;
             unresponsive(last_heartbeat, sessions_since, timeouts.session)
         });

@@ -7,7 +7,7 @@ use downpour_core::id::{JobId, ServerRef, ShardId};
 use downpour_core::routing::ShardRoute;
 use downpour_proto::v1;
 
-use super::{Job, Outcome, Reply, State};
+use super::{Cluster, Job, Outcome, Reply, State};
 
 /// Upper bound on the size of one [`v1::StoppedShard`] in a Raft snapshot, in bytes.
 const STOPPED_BYTES: usize = 160;
@@ -67,6 +67,18 @@ fn reconciled(mut entry: v1::StoppedShard, route: &ShardRoute) -> Option<v1::Sto
 
 fn has_stopped_primary(entry: &v1::StoppedShard, route: &ShardRoute) -> bool {
     route.primary.is_some_and(|primary| entry.incarnations.contains(&primary.incarnation.0))
+}
+
+impl Cluster {
+    /// Returns true if a server has stopped its replicas and has not exited yet.
+    pub(crate) fn has_stopping_server(&self) -> bool {
+        let is_alive = |incarnation: &u64| {
+            let mut views = self.nodes.values().map(|node| &node.view);
+            views.any(|view| view.alive && view.server.incarnation.0 == *incarnation)
+        };
+        let stopped = self.jobs.values().flat_map(|job| &job.checkpoints.stopped);
+        stopped.flat_map(|shard| &shard.incarnations).any(is_alive)
+    }
 }
 
 impl Job {

@@ -115,6 +115,12 @@ impl FinalSave<'_> {
         let Some(at_freeze) = &self.at_freeze else {
             self.locations = locations(&now, &self.server.process.config.save_to).await;
             self.last_failed = now.failed.clone().unwrap_or_default().checkpoint;
+            // SIGKILL leaves no time to say this afterward.
+            let since = now.complete.as_ref().map_or("its start", |last| &last.checkpoint);
+            info!(
+                job = self.name,
+                "if this save is cut short, the job loses its updates since {since}"
+            );
             self.at_freeze = Some(now);
             // Servers that stop together share a checkpoint if they all freeze before it starts.
             return Ok(false);
