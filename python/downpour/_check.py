@@ -82,7 +82,7 @@ def address(name: str, value: object) -> str | None:
 
 
 def location(name: str, value: object) -> _native.Location:
-    """Parses a directory or an `s3://` URI."""
+    """Parses a directory or a bucket's URI."""
     text = os.path.expanduser(path(name, value))
     try:
         return _native.Location(text)

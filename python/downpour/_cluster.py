@@ -1,6 +1,7 @@
 """Connections to a cluster."""
 
 import atexit
+import logging
 import os
 import sys
 import threading
@@ -18,6 +19,8 @@ from downpour._programs import LAUNCHER
 from downpour._session import Session
 from downpour._worker import Worker
 from downpour.errors import ClosedError, RolledBackError, UsageError
+
+_log = logging.getLogger("downpour")
 
 
 @dataclass(eq=False)
@@ -47,7 +50,8 @@ def connect(
     """Connects to a cluster, or starts one on this machine.
 
     A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
-    models end with it, unless they are exported or have checkpoints.
+    models end with it, unless they are exported or have checkpoints. After SIGTERM or Ctrl-C, it
+    saves the jobs that have `checkpoints`.
 
     Until the connection is closed, SIGTERM raises `SystemExit`, so that a worker hands its data
     back to the others before it exits with status 143. A handler of the program takes precedence.
@@ -85,6 +89,7 @@ def connect(
             nonlocal dashboard
             local = _native.LocalCluster(LAUNCHER, servers)
             resources.callback(local.stop)
+            resources.push(lambda kind, error, traceback: _save_after_a_stop(local, error))
             dashboard = local.dashboard
             return local.address
 
@@ -92,6 +97,17 @@ def connect(
             address = _torchrun.shared_local_cluster(start, resources, timeout)
         native = _native.Cluster(address, timeout)
         return Cluster(native, address, resources.pop_all(), is_local, dashboard)
+
+
+def _save_after_a_stop(local: _native.LocalCluster, error: BaseException | None) -> None:
+    if error is None or not _signals.is_stop(error):
+        return
+    with _lock:
+        jobs = [handle.job for handle in _workers if handle.cluster.address == local.address]
+    if names := ", ".join(sorted({job.name for job in jobs if job.checkpoints})):
+        _log.warning("saving %s; a kill now loses the updates since the last checkpoint", names)
+        if local.save():
+            _log.warning("saved %s", names)
 
 
 def _use_tls(tls_dir: _check.Path | None, resources: ExitStack) -> None:
@@ -180,7 +196,7 @@ class Cluster:
 
         Args:
             name: The job's name, from the characters `A-Z a-z 0-9 . _ - /`.
-            checkpoints: A directory or an `s3://` URI that servers and coordinators can write to.
+            checkpoints: A directory or a bucket's URI that servers and coordinators can write to.
                 With it, `model.state_dict()` saves a checkpoint too (docs/guides/state-dicts.md).
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job

@@ -2,33 +2,33 @@
 
 import os
 
+from downpour import _native
 
-def integer(*names: str) -> int | None:
-    """Returns the value of the first of these variables that is set."""
-    for name in names:
-        if text := os.environ.get(name):
-            if not text.isdecimal():
-                raise ValueError(f"{name} must be a non-negative integer, got {text!r}")
-            return int(text)
-    return None
+
+def integer(name: str) -> int | None:
+    """Returns the value of a variable, if it is set."""
+    text = os.environ.get(name)
+    if text and not text.isdecimal():
+        raise ValueError(f"{name} must be a non-negative integer, got {text!r}")
+    return int(text) if text else None
 
 
 def worker_index() -> int:
     """Returns the index of this worker, counted from 0. Worker 0 is the chief.
 
-    It comes from `DOWNPOUR_WORKER`, from torchrun's `RANK`, or from the `JOB_COMPLETION_INDEX` of
-    a Kubernetes Job. Without any of them it is 0.
+    It comes from `DOWNPOUR_WORKER`, or from the variables of torchrun, MPI, Slurm or a Kubernetes
+    Job (docs/guides/launchers.md#other-launchers). Without any of them it is 0.
     """
-    return integer("DOWNPOUR_WORKER", "RANK", "JOB_COMPLETION_INDEX") or 0
+    return _native.rank()[0]
 
 
 def worker_count() -> int:
-    """Returns the number of workers, from `DOWNPOUR_WORKERS` or `WORLD_SIZE`. Default: 1."""
-    return integer("DOWNPOUR_WORKERS", "WORLD_SIZE") or 1
+    """Returns the number of workers, from `DOWNPOUR_WORKERS` or the launcher. Default: 1."""
+    return _native.rank()[1] or 1
 
 
 def is_under_psctl() -> bool:
-    """Returns whether `psctl local` has started this process."""
+    """Returns whether `psctl local` or `psctl run` has started this process."""
     # A shell may export `DOWNPOUR_LOCAL` too, but only workers get `DOWNPOUR_SERVERS`.
     return "DOWNPOUR_LOCAL" in os.environ and "DOWNPOUR_SERVERS" in os.environ
 

@@ -2,12 +2,14 @@
 
 The driver creates a `Call`. Each task or actor passes it to a `Supervisor`, which runs it in a
 child process and returns an `Outcome`. The child can be restarted without failing the task, gets
-its own thread count, and can handle SIGTERM.
+its own thread count, and can handle SIGTERM. If the call brings a cluster to several machines,
+the child is one node of `psctl run`, which starts the worker.
 """
 
 import logging
 import os
 import pickle
+import secrets
 import signal
 import subprocess
 import sys
@@ -19,14 +21,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, NamedTuple, NoReturn
 
-from downpour import _check, _native
-from downpour._programs import LAUNCHER
-from downpour.errors import EVICTED_STATUS, DownpourError, EvictedError, UsageError
+from downpour import _check, _native, _programs
+from downpour.errors import EVICTED_STATUS, DownpourError, EvictedError
 
 _log = logging.getLogger("downpour")
 
 #: The time that a worker gets to leave its job after SIGTERM.
-STOP_TIMEOUT_S = 15
+_WORKER_STOP_S = 15
+#: The same for a node, whose server then saves the job.
+NODE_STOP_S = 120
 
 
 class Call:
@@ -52,19 +55,16 @@ class Call:
         self.address = _check.address("coordinators", coordinators)
         self.replicas = os.environ.get("DOWNPOUR_REPLICAS", "") if self.address else ""
         self.pickled = dumps((dumps, function, args))
+        self.name = secrets.token_hex(8)
+        self.secret = secrets.token_hex(32)
 
     @contextmanager
-    def cluster(self, launcher: str, is_local: bool) -> Iterator[None]:
-        """Runs a local cluster for the duration of the block, unless the call has an address."""
-        if self.address is not None:
+    def cluster(self, is_local: bool) -> Iterator[None]:
+        """Runs a local cluster during the block, if the workers need one and are all here."""
+        if self.address is not None or not is_local:
             yield
             return
-        if not is_local:
-            raise UsageError(
-                f"coordinators is required, because {launcher} may run workers on other machines; "
-                "pass the address of a cluster that they can reach, or set DOWNPOUR_COORDINATORS"
-            )
-        local = _native.LocalCluster(LAUNCHER, 1)
+        local = _native.LocalCluster(_programs.LAUNCHER, 1)
         try:
             self.address = local.address
             yield
@@ -92,7 +92,9 @@ class Outcome(NamedTuple):
 
 
 def results(outcomes: Sequence[Outcome]) -> list[Any]:
-    """Returns the results of workers that have not failed."""
+    """Returns the results of the workers, or raises the failure that has stopped the others."""
+    if failed := [outcome for outcome in outcomes if outcome.kind == "failed"]:
+        max(failed, key=lambda outcome: "Traceback" in outcome.description).raise_failure()
     evicted = [outcome.worker for outcome in outcomes if outcome.kind == "evicted"]
     if len(evicted) == len(outcomes):
         raise EvictedError("training is incomplete, because every worker was evicted")
@@ -110,11 +112,13 @@ class Supervisor:
         self._writer = os.fdopen(writer, "wb")
 
     def stop(self) -> None:
-        """Makes the worker receive SIGTERM, and SIGKILL after `STOP_TIMEOUT_S`."""
+        """Makes the worker receive SIGTERM, and SIGKILL if it does not exit in time."""
         self._writer.close()
 
-    def run(self, call: Call, worker: int, environment: Mapping[str, str]) -> Outcome:
-        """Returns when the worker has ended. May be called once."""
+    def run(
+        self, call: Call, worker: int, environment: Mapping[str, str], hosts: Sequence[str] = ()
+    ) -> Outcome:
+        """Returns when the worker has ended. `hosts` has those of all workers. Call it once."""
         environment = {
             **os.environ,
             **environment,
@@ -128,48 +132,100 @@ class Supervisor:
             "PYTHONPATH": os.pathsep.join(sys.path),
             "PYTHONUNBUFFERED": "1",
         }
-        try:
-            for restarts in range(call.restarts + 1):
-                if restarts:
-                    _log.warning("restarting worker %d, which was killed by a signal", worker)
-                status, written = self._run_process(call.pickled, environment)
-                if status == 128 + signal.SIGTERM:
-                    status = -signal.SIGTERM
-                if status >= 0 or self._writer.closed:
-                    break
-        finally:
-            self.stop()
-            os.close(self._lifeline)
-        if status == EVICTED_STATUS:
-            return Outcome(worker, "evicted")
-        if status < 0:
-            cause = f"was killed by signal {-status} ({signal.strsignal(-status)})"
-            return Outcome(worker, "failed", description=f"{cause} after {restarts} restarts")
-        outcome = Outcome(worker, *pickle.loads(written)) if written else None
-        # A worker can still fail after the function has returned, when it closes its jobs.
-        if outcome is None or (status != 0 and outcome.kind == "returned"):
-            return Outcome(worker, "failed", description=f"exited with status {status}")
-        return outcome
-
-    def _run_process(self, call: bytes, environment: Mapping[str, str]) -> tuple[int, bytes]:
+        # A file has no size limit, unlike a pipe, and is deleted however its processes end.
         with tempfile.TemporaryFile() as source, tempfile.TemporaryFile() as sink:
-            source.write(call)
-            source.seek(0)
-            files = (self._lifeline, sink.fileno())
-            command = [sys.executable, "-c", f"import {__name__}; {__name__}.main{files}"]
-            status = subprocess.call(command, stdin=source, env=environment, pass_fds=files)
+            source.write(call.pickled)
+            source.flush()
+            files = (source.fileno(), sink.fileno(), self._lifeline)
+            try:
+                if call.address is None:
+                    status, description = _run_node(call, hosts, environment, files)
+                else:
+                    status, description = self._run_worker(call, environment, files)
+            finally:
+                self.stop()
+                os.close(self._lifeline)
+            if status == EVICTED_STATUS:
+                return Outcome(worker, "evicted")
             sink.seek(0)
-            return status, sink.read()
+            with suppress(EOFError, pickle.UnpicklingError):
+                outcome = Outcome(worker, *pickle.load(sink))
+                # A worker can still fail after the function has returned, when it closes its jobs.
+                if status == 0 or outcome.kind != "returned":
+                    return outcome
+        return Outcome(worker, "failed", description=description or f"exited with status {status}")
+
+    def _run_worker(
+        self, call: Call, environment: Mapping[str, str], files: tuple[int, ...]
+    ) -> tuple[int, str]:
+        for restarts in range(call.restarts + 1):
+            if restarts:
+                worker = environment["DOWNPOUR_WORKER"]
+                _log.warning("restarting worker %s, which was killed by a signal", worker)
+            command = _command(f"main{files}")
+            status = subprocess.call(
+                command, stdin=subprocess.DEVNULL, env=environment, pass_fds=files
+            )
+            if status == 128 + signal.SIGTERM:
+                status = -signal.SIGTERM
+            if status >= 0:
+                return status, ""
+            if self._writer.closed:
+                break
+        cause = f"was killed by signal {-status} ({signal.strsignal(-status)})"
+        return status, f"{cause} after {restarts} restarts"
 
 
-def main(lifeline: int, sink: int) -> None:
-    """Runs the call on stdin in a worker process, and writes its outcome to `sink`."""
-    threading.Thread(target=_end_with_supervisor, args=(lifeline,), daemon=True).start()
+def _command(call: str) -> list[str]:
+    return [sys.executable, "-c", f"import {__name__}; {__name__}.{call}"]
+
+
+def _run_node(
+    call: Call, hosts: Sequence[str], environment: Mapping[str, str], files: tuple[int, int, int]
+) -> tuple[int, str]:
+    """Runs the worker under `psctl run`. Returns the exit status and the error of that."""
+    source, sink, lifeline = files
+    options = [
+        f"--hosts={','.join(hosts)}",
+        f"--name={call.name}",
+        f"--max-restarts={call.restarts}",
+    ]
+    command = [
+        *_command(f"node({lifeline})"),
+        "run",
+        *options,
+        "--",
+        *_command(f"main({source}, {sink})"),
+    ]
+    environment = {**environment, "DOWNPOUR_SECRET": call.secret}
+    description = ""
+    with subprocess.Popen(
+        command, env=environment, pass_fds=files, stderr=subprocess.PIPE, errors="replace"
+    ) as process:
+        for line in process.stderr or ():
+            sys.stderr.write(line)
+            if line.startswith("psctl: "):
+                description = f"was stopped: {line.removeprefix('psctl: ').rstrip()}"
+    return process.returncode, description
+
+
+def node(lifeline: int) -> None:
+    """Runs psctl until it ends or its supervisor does."""
+    _end_with_supervisor(lifeline, NODE_STOP_S)
+    _programs.psctl()
+
+
+def main(source: int, sink: int, lifeline: int | None = None) -> None:
+    """Runs the call in `source` in a worker process, and writes its outcome to `sink`."""
+    if lifeline is not None:
+        _end_with_supervisor(lifeline, _WORKER_STOP_S)
     dumps: Callable[[Any], bytes] = pickle.dumps
-    # The file has no size limit, unlike a pipe, and is deleted however its processes end.
-    with open(sink, "wb") as file:
+    with open(source, "rb") as call, open(sink, "wb") as file:
+        # A restarted worker gets the files of its predecessor.
+        call.seek(0)
+        file.truncate(file.seek(0))
         try:
-            dumps, function, args = pickle.loads(sys.stdin.buffer.read())
+            dumps, function, args = pickle.load(call)
             try:
                 result = function(*args)
             except SystemExit as exit:
@@ -181,13 +237,17 @@ def main(lifeline: int, sink: int) -> None:
             value = b""
             with suppress(Exception):
                 value = dumps(error)
-            pickle.dump(("failed", value, f"failed:\n{traceback.format_exc().rstrip()}"), file)
+            kind = "evicted" if isinstance(error, EvictedError) else "failed"
+            pickle.dump((kind, value, f"failed:\n{traceback.format_exc().rstrip()}"), file)
             # Connections that are still open must see the failure when the interpreter exits.
             raise
 
 
-def _end_with_supervisor(lifeline: int) -> None:
-    os.read(lifeline, 1)
-    os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(STOP_TIMEOUT_S)
-    os.kill(os.getpid(), signal.SIGKILL)
+def _end_with_supervisor(lifeline: int, timeout: float) -> None:
+    def watch() -> None:
+        os.read(lifeline, 1)
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(timeout)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    threading.Thread(target=watch, daemon=True).start()

@@ -211,7 +211,7 @@ def _plain(value: Any) -> Any:
 
 
 def load(path: str | os.PathLike[str]) -> Model:
-    """Loads the model that `psctl export` or `Job.export` wrote to a directory or an `s3://` URL.
+    """Loads the model that `psctl export` or `Job.export` wrote to a directory or a bucket.
 
     Tables are memory-mapped, so processes on one machine share them. The export must not be changed
     in place while it is loaded.
@@ -240,7 +240,7 @@ def assist_export(path: _check.Path, timeout: float = 900.0) -> int:
     to read the checkpoint (docs/guides/export.md#large-models).
 
     Args:
-        path: The export's directory or `s3://` URI, which all processes must share.
+        path: The export's directory or bucket URI, which all processes must share.
         timeout: How long to wait while nothing changes at `path`, in seconds.
 
     Returns:

@@ -116,9 +116,10 @@ _lock = threading.RLock()
 
 
 def _on_sigterm(number: int, frame: FrameType | None) -> None:
-    """Turns the first SIGTERM into `SystemExit`. A second one ends the process at once."""
-    if _hooks is not None and _hooks.is_active and _hooks.sigterm is not _Sigterm.RAISED:
-        _hooks.terminate(frame)
+    """Turns the first SIGTERM into `SystemExit`, and ignores the further ones of a scheduler."""
+    if _hooks is not None and _hooks.is_active:
+        if _hooks.sigterm is not _Sigterm.RAISED:
+            _hooks.terminate(frame)
     else:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)

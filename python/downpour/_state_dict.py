@@ -130,7 +130,7 @@ class StateDicts:
 
     def _prune(self, latest: Checkpoint) -> None:
         try:
-            if _native.prune_checkpoints(latest.uri, latest.job, _KEPT_MAX):
+            if _native.prune_checkpoints(latest, _KEPT_MAX):
                 self._warn_once(
                     f"{latest.uri} keeps the rows of the latest {_KEPT_MAX} state dicts, so older "
                     "ones can no longer be loaded; to keep all, pass keep_checkpoints=0"

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from downpour import _environment
+from downpour import _environment, _native
 from downpour._signals import is_failure
 from downpour.errors import ClusterTimeoutError, UsageError
 
@@ -20,9 +20,6 @@ _log = logging.getLogger("downpour")
 _POLL_INTERVAL_S = 0.05
 _QUIET_WAIT_S = 60
 
-# The number of workers according to Downpour, PyTorch, Open MPI, MPICH and Slurm.
-_COUNTS = "DOWNPOUR_WORKERS WORLD_SIZE OMPI_COMM_WORLD_SIZE PMI_SIZE SLURM_STEP_NUM_TASKS"
-
 
 def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout: float) -> str:
     """Returns the address of the local cluster, which `start` starts in one of the workers.
@@ -30,7 +27,7 @@ def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout
     Raises:
         UsageError: There are several workers, and they have no way to share the cluster.
     """
-    rank, count = _environment.worker_index(), _environment.integer(*_COUNTS.split())
+    rank, count = _native.rank()
     if count is None:
         count = _environment.group_size() or None
     if rank == 0 and count in (None, 1):
@@ -40,7 +37,7 @@ def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout
         raise UsageError(
             "this is one of several workers, but DOWNPOUR_COORDINATORS is not set, so each would "
             "train a model of its own; set it to the address of a cluster, or start the workers "
-            "on one machine with `psctl local --workers N -- python ...` or torchrun"
+            "with `psctl run -- python ...`, which brings its own"
         )
     store = _store_of_this_call(rank, timeout)
     if rank == 0:

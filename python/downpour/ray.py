@@ -1,14 +1,13 @@
 """Runs workers under Ray actors (docs/guides/launchers.md)."""
 
 import socket
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 from downpour import _check, _launch
 from downpour.errors import UsageError
-
-__all__ = ["run"]
 
 __all__ = ["run"]
 
@@ -36,7 +35,7 @@ def run(
         args: The positional arguments of the function.
         workers: The number of workers.
         coordinators: The cluster's address. Default: `DOWNPOUR_COORDINATORS`, and without it a
-            local cluster that ends with this call, which requires Ray to have only this node.
+            cluster on the workers' machines that ends with this call.
         threads: PyTorch's threads per worker, and the CPUs that Ray reserves for it. Default: 1.
         restarts: How often each worker is restarted after a signal has killed it, and how often
             its actor is restarted, for example after the loss of a node.
@@ -46,7 +45,7 @@ def run(
         The results in the order of the workers, with `None` for a worker that was evicted.
 
     Raises:
-        UsageError: Ray has too few resources, or `coordinators` is required.
+        UsageError: Ray has too few resources.
         DownpourError: A worker exited or was killed too often.
         Exception: The first exception of a worker, with that worker's traceback as its cause. The
             other workers are stopped.
@@ -60,30 +59,32 @@ def run(
     gpus = _check.number("gpus", gpus, 0)
     if not ray.is_initialized():
         ray.init()
-    hosts = [node["NodeManagerHostname"] for node in ray.nodes() if node["Alive"]]
-    with call.cluster("Ray", is_local=hosts == [socket.gethostname()]), ExitStack() as cleanup:
+    names = [node["NodeManagerHostname"] for node in ray.nodes() if node["Alive"]]
+    with call.cluster(is_local=names == [socket.gethostname()]), ExitStack() as cleanup:
         group = _reserve(call.workers, {"CPU": call.threads, "GPU": gpus}, cleanup)
         # The second thread of an actor serves `stop` during `run`.
-        supervisor = ray.remote(_launch.Supervisor).options(
+        supervisor = ray.remote(
             num_cpus=call.threads,
             num_gpus=gpus,
             max_concurrency=2,
             max_restarts=call.restarts,
             max_task_retries=call.restarts,
-            scheduling_strategy=PlacementGroupSchedulingStrategy(group),
-        )
+        )(_launch.Supervisor)
         running: dict[Any, Any] = {}
         cleanup.callback(_stop, running)
+        places = _places(group)
         shared = ray.put(call)
-        for worker in range(call.workers):
-            actor: Any = supervisor.remote()
-            running[actor.run.remote(shared, worker, {})] = actor
+        for worker, (bundle, _) in enumerate(places):
+            strategy = PlacementGroupSchedulingStrategy(group, bundle)
+            actor: Any = supervisor.options(scheduling_strategy=strategy).remote()
+            running[actor.run.remote(shared, worker, {}, [host for _, host in places])] = actor
         outcomes = []
         while running:
             [done], _ = ray.wait(list(running))
             outcome: _launch.Outcome = ray.get(done)
             ray.kill(running.pop(done))
-            if outcome.kind == "failed":
+            # The nodes of a run's own cluster stop each other.
+            if outcome.kind == "failed" and call.address:
                 outcome.raise_failure()
             outcomes.append(outcome)
     return _launch.results(sorted(outcomes))
@@ -101,7 +102,7 @@ def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:
                 f"workers is {workers} with {amount:g} {name}s each, but Ray has only "
                 f"{total.get(name, 0):g} {name}s; ask for fewer, or add nodes"
             )
-    group = ray.util.placement_group([needs] * workers)
+    group = ray.util.placement_group([needs] * workers, "SPREAD")
     cleanup.callback(ray.util.remove_placement_group, group)
     if not group.wait(_PLACEMENT_TIMEOUT_S):
         raise UsageError(
@@ -109,6 +110,19 @@ def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:
             f"{_PLACEMENT_TIMEOUT_S} s; `ray status` shows what is in use"
         )
     return group
+
+
+def _places(group: Any) -> list[tuple[int, str]]:
+    """Returns each worker's bundle and host. The first ones, which coordinate, are apart."""
+    import ray
+
+    hosts = {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes()}
+    taken: Counter[str] = Counter()
+    places = []
+    for bundle, node in ray.util.placement_group_table(group)["bundles_to_node_id"].items():
+        taken[node] += 1
+        places.append((taken[node], bundle, hosts[node]))
+    return [(bundle, host) for _, bundle, host in sorted(places)]
 
 
 def _stop(running: dict[Any, Any]) -> None:
@@ -119,7 +133,7 @@ def _stop(running: dict[Any, Any]) -> None:
         for actor in running.values():
             actor.stop.remote()
         if running:
-            ray.wait(list(running), num_returns=len(running), timeout=_launch.STOP_TIMEOUT_S + 5)
+            ray.wait(list(running), num_returns=len(running), timeout=_launch.NODE_STOP_S + 5)
     finally:
         for actor in running.values():
             ray.kill(actor)

@@ -13,8 +13,6 @@ from downpour.errors import UsageError
 
 __all__ = ["run"]
 
-__all__ = ["run"]
-
 # The executors of a new application register some seconds after its session has started.
 _REGISTRATION_TIMEOUT_S = 30
 # Only the text of a failed task's exception reaches the driver, so the outcome is encoded in it.
@@ -41,7 +39,7 @@ def run(
         args: The positional arguments of the function.
         workers: The number of workers. Each takes one of Spark's task slots for the whole run.
         coordinators: The cluster's address. Default: `DOWNPOUR_COORDINATORS`, and without it a
-            local cluster that ends with this call, which requires a local Spark master.
+            cluster on the workers' machines that ends with this call.
         threads: PyTorch's threads per worker. Default: `spark.task.cpus`.
         restarts: How often each worker is restarted after a signal has killed it.
 
@@ -49,7 +47,7 @@ def run(
         The results in the order of the workers, with `None` for a worker that was evicted.
 
     Raises:
-        UsageError: Spark has too few slots, or `coordinators` is required.
+        UsageError: Spark has too few slots.
         DownpourError: A worker exited or was killed too often.
         Exception: The first exception of a worker, with that worker's traceback as its cause. The
             other workers are stopped.
@@ -61,7 +59,7 @@ def run(
     if threads is None:
         threads = max(1, int(float(context.getConf().get("spark.task.cpus", "1"))))
     call = _launch.Call(cloudpickle.dumps, function, args, workers, coordinators, threads, restarts)
-    with call.cluster("Spark", is_local=context.master.startswith("local")):
+    with call.cluster(is_local=context.master.startswith("local")):
         _check_slots(context, call.workers)
         stage = context.parallelize(range(call.workers), call.workers).barrier()
         try:
@@ -96,8 +94,10 @@ def _task(call: _launch.Call, _: object) -> Iterator[_launch.Outcome]:
     task = BarrierTaskContext.get()
     gpus = task.resources().get("gpu")
     environment = {"CUDA_VISIBLE_DEVICES": ",".join(gpus.addresses)} if gpus else {}
-    outcome = _launch.Supervisor().run(call, task.partitionId(), environment)
-    if outcome.kind == "failed":
+    hosts = [info.address.rpartition(":")[0] for info in task.getTaskInfos()]
+    outcome = _launch.Supervisor().run(call, task.partitionId(), environment, hosts)
+    # The nodes of a run's own cluster stop each other.
+    if outcome.kind == "failed" and call.address:
         # Failing the task makes Spark stop the others.
         encoded = base64.b64encode(pickle.dumps(outcome)).decode()
         raise RuntimeError(f"worker {outcome.worker} {outcome.description}\n{_MARKER}{encoded}")

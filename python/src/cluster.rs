@@ -43,6 +43,7 @@ impl LocalCluster {
             coordinators: 1,
             servers,
             dashboard: true,
+            supervised: true,
             // Pulls and pushes can wait while the program computes, but its device cannot.
             server_args: vec!["--data-nice=5".into()],
             ..local::Options::default()
@@ -55,6 +56,16 @@ impl LocalCluster {
         let address = cluster.coordinator_addresses();
         let dashboard = cluster.dashboard.clone();
         Ok(Self { cluster: Local::new(Mutex::new(Some(cluster))), address, dashboard })
+    }
+
+    /// Stops the servers after a final save. Returns whether that has succeeded.
+    fn save(&self, py: Python<'_>) -> PyResult<bool> {
+        self.cluster.wait(py, |cluster| {
+            let mut cluster = cluster.lock();
+            let errors = cluster.as_mut().map(local::LocalCluster::save_and_stop_servers);
+            errors.iter().flatten().for_each(|error| tracing::error!("{error}"));
+            Ok(errors.is_some_and(|errors| errors.is_empty()))
+        })
     }
 
     /// Stops the processes. The logs are kept if one of them had failed.

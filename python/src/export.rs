@@ -132,20 +132,24 @@ pub(crate) fn assist_export(py: Python<'_>, path: String, seconds: f64) -> PyRes
     in_store(py, async move || Ok(assist(&path, timeout, options).await?))
 }
 
-/// Deletes all but the latest `count` checkpoints and their bases. Returns how many it deleted.
+/// Deletes the checkpoints of the life of `latest`, except the last `count` and their bases.
+/// Returns how many it deleted.
 #[pyfunction]
 pub(crate) fn prune_checkpoints(
     py: Python<'_>,
-    uri: String,
-    job: String,
+    latest: (String, String, String),
     count: usize,
 ) -> PyResult<usize> {
+    let (uri, job, name) = latest;
     in_store(py, async move || {
         let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
         if catalog.names(&job).await?.len() <= count {
             return Ok(0);
         }
-        Ok(catalog.prune(&job, count, &[]).await?.deleted.len())
+        let latest = CheckpointName::new(name)?;
+        let surplus = catalog.plan_retention(&job, count, &[], Some(&latest)).await?.surplus;
+        let names = Vec::from_iter(surplus.into_iter().map(|manifest| manifest.checkpoint));
+        Ok(names.len() - catalog.delete_all(&job, &names).await?.len())
     })
 }
 
@@ -206,7 +210,7 @@ impl Request {
                 let manifest = catalog.manifest(&self.job, &checkpoint).await?;
                 Ok::<_, Failure>((exporter, catalog, manifest))
             };
-            let prepared = stop.run_until_cancelled(preparing).await;
+            let prepared = stop.run_until_cancelled(Box::pin(preparing)).await;
             let (prepared, catalog, manifest) = prepared.ok_or("interrupted")??;
             Ok(exporter.insert(prepared).run(&catalog, manifest).await?)
         }));

@@ -49,6 +49,14 @@ fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> 
     (0..=u8::MAX).find(|&code| ExitCode::from(code) == status).unwrap_or(1)
 }
 
+/// Returns the index of this process and, if its launcher states it, the number of processes.
+#[pyfunction]
+fn rank() -> PyResult<(u32, Option<u32>)> {
+    let rank = downpour_local::Rank::from_env();
+    let rank = rank.map_err(|error| pyo3::exceptions::PyValueError::new_err(error.to_string()))?;
+    Ok((rank.index, rank.count))
+}
+
 #[pymodule]
 #[pyo3(name = "_native")]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
@@ -74,6 +82,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;
+    module.add_function(wrap_pyfunction!(rank, module)?)?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;

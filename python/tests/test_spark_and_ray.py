@@ -106,15 +106,6 @@ def test_too_few_slots_fail_before_anything_runs(run):
         run(print, workers=3, coordinators="unused:1")
 
 
-def test_other_machines_need_an_address(run, monkeypatch):
-    if run is downpour.spark.run:
-        monkeypatch.setattr(sys.modules["pyspark"].SparkContext.getOrCreate(), "master", "yarn")
-    else:
-        monkeypatch.setattr("socket.gethostname", lambda: "another-machine")
-    with pytest.raises(downpour.UsageError, match="coordinators is required"):
-        run(print, workers=1)
-
-
 def test_a_killed_worker_restarts_while_the_others_continue(run, tmp_path):
     def work():
         starts = tmp_path / str(downpour.worker_index())

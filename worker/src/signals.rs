@@ -42,15 +42,14 @@ pub fn handle_signals() -> Result<()> {
     let listen = async move {
         for exit in [false, true] {
             tokio::select! {
-                _ = terminate.recv() => {}
+                // Schedulers send SIGTERM more than once.
+                _ = terminate.recv(), if !exit => {}
                 _ = interrupt.recv() => {}
             }
             if exit {
                 std::process::exit(EXIT_KILLED);
             }
-            tracing::info!(
-                "stop requested; finishing in-flight work (signal again to exit immediately)"
-            );
+            tracing::info!("stop requested; finishing in-flight work (Ctrl-C exits immediately)");
             STOP.cancel();
         }
     };

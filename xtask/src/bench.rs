@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 23] = [
+pub(crate) static BENCHMARKS: [Benchmark; 24] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -57,8 +57,13 @@ pub(crate) static BENCHMARKS: [Benchmark; 23] = [
         },
     },
     Benchmark {
+        name: "launch",
+        description: "the time to the first step on three nodes, against torchrun",
+        prepare: |build| build.on_wheel("launch.py", &[]),
+    },
+    Benchmark {
         name: "size",
-        description: "Many files, wide rows, hundreds of tables, and exports of large models",
+        description: "many files, wide rows, hundreds of tables, and exports of large models",
         prepare: |build| build.on_wheel("size.py", &["onnx onnxruntime pandas psutil"]),
     },
     Benchmark {

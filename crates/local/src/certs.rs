@@ -24,6 +24,9 @@ pub const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 pub const CA_LIFETIME: Duration = YEAR.saturating_mul(10);
 /// Certificates are valid from this long ago, because clocks differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
+/// The bytes before a private key in its DER encoding (RFC 8410, section 7).
+const ED25519_PKCS8_PREFIX: [u8; 16] =
+    [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 4, 34, 4, 32];
 const CA_DIR: &str = "ca";
 const CA_KEY: &str = "ca.key";
 
@@ -54,12 +57,26 @@ impl Authority {
         let certificate = ca_parameters().self_signed(&key)?.pem();
         write(&ca, &[(CA_KEY, &key.serialize_pem()), (FILES[0], &certificate)])?;
         let authority = Authority::open(dir)?;
+        authority.issue_roles(valid)?;
+        Ok(authority)
+    }
+
+    /// Writes one certificate per role to `dir/ROLE`. All machines with the same `seed` trust each
+    /// other, because it is the Ed25519 key of their CAs.
+    pub(crate) fn derive(dir: &Path, seed: &[u8]) -> Result<()> {
+        let key = KeyPair::try_from([&ED25519_PKCS8_PREFIX[..], seed].concat())?;
+        let certificate = ca_parameters().self_signed(&key)?.pem();
+        let issuer = Issuer::new(ca_parameters(), key);
+        Authority { dir: dir.to_owned(), certificate, issuer }.issue_roles(CA_LIFETIME)
+    }
+
+    fn issue_roles(&self, valid: Duration) -> Result<()> {
         let expires = SystemTime::now() + valid;
         for role in Role::ALL {
             let identity = Identity { name: role.name().into(), role, jobs: Vec::new(), expires };
-            authority.issue(role.name(), &identity)?;
+            self.issue(role.name(), &identity)?;
         }
-        Ok(authority)
+        Ok(())
     }
 
     /// Opens the CA that [`Authority::init`] created in `dir`.

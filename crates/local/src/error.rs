@@ -30,7 +30,8 @@ pub enum Error {
     },
     /// A signal killed a user's program more often than it may be restarted.
     #[error(
-        "{name} was killed ({status}) and has no restarts left (--max-restarts {max_restarts})"
+        "{name} was killed ({status}) and has no restarts left (--max-restarts {max_restarts}); \
+         after SIGKILL, check that the machine has enough memory"
     )]
     NoRestartsLeft {
         /// Process name.

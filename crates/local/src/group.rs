@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// Time the rest of a group gets to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(5);
 /// Kills its own process group when its stdin closes.
-const WATCHDOG: &str = "trap '' TERM; read -r line; kill -KILL 0";
+const WATCHDOG: &str = "trap '' TERM INT USR1 USR2; read -r line; kill -KILL 0";
 
 /// The process group of a child. Dropping it kills every member, and so does the death of this
 /// process.

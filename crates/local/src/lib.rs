@@ -45,6 +45,10 @@ mod group;
 mod ports;
 mod probe;
 mod process;
+mod rank;
+pub mod rendezvous;
+mod secret;
+mod share;
 mod spawner;
 pub mod testing;
 #[cfg(test)]
@@ -57,7 +61,13 @@ use ports::Port;
 pub use ports::free_port;
 use process::Program;
 pub use process::{Interrupt, Process, cpu_time};
+pub use rank::Rank;
+pub use secret::Secret;
+pub use share::Share;
 use spawner::Spawner;
+
+/// A little more than the servers' own limit for their final save.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Configuration of a local cluster.
 #[derive(Clone, Debug)]
@@ -85,6 +95,9 @@ pub struct Options {
     pub ready_timeout: Duration,
     /// Whether the cluster uses mutual TLS, with a new CA in its directory. Default: false.
     pub tls: bool,
+    /// Whether the processes ignore signals. A scheduler sends those to all processes at once, but
+    /// the cluster must outlive its workers. Default: false.
+    pub supervised: bool,
     /// Aborts any wait when set.
     pub interrupt: Interrupt,
 }
@@ -102,6 +115,7 @@ impl Default for Options {
             dashboard: false,
             ready_timeout: Duration::from_secs(30),
             tls: false,
+            supervised: false,
             interrupt: Interrupt::default(),
         }
     }
@@ -124,6 +138,7 @@ pub struct LocalCluster {
     advertise: Vec<String>,
     coordinator_args: Vec<String>,
     server_args: Vec<String>,
+    supervised: bool,
     /// CPU time of the processes that were removed.
     removed_cpu: Duration,
     spawner: Spawner,
@@ -163,6 +178,7 @@ impl LocalCluster {
             advertise: options.advertise.iter().take(options.coordinators).cloned().collect(),
             coordinator_args: options.coordinator_args.clone(),
             server_args: [data_thread_args(options.servers), options.server_args.clone()].concat(),
+            supervised: options.supervised,
             removed_cpu: Duration::ZERO,
             spawner: Spawner::new().map_err(Error::io("cannot start the spawner thread"))?,
             bin_dir: options.bin_dir.clone(),
@@ -179,37 +195,16 @@ impl LocalCluster {
         let advertised = |at: usize, address: &str| {
             options.advertise.get(at).map_or_else(|| address.to_owned(), Clone::clone)
         };
-        let peers: Vec<String> = members
-            .iter()
-            .enumerate()
-            .map(|(i, (address, _))| format!("{}={}", i + 1, advertised(i, address)))
-            .collect();
+        let peers: Vec<String> =
+            members.iter().enumerate().map(|(i, (address, _))| advertised(i, address)).collect();
         for (i, (address, http)) in members.iter().enumerate() {
-            let id = (i + 1).to_string();
-            let data_dir = cluster.subdir(&format!("coordinators/{id}"))?;
-            let mut args = strings(&[
-                "--id",
-                &id,
-                "--cluster",
-                "local",
-                "--peers",
-                &peers.join(","),
-                "--data-dir",
-            ]);
-            args.push(data_dir.to_string_lossy().into_owned());
+            let mut args = Vec::new();
             if options.dashboard && i == 0 {
                 let address = cluster.addresses(1)?.remove(0);
                 cluster.dashboard = Some(format!("http://{address}/"));
                 args.extend(["--dashboard".to_owned(), address]);
             }
-            args.extend(options.coordinator_args.iter().cloned());
-            let process = cluster.server_process(
-                format!("coordinator-{id}"),
-                "downpour-coordinator",
-                args,
-                address,
-                http,
-            )?;
+            let process = cluster.founder(i, &peers, args, address, http)?;
             cluster.coordinators.push(process);
         }
         for i in 0..options.servers {
@@ -235,6 +230,30 @@ impl LocalCluster {
         Ok((next(), next()))
     }
 
+    /// Returns the coordinator that `peers` has at `index`.
+    fn founder(
+        &self,
+        index: usize,
+        peers: &[String],
+        mut args: Vec<String>,
+        address: &str,
+        http: &str,
+    ) -> Result<Process, Error> {
+        let id = (index + 1).to_string();
+        let peers = Vec::from_iter((1..).zip(peers).map(|(id, peer)| format!("{id}={peer}")));
+        let data_dir = self.subdir(&format!("coordinators/{id}"))?;
+        args.extend(strings(&["--id", &id, "--cluster", "local", "--peers", &peers.join(",")]));
+        args.extend(strings(&["--data-dir", &data_dir.to_string_lossy()]));
+        args.extend(self.coordinator_args.iter().cloned());
+        self.server_process(
+            format!("coordinator-{id}"),
+            "downpour-coordinator",
+            args,
+            address,
+            http,
+        )
+    }
+
     fn ps(
         &self,
         number: usize,
@@ -246,7 +265,7 @@ impl LocalCluster {
         let mut args = strings(&["--name", &name, "--coordinators", &self.coordinator_addresses()]);
         args.extend(self.server_args.iter().cloned());
         // All servers of a local cluster stop together, after the workers have saved their results.
-        if !args.iter().any(|arg| arg == "--save-timeout-ms") {
+        if !self.supervised && !args.iter().any(|arg| arg == "--save-timeout-ms") {
             args.extend(strings(&["--save-timeout-ms", "0"]));
         }
         if let Some(address) = advertise {
@@ -395,6 +414,7 @@ impl LocalCluster {
         http: &str,
     ) -> Result<Process, Error> {
         args.extend(strings(&["--listen", address, "--http", http]));
+        args.extend(self.supervised.then(|| process::SUPERVISED.into()));
         let program = self.program(name, binary, args)?;
         Ok(Process::new(
             program,
@@ -521,6 +541,14 @@ impl LocalCluster {
         let mut errors = stop_all(self.servers.iter_mut(), deadline);
         errors.extend(stop_all(self.coordinators.iter_mut(), deadline));
         errors
+    }
+
+    /// Stops the servers of a [supervised](Options::supervised) cluster, which first save the jobs
+    /// whose last replicas they have. Returns an error for each server that has failed to.
+    pub fn save_and_stop_servers(&mut self) -> Vec<Error> {
+        let ordered = Vec::from_iter(self.servers.iter().map(|server| server.order("save")));
+        let ended = self.servers.iter_mut().map(|server| server.wait_stopped(SAVE_TIMEOUT));
+        ordered.into_iter().chain(ended).filter_map(Result::err).collect()
     }
 
     /// Returns the cluster directory.

@@ -18,7 +18,7 @@ const LOWEST: u16 = 10_000;
 /// A port reservation. It lasts until dropped, even while the process that uses the port is down.
 #[derive(Debug)]
 pub(super) struct Port {
-    number: u16,
+    pub(super) number: u16,
     _socket: OwnedFd,
 }
 

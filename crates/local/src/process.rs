@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use super::{Error, probe};
 const POLL: Duration = Duration::from_millis(10);
 /// Exit status of a program whose shared libraries could not be loaded.
 const LOADER_FAILED: i32 = 127;
+/// Makes a server ignore signals, and take its order to stop from stdin.
+pub(super) const SUPERVISED: &str = "--supervised";
 const TAIL_LINES: usize = 20;
 const TAIL_BYTES: u64 = 16 << 10;
 
@@ -29,15 +31,17 @@ const TAIL_BYTES: u64 = 16 << 10;
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Returns a flag that SIGINT, SIGTERM and SIGHUP set. A second signal exits immediately with
-    /// status 1, and the kernel then kills the children.
+    /// Returns a flag that SIGINT, SIGTERM and SIGHUP set. A second SIGINT exits immediately with
+    /// status 1, and the kernel then kills the children. Schedulers send SIGTERM more than once.
     pub fn on_signals() -> io::Result<Self> {
         let interrupt = Self::default();
+        let is_repeated = Arc::new(AtomicBool::new(false));
+        // This comes first, so that the first signal does not count as the second.
+        flag::register_conditional_shutdown(SIGINT, 1, is_repeated.clone())?;
+        flag::register(SIGINT, is_repeated)?;
         let signals = [SIGINT, SIGTERM, SIGHUP];
         // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
         for signal in signals.into_iter().filter(|&signal| signal != SIGHUP || !ignores(SIGHUP)) {
-            // Register in this order, so that the first signal does not count as the second.
-            flag::register_conditional_shutdown(signal, 1, interrupt.0.clone())?;
             flag::register(signal, interrupt.0.clone())?;
         }
         Ok(interrupt)
@@ -63,7 +67,7 @@ fn ignores(signal: i32) -> bool {
 }
 
 /// Environment variables that identify one server or cluster. Children must not inherit them.
-const NON_INHERITED_ENV: [&str; 11] = [
+const NON_INHERITED_ENV: [&str; 12] = [
     "DOWNPOUR_ADVERTISE",
     "DOWNPOUR_CONFIG",
     "DOWNPOUR_COORDINATORS",
@@ -73,6 +77,7 @@ const NON_INHERITED_ENV: [&str; 11] = [
     "DOWNPOUR_LISTEN",
     "DOWNPOUR_NAME",
     "DOWNPOUR_PEERS",
+    crate::secret::VARIABLE,
     DIR_VARIABLE,
     "DOWNPOUR_ZONE",
 ];
@@ -167,7 +172,8 @@ impl Process {
         }
         let Program { name, path, args, log, user_env, tls_dir } = &self.program;
         let mut command = Command::new(path);
-        command.args(args).stdin(Stdio::null());
+        let is_supervised = user_env.is_none() && args.iter().any(|arg| arg == SUPERVISED);
+        command.args(args).stdin(if is_supervised { Stdio::piped() } else { Stdio::null() });
         NON_INHERITED_ENV.iter().for_each(|name| _ = command.env_remove(name));
         command.envs(tls_dir.iter().map(|dir| (DIR_VARIABLE, dir)));
         if let Some(env) = user_env {
@@ -296,9 +302,18 @@ impl Process {
         Ok(())
     }
 
-    /// Sends SIGTERM.
+    /// Sends SIGTERM, or tells a supervised server to stop without saving.
     pub fn terminate(&self) -> Result<(), Error> {
-        self.signal(Signal::TERM)
+        self.order("stop")
+    }
+
+    pub(super) fn order(&self, line: &str) -> Result<(), Error> {
+        let Some(mut stdin) = self.child.as_ref().and_then(|child| child.stdin.as_ref()) else {
+            return self.signal(Signal::TERM);
+        };
+        // This fails only if the process has exited.
+        _ = writeln!(stdin, "{line}");
+        Ok(())
     }
 
     /// Sends SIGTERM, followed by SIGKILL after `deadline`. Fails unless the process exits in time
@@ -310,8 +325,7 @@ impl Process {
         self.wait_stopped(deadline)
     }
 
-    /// The waiting half of [`stop`](Self::stop). It sends no SIGTERM, because a second one makes a
-    /// server exit immediately and uncleanly.
+    /// The waiting half of [`stop`](Self::stop).
     pub fn wait_stopped(&mut self, deadline: Duration) -> Result<(), Error> {
         let end = Instant::now() + deadline;
         while self.is_running() {

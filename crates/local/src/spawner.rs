@@ -51,6 +51,11 @@ fn die_with_parent(command: &mut Command) {
     let parent = getpid();
     let before_exec = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
+        // A scheduler's warning must not kill a program that has no handler for it.
+        for warning in [libc::SIGUSR1, libc::SIGUSR2] {
+            // SAFETY: This call is async-signal-safe, and installs no function.
+            unsafe { libc::signal(warning, libc::SIG_IGN) };
+        }
         // If the parent died between the fork and this point, the signal would never be sent.
         if getppid() == Some(parent) {
             Ok(())
@@ -58,7 +63,7 @@ fn die_with_parent(command: &mut Command) {
             Err(io::Error::from(rustix::io::Errno::SRCH))
         }
     };
-    // SAFETY: Between fork and exec, the closure only makes two system calls (prctl and getppid).
+    // SAFETY: Between fork and exec, the closure only makes system calls.
     // It takes no lock, does not allocate (an `io::Error` made from an errno is just a number), and
     // touches no memory except its stack and the copied `parent`.
     unsafe { command.pre_exec(before_exec) };

@@ -101,7 +101,7 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     let Node { shutdown, readiness, registry } = node.clone();
-    shutdown.on_signals().context("cannot install signal handlers")?;
+    shutdown.on_signals(common.supervised).context("cannot install signal handlers")?;
     let seen = shutdown.clone();
     readiness.starting();
     readiness.check(

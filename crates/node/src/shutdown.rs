@@ -45,30 +45,47 @@ impl Shutdown {
         self.token.clone()
     }
 
-    /// Cancels the token on SIGTERM or SIGINT. A second signal exits immediately with status 128
-    /// plus the signal number.
-    pub fn on_signals(&self) -> std::io::Result<()> {
+    /// Stops on SIGTERM or SIGINT. A further SIGINT exits immediately with status 130. A further
+    /// SIGTERM has no effect, because schedulers send several, and neither have their warnings.
+    ///
+    /// A supervised process ignores all these, and follows the first line of its stdin.
+    pub fn on_signals(&self, is_supervised: bool) -> std::io::Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+        // A handler stays installed after its listener is dropped.
+        drop(signal(SignalKind::user_defined1())?);
+        drop(signal(SignalKind::user_defined2())?);
         let this = self.clone();
+        if is_supervised {
+            let obey = move || match std::io::stdin().lines().next() {
+                Some(Ok(line)) if line == "save" => this.begin("supervisor"),
+                _ => this.token.cancel(),
+            };
+            return std::thread::Builder::new().name("supervisor".into()).spawn(obey).map(drop);
+        }
         tokio::spawn(async move {
             loop {
-                let (name, status) = tokio::select! {
-                    _ = terminate.recv() => ("SIGTERM", 128 + 15),
-                    _ = interrupt.recv() => ("SIGINT", 128 + 2),
-                };
-                if this.is_stopping() {
-                    warn!(signal = name, "received a second signal; exiting immediately");
-                    std::process::exit(status);
-                }
-                info!(signal = name, "stopping");
-                this.shared.signaled.cancel();
-                if !this.shared.deferred.load(Ordering::Relaxed) {
-                    this.token.cancel();
+                tokio::select! {
+                    _ = terminate.recv() => this.begin("SIGTERM"),
+                    _ = interrupt.recv() => {
+                        if this.is_stopping() {
+                            warn!("received a second signal; exiting immediately");
+                            std::process::exit(130);
+                        }
+                        this.begin("SIGINT");
+                    }
                 }
             }
         });
         Ok(())
+    }
+
+    fn begin(&self, signal: &str) {
+        info!(signal, "stopping");
+        self.shared.signaled.cancel();
+        if !self.shared.deferred.load(Ordering::Relaxed) {
+            self.token.cancel();
+        }
     }
 
     /// Returns true once a signal has arrived or the token is cancelled.

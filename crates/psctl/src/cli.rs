@@ -11,7 +11,7 @@ use downpour_proto::status::Cluster;
 
 use crate::commands::{
     bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, node,
-    predict, recommend, scale, shard, status, table, top, verify, worker,
+    predict, recommend, run, scale, shard, status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 
@@ -121,6 +121,8 @@ pub(crate) struct TargetArgs {
 enum Command {
     /// Run a cluster on this machine and optionally train on it
     Local(local::Args),
+    /// Run one node of a training run that brings its own cluster
+    Run(run::Args),
     /// Inspect training data, without a cluster
     #[command(subcommand)]
     Data(data::Command),
@@ -181,6 +183,9 @@ pub enum Exit {
     /// The command ran, but a requested condition was not met (exit status 3).
     #[error("{0}")]
     Condition(String),
+    /// A run has ended with this exit status.
+    #[error("{1}")]
+    Run(u8, String),
 }
 
 /// Returns the error message for an unknown object. `psctl {noun} list` must be a valid command.
@@ -205,6 +210,7 @@ pub fn exit_code(program: &str, result: anyhow::Result<()>) -> ExitCode {
     match error.downcast_ref() {
         Some(Exit::Usage(_)) => ExitCode::from(2),
         Some(Exit::Condition(_)) => ExitCode::from(3),
+        Some(Exit::Run(status, _)) => ExitCode::from(*status),
         None => ExitCode::FAILURE,
     }
 }
@@ -218,6 +224,7 @@ impl Cli {
         let call = match self.command {
             Command::Certs(command) => return command.run(format),
             Command::Local(args) => return local::run(args, format),
+            Command::Run(args) => return run::run(&args, format),
             Command::Data(command) => return command.run(format),
             Command::Completions(args) => return completions::run(&args),
             Command::Bench(command) => return command.run(format),
@@ -242,6 +249,7 @@ impl Cli {
                 Command::Events(args) => events::run(args, format).await,
                 Command::Export(args) => export::run(args, format).await,
                 Command::Local(_)
+                | Command::Run(_)
                 | Command::Certs(_)
                 | Command::Data(_)
                 | Command::Completions(_)

@@ -13,6 +13,7 @@ pub(crate) mod local;
 pub(crate) mod node;
 pub(crate) mod predict;
 pub(crate) mod recommend;
+pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod shard;
 pub(crate) mod status;

@@ -25,7 +25,7 @@ Examples:
     mut_arg("advertise", |arg| arg.hide(true))
 )]
 pub(crate) struct Config {
-    /// The export to serve: a folder or s3://bucket/prefix. Repeat it for several models
+    /// The export to serve: a folder or {s3,gs,az}://bucket/prefix. Repeat it for several models
     #[arg(long, value_name = "PATH")]
     #[serde(deserialize_with = "one_or_many")]
     pub(crate) model: Vec<String>,
@@ -44,7 +44,7 @@ pub(crate) struct Config {
     /// The catalog's column of IDs (default: item_id, item or id)
     #[arg(long, value_name = "COLUMN")]
     pub(crate) catalog_id: Option<String>,
-    /// Checkpoint location (a directory or s3://bucket/prefix) from which to apply each new
+    /// Checkpoint location (a directory or {s3,gs,az}://bucket/prefix) from which to apply each new
     /// checkpoint of the job
     #[arg(long, value_name = "LOCATION")]
     pub(crate) follow: Option<String>,

@@ -35,6 +35,10 @@ pub struct Common {
     /// Grace period for tasks to finish after SIGTERM, in milliseconds
     #[arg(long, value_name = "MS")]
     pub shutdown_ms: u64,
+    /// Ignore signals, and stop at the first line or the end of stdin. The line `save` acts as
+    /// SIGTERM does. psctl uses this to stop its processes in order
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_name = "BOOL")]
+    pub supervised: bool,
 }
 
 /// The format of log lines.
@@ -58,6 +62,7 @@ impl Default for Common {
             log_format: LogFormat::Text,
             otlp_endpoint: None,
             shutdown_ms: 10_000,
+            supervised: false,
         }
     }
 }

@@ -66,8 +66,7 @@ impl Command {
 /// Arguments that select a checkpoint to read.
 #[derive(Debug, clap::Args)]
 struct CheckpointSelector {
-    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
-    /// environment variables)
+    /// Checkpoint location: a directory or {s3,gs,az}://bucket/prefix
     #[arg(value_name = "LOCATION")]
     from: Location,
     /// Name of the job that the checkpoint belongs to

@@ -39,7 +39,7 @@ pub(crate) struct Args {
     /// Job name
     #[arg(required_unless_present = "assist", default_value = "", hide_default_value = true)]
     job: String,
-    /// Checkpoint location: a directory or s3://bucket/prefix
+    /// Checkpoint location: a directory or {s3,gs,az}://bucket/prefix
     #[arg(long, value_name = "LOCATION", required_unless_present_any = ["take", "assist"])]
     from: Option<Location>,
     /// Checkpoint to export, or `best` for the one with the best validation score [default: the
@@ -53,7 +53,7 @@ pub(crate) struct Args {
     /// Time limit for the checkpoint that --take creates, and for --assist to wait for progress
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
-    /// Output directory or s3://bucket/prefix; must be empty or not exist
+    /// Output directory or {s3,gs,az}://bucket/prefix; must be empty or not exist
     #[arg(long, value_name = "PATH", required_unless_present = "register")]
     to: Option<String>,
     /// Add the export as a new version of this model to the MLflow server at MLFLOW_TRACKING_URI

@@ -19,20 +19,22 @@ use serde::Serialize;
 
 use crate::output::{self, Format, plural};
 
-mod display;
+pub(super) mod display;
+pub(super) mod final_save;
 mod metrics;
-mod program;
+pub(super) mod program;
 mod report;
 
-use program::{Cost, Kind, Program};
+use final_save::FinalSave;
+use program::{Cost, Kind, Placement, Program};
 use report::Report;
 
 /// Interval between checks of the processes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for fetching the cluster state from the coordinators.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time a process gets to exit after SIGTERM.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -125,6 +127,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         dashboard: true,
         ready_timeout: args.ready_timeout,
         tls: args.tls,
+        supervised: program.is_some(),
         interrupt: interrupt.clone(),
         ..Options::default()
     };
@@ -138,15 +141,22 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     cluster.install_credentials()?;
     cluster.dashboard.iter().for_each(|url| print_status!("dashboard: {url}"));
     let mut control = Control::open(&cluster, args.ready_timeout)?;
+    let mut final_save = FinalSave::default();
     let result = match &program {
-        Some(program) => run_workers(&mut cluster, &mut control, program, &interrupt, format)
-            .and_then(|cost| match program.kind {
-                Kind::Train => {
-                    Report::new(&args, &cluster, &cost, started.elapsed())?.print(format)
-                }
-                Kind::Evaluate => report::print_evaluation(&cluster, format),
-                Kind::User => Ok(()),
-            }),
+        Some(program) => run_workers(
+            &args,
+            &mut cluster,
+            &mut control,
+            program,
+            &interrupt,
+            &mut final_save,
+            format,
+        )
+        .and_then(|cost| match program.kind {
+            Kind::Train => Report::new(&args, &cluster, &cost, started.elapsed())?.print(format),
+            Kind::Evaluate => report::print_evaluation(&cluster, format),
+            Kind::User => Ok(()),
+        }),
         None => idle(&mut cluster, &mut control, &interrupt, format),
     };
     // Stop accepting scale requests, so that no more processes start.
@@ -155,7 +165,15 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let failed = result
         .as_ref()
         .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
-    if args.keeps_dir() || failed {
+    let mut is_unsaved = false;
+    if program.is_some() && interrupt.is_set() {
+        final_save.run(&mut cluster);
+        is_unsaved = final_save
+            .confirm(&cluster)
+            .inspect_err(|loss| print_status!("psctl: {loss}"))
+            .is_err();
+    }
+    if args.keeps_dir() || failed || is_unsaved {
         cluster.keep_dir();
         print_status!("logs and metrics are in {}", cluster.dir().display());
     }
@@ -167,17 +185,38 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
 
 /// Runs the workers and shows their progress.
 fn run_workers(
+    args: &Args,
     cluster: &mut LocalCluster,
     control: &mut Control,
     program: &Program,
     interrupt: &Interrupt,
+    final_save: &mut FinalSave,
     format: Format,
 ) -> anyhow::Result<Cost> {
     print_status!("cluster directory: {}", cluster.dir().display());
     let files = WorkerFiles::new(cluster.dir());
     let recorded = || report::validations(&files, program.workers);
     let coordinators = cluster.coordinator_addresses();
-    display::during(&coordinators, format, &recorded, || program.run(cluster, control, interrupt))?
+    let master = ("127.0.0.1".into(), downpour_local::free_port()?);
+    let placement = Placement {
+        node: 0,
+        nodes: 1,
+        servers: args.servers,
+        replicas: args.replicas,
+        master,
+        resumes: false,
+    };
+    let run = || {
+        program.run(cluster, &placement, interrupt, |cluster| {
+            if interrupt.is_set() {
+                final_save.announce(cluster);
+            }
+            supervise(cluster, control)
+        })
+    };
+    let (cost, finished) = display::during(&coordinators, format, &recorded, run)??;
+    anyhow::ensure!(finished > 0, "training is incomplete: every worker was evicted");
+    Ok(cost)
 }
 
 /// Serves pending scale requests and drops processes that were removed or drained. Fails if any
@@ -205,10 +244,13 @@ fn is_empty_server(coordinators: &str, name: &str) -> bool {
 }
 
 fn poll(coordinators: &str) -> Option<Cluster> {
+    query(coordinators, QUERY_TIMEOUT).map(Into::into)
+}
+
+fn query(coordinators: &str, timeout: Duration) -> Option<downpour_proto::v1::GetClusterResponse> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let poll =
-        async { Coordinators::parse(coordinators)?.with_deadline(QUERY_TIMEOUT).cluster().await };
-    runtime.block_on(poll).ok().map(Into::into)
+    let poll = async { Coordinators::parse(coordinators)?.with_deadline(timeout).cluster().await };
+    runtime.block_on(poll).ok()
 }
 
 /// The JSON output for a cluster that runs without a training command.

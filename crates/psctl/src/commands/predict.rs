@@ -64,10 +64,10 @@ fn parse_part(text: &str) -> Result<(u32, u32), &'static str> {
 /// The options that `predict` and `recommend` share.
 #[derive(Debug, clap::Args)]
 pub(super) struct Common {
-    /// Directory or s3://bucket/prefix that `psctl export` wrote
+    /// Directory or {s3,gs,az}://bucket/prefix that `psctl export` wrote
     #[arg(long, value_name = "EXPORT")]
     pub(super) model: String,
-    /// Output file or s3://bucket/name that ends in .parquet, .csv or .tsv
+    /// Output file or {s3,gs,az}://bucket/name that ends in .parquet, .csv or .tsv
     #[arg(long, value_name = "FILE")]
     pub(super) to: String,
     /// Replace the output file if it exists

@@ -41,6 +41,12 @@ fn stand_in() {
     fs::write(pids.join(std::process::id().to_string()), &line).expect("write");
     let terminated = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(signal_hook::consts::SIGTERM, terminated.clone()).expect("handler");
+    if args.contains(&"--supervised") {
+        std::thread::spawn(|| {
+            _ = std::io::stdin().lines().next();
+            std::process::exit(0)
+        });
+    }
     if let Some(http) = value("--http") {
         let listener = TcpListener::bind(http).expect("bind");
         std::thread::spawn(move || {

@@ -55,7 +55,7 @@ enum Command {
   downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
       --patience 3 --plateau-patience 1 --checkpoint-to /var/lib/downpour/checkpoints
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
-143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
+143 aborted by Ctrl-C during a stop. After a graceful stop, the value of --stopped-status.")]
     Train {
         #[command(flatten)]
         options: Box<Options>,
@@ -137,6 +137,9 @@ fn run(command: Command, local: Option<&Local>, stopped: &mut ExitCode) -> anyho
             if let Some(local) = local {
                 local.configure(&mut options);
                 local.configure_training(&mut options);
+            }
+            if options.worker_index.is_none() {
+                options.worker_index = Some(downpour_local::Rank::from_env()?.index as usize);
             }
             *stopped = options.stopped_status.map_or(ExitCode::SUCCESS, ExitCode::from);
             downpour::handle_signals()?;

@@ -258,7 +258,8 @@ pub(crate) struct Options {
     pub(crate) min_auc: Option<f64>,
 
     /// Unique index of this worker, from 0. Worker 0 is the chief: it resets the job if --fresh is
-    /// set. Data is shared dynamically among any number of workers [default: 0]
+    /// set. Data is shared dynamically among any number of workers [default: the launcher's rank,
+    /// or 0]
     #[arg(long, value_name = "INDEX", help_heading = "Run")]
     pub(crate) worker_index: Option<usize>,
     /// Number of steps in flight. Above 1, communication overlaps computation [default: as many as

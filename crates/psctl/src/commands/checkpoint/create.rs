@@ -35,7 +35,8 @@ With --barrier, workers finish their started tasks (or their current step, witho
 pub(crate) struct Args {
     /// Job name
     job: String,
-    /// Destination: a directory or s3://bucket/prefix [default: the location of the job's schedule]
+    /// Destination: a directory or {s3,gs,az}://bucket/prefix [default: the location of the job's
+    /// schedule]
     #[arg(long, value_name = "LOCATION")]
     to: Option<Location>,
     /// Store only the changes since the job's last checkpoint in that location

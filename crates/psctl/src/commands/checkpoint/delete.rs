@@ -19,8 +19,7 @@ A checkpoint cannot be deleted while an incremental checkpoint depends on it.
 
 Unlike a job's own retention, --keep also deletes the checkpoints from before a fresh start. It never deletes the current one.")]
 pub(crate) struct Args {
-    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
-    /// environment variables)
+    /// Checkpoint location: a directory or {s3,gs,az}://bucket/prefix
     #[arg(value_name = "LOCATION")]
     from: Location,
     /// Name of the job that the checkpoints belong to

@@ -17,8 +17,7 @@ A resume gets the checkpoint that is marked as current: the one that was last sa
 
 This command reads no shard files. Use `psctl checkpoint verify` to find missing or damaged files.")]
 pub(crate) struct Args {
-    /// Checkpoint location: a directory or s3://bucket/prefix (S3 is configured by the AWS_*
-    /// environment variables)
+    /// Checkpoint location: a directory or {s3,gs,az}://bucket/prefix
     #[arg(value_name = "LOCATION")]
     from: Location,
     /// List only the checkpoints of this job

@@ -23,7 +23,7 @@ With both --every and --every-steps, a checkpoint starts when either interval ha
 pub(crate) struct Args {
     /// Job name
     job: String,
-    /// Destination: a directory or s3://bucket/prefix
+    /// Destination: a directory or {s3,gs,az}://bucket/prefix
     #[arg(long, value_name = "LOCATION", required_unless_present_any = ["off", "by_workers"])]
     to: Option<Location>,
     /// Time between the starts of consecutive checkpoints

@@ -19,7 +19,7 @@ pub(super) type Recorded<'a> = &'a (dyn Fn() -> Vec<Value> + Sync);
 ///
 /// The coordinators keep only the latest validation. `recorded` supplies those that were replaced
 /// between two polls.
-pub(super) fn during<T>(
+pub(crate) fn during<T>(
     coordinators: &str,
     format: Format,
     recorded: Recorded,
