@@ -18,7 +18,7 @@ Examples:
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask chaos --scenario soak --seconds 7200
   cargo xtask sim --seeds 1..101
-  KUBECONFIG=~/.kube/config cargo xtask k8s --overlay dev --restarts 1
+  KUBECONFIG=~/.kube/config cargo xtask k8s --only dev --restarts 1
   cargo xtask fuzz requests --minutes 5
   cargo xtask dist
   cargo xtask test --full

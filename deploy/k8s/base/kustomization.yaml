@@ -3,6 +3,7 @@ kind: Kustomization
 
 resources:
   - service-accounts.yaml
+  - environment.yaml
   - coordinator.yaml
   - ps.yaml
   - psctl.yaml
@@ -21,14 +22,8 @@ configMapGenerator:
   - name: downpour-startup
     files:
       - startup.sh
-  # The name has no hash, because training runs refer to it from their own kustomizations.
-  - name: downpour-environment
-    envs:
-      - config/environment.env
-    options:
-      disableNameSuffixHash: true
 
-# Selectors are immutable, so they are written by hand and use only `name` and `component`.
+# These also label the immutable volumeClaimTemplates, so they must not include the version.
 labels:
   - pairs:
       app.kubernetes.io/name: downpour
@@ -37,11 +32,3 @@ labels:
       app.kubernetes.io/managed-by: kustomize
     includeSelectors: false
     includeTemplates: true
-  # `includeTemplates` would also label volumeClaimTemplates. Those are immutable, so the next
-  # version could not be applied.
-  - pairs:
-      app.kubernetes.io/version: 0.1.0
-    fields:
-      - kind: StatefulSet
-        path: spec/template/metadata/labels
-        create: true

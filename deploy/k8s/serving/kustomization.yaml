@@ -15,7 +15,6 @@ labels:
   - pairs:
       app.kubernetes.io/name: downpour
       app.kubernetes.io/instance: downpour
-      app.kubernetes.io/version: 0.1.0
       app.kubernetes.io/component: model-server
       app.kubernetes.io/part-of: downpour
       app.kubernetes.io/managed-by: kustomize

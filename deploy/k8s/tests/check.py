@@ -3,14 +3,16 @@
 import copy
 import os
 import re
+import subprocess
 import sys
 import tempfile
 import tomllib
 from pathlib import Path
 
 import kubernetes_validate
+import yaml
 
-from manifests import ROOT, Objects, Pod, environment, quantity, render
+from manifests import ROOT, Objects, Pod, environment, quantity, render, render_chart
 
 # The oldest supported Kubernetes version and the newest one with schemas.
 VERSIONS = ("1.29", "1.37")
@@ -29,20 +31,33 @@ COMBINATIONS = (
 )
 # The certificate of each component. Model servers do not connect to the cluster.
 ROLES = {"coordinator": "coordinator", "parameter-server": "server", "worker": "worker", "psctl": "operator"}
+# Two releases that between them use every optional part of the chart.
+RELEASES = {
+    "ads": (f"--values={ROOT}/chart/examples/gpu.yaml", "--set=server.env.DOWNPOUR_TRANSFER_BYTES_PER_S=100000000"),
+    "feed": (f"--values={ROOT}/chart/examples/trial.yaml", "--set=storage.bucket=s3://bucket/feed"),
+}
+OPTIONAL_PARTS = "--set=serving.job=clicks,podMonitor.enabled=true,certManager=true"
+# Kubernetes has no schemas for these.
+CUSTOM_KINDS = ("Certificate", "Issuer", "PodMonitor")
+# The seconds that `psctl run` may take after SIGTERM to stop its workers and to save the job.
+RUN_STOP_S = 15 + 60
 
 
 def main():
+    if subprocess.run([sys.executable, ROOT / "render.py", "--check"], check=False).returncode:
+        sys.exit(1)
     names = {name for cluster, *rest in COMBINATIONS for name in (cluster, f"{cluster}/setup", *rest)}
     rendered = {name: render(ROOT / "overlays" / name) for name in sorted(names)}
     for name, documents in rendered.items():
         validate_schemas(name, documents)
         report(name, check_lifetimes(name, {document["kind"] for document in documents}))
-        print(f"{name}: {len(documents)} objects are valid for Kubernetes {' and '.join(VERSIONS)}")
     check_validation_is_strict(Objects(rendered["dev"]))
     for combination in COMBINATIONS:
         names = (f"{combination[0]}/setup", *combination)
         report(" + ".join(combination), check_overlay(Objects([item for name in names for item in rendered[name]])))
     report("cert-manager", check_certificates())
+    report("chart", check_chart())
+    report("run", check_run())
 
 
 def report(name, problems):
@@ -58,6 +73,7 @@ def validate_schemas(overlay, documents):
                 kubernetes_validate.validate(document, version, strict=True)
             except kubernetes_validate.ValidationError as error:
                 sys.exit(f"{name}: {'.'.join(map(str, error.path))}: {error.message}")
+    print(f"{overlay}: {len(documents)} objects are valid for Kubernetes {' and '.join(VERSIONS)}")
 
 
 def check_validation_is_strict(objects):
@@ -94,12 +110,80 @@ def check_certificates():
             yield f"the certificate of {role} has the wrong usages"
 
 
+def check_chart():
+    releases = {name: Objects(render_chart(name, OPTIONAL_PARTS, *options)) for name, options in RELEASES.items()}
+    validate_schemas("chart", [item for item in releases["ads"].documents if item["kind"] not in CUSTOM_KINDS])
+    for release, objects in releases.items():
+        yield from check_cluster(objects, release)
+        strangers = [pod for name, others in releases.items() if name != release for pod in others.pods()]
+        for item in objects.documents:
+            name = f"{item['kind']} {item['metadata']['name']}"
+            if not item["metadata"]["name"].startswith(release):
+                yield f"{name}: start the name with that of the release"
+            if any(matches(selector, pod.labels) for selector in selectors_in(item) for pod in strangers):
+                yield f"{name} selects pods of another release; add the instance label to its selector"
+        claims = {item["metadata"]["name"] for item in objects.of("PersistentVolumeClaim")}
+        for pod in objects.pods():
+            for volume in pod.spec["volumes"]:
+                if "persistentVolumeClaim" in volume and volume["persistentVolumeClaim"]["claimName"] not in claims:
+                    yield f"{pod.name}: the release has no claim for the volume {volume['name']}"
+
+
+def selectors_in(value):
+    """Yields every selector of pods in an object, at any depth."""
+    if isinstance(value, list):
+        for item in value:
+            yield from selectors_in(item)
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            if key in ("selector", "podSelector", "labelSelector"):
+                yield item if item.keys() <= {"matchLabels", "matchExpressions"} else {"matchLabels": item}
+            else:
+                yield from selectors_in(item)
+
+
+def check_run():
+    objects = Objects([item for path in (ROOT / "run").glob("*.yaml") for item in yaml.safe_load_all(path.read_text())])
+    validate_schemas("run", objects.documents)
+    (pod,) = objects.pods()
+    job = pod.owner["spec"]
+    options = dict(word.split("=") for word in pod.spec["containers"][0]["command"] if "=" in word)
+    yield from check_containers(pod)
+    yield from check_headless(objects.get("Service", pod.spec["subdomain"]))
+    if not job["completions"] == job["parallelism"] == int(options["--nodes"]):
+        yield "completions, parallelism and --nodes must be equal"
+    hosts = ",".join(f"{pod.name}-{index}.{pod.spec['subdomain']}" for index in range(min(3, job["completions"])))
+    if options["--hosts"] != hosts:
+        yield f"--hosts must be {hosts}"
+    if pod.spec["terminationGracePeriodSeconds"] < RUN_STOP_S + 10:
+        yield "the grace period is shorter than the workers' stop, the save and the shutdown"
+
+
+def check_headless(service):
+    if service["spec"]["clusterIP"] != "None" or not service["spec"]["publishNotReadyAddresses"]:
+        yield "its Service must be headless and set publishNotReadyAddresses"
+
+
 def check_overlay(objects):
     names = {item["metadata"]["namespace"] for item in objects.documents if "namespace" in item["metadata"]}
     if names != {item["metadata"]["name"] for item in objects.of("Namespace")}:
         yield f"the namespaces in use, {names}, differ from the declared Namespace"
-    for policy in objects.of("NetworkPolicy") + objects.of("PodDisruptionBudget") + objects.of("Service"):
-        yield from check_selector(policy, objects)
+    yield from check_cluster(objects, "downpour")
+    for pod in objects.pods():
+        if not LABELS <= set(pod.labels):
+            yield f"{pod.name}: labels {LABELS - set(pod.labels)} are missing"
+        (container,) = pod.spec["containers"]
+        if container["command"][0] == "python":
+            script = ROOT.parent.parent / container["command"][1]
+            for option in (arg.partition("=")[0] for arg in container["args"]):
+                if f'"{option}"' not in script.read_text():
+                    yield f"{pod.name}: {script.name} has no option {option}"
+
+
+def check_cluster(objects, release):
+    for kind in ("NetworkPolicy", "PodDisruptionBudget", "PodMonitor", "Service"):
+        for resource in objects.of(kind):
+            yield from check_selector(resource, objects)
     yield from check_connectivity(objects)
     for item in objects.of("StatefulSet"):
         for claim in item["spec"].get("volumeClaimTemplates", []):
@@ -111,8 +195,8 @@ def check_overlay(objects):
                 objects.get("StatefulSet", name)
     for pod in objects.pods():
         yield from (f"{pod.name}: {problem}" for problem in check_pod(pod, objects))
-    if "replicas" in objects.get("StatefulSet", "downpour-ps")["spec"]:
-        yield "downpour-ps: remove `replicas`, which `psctl scale` sets"
+    if "replicas" in objects.get("StatefulSet", f"{release}-ps")["spec"]:
+        yield f"{release}-ps: remove `replicas`, which `psctl scale` sets"
     for autoscaler in objects.of("HorizontalPodAutoscaler"):
         target = autoscaler["spec"]["scaleTargetRef"]
         if "replicas" in objects.get(target["kind"], target["name"])["spec"]:
@@ -145,6 +229,7 @@ def check_selector(resource, objects):
         yield f"{resource['kind']} {resource['metadata']['name']} selects no pod"
     port_names = [port["port"] for rule in spec.get("ingress", []) for port in rule["ports"]]
     port_names += [port["targetPort"] for port in spec.get("ports", [])]
+    port_names += [endpoint["port"] for endpoint in spec.get("podMetricsEndpoints", [])]
     for pod in selected:
         missing = set(port_names) - {port["name"] for port in pod.spec["containers"][0].get("ports", [])}
         if missing:
@@ -189,12 +274,7 @@ def matches(selector, labels):
     return exact and all(labels.get(item["key"]) in item["values"] for item in selector.get("matchExpressions", []))
 
 
-def check_pod(pod, objects):
-    if not LABELS <= set(pod.labels):
-        yield f"labels {LABELS - set(pod.labels)} are missing"
-    objects.get("ServiceAccount", pod.spec["serviceAccountName"])
-    if pod.spec["automountServiceAccountToken"] != (pod.component == "psctl"):
-        yield "automountServiceAccountToken must be true for psctl only"
+def check_containers(pod):
     if not pod.spec["securityContext"]["runAsNonRoot"]:
         yield "runAsNonRoot must be true"
     for container in pod.spec.get("initContainers", []) + pod.spec["containers"]:
@@ -205,6 +285,13 @@ def check_pod(pod, objects):
             yield f"{container['name']}: remove the CPU limit; throttling delays heartbeats"
         if quantity(resources["requests"]["memory"]) > quantity(resources["limits"]["memory"]):
             yield f"{container['name']} requests more memory than its limit"
+
+
+def check_pod(pod, objects):
+    objects.get("ServiceAccount", pod.spec["serviceAccountName"])
+    if pod.spec["automountServiceAccountToken"] != (pod.component == "psctl"):
+        yield "automountServiceAccountToken must be true for psctl only"
+    yield from check_containers(pod)
     for volume in pod.spec["volumes"]:
         if "configMap" in volume:
             objects.get("ConfigMap", volume["configMap"]["name"])
@@ -223,9 +310,12 @@ def check_tls(pod, objects):
     mounted = {
         mount["mountPath"]: secrets[mount["name"]] for mount in container["volumeMounts"] if mount["name"] in secrets
     }
-    expected = {environment(container, objects).get("DOWNPOUR_TLS_DIR"): f"downpour-tls-{role}"} if role else {}
+    if role:
+        expected = {environment(container, objects).get("DOWNPOUR_TLS_DIR"): f"{pod.release}-tls-{role}"}
+    else:
+        expected = {"/etc/downpour-token": f"{pod.release}-serve-token"}
     if mounted != expected:
-        yield f"it must mount only the Secret of its role, at DOWNPOUR_TLS_DIR: expected {expected}, found {mounted}"
+        yield f"it must mount only the Secret of its role: expected {expected}, found {mounted}"
     if role and any(mount["name"] == "startup" for mount in container["volumeMounts"]):
         yield "only init containers may mount the token in `startup`"
 
@@ -242,6 +332,12 @@ def check_model_server(pod, objects):
         int(settings[name].rpartition(":")[2]) for name in ("listen", "http")
     ]:
         yield "the container's ports must be those of `listen` and `http`"
+    if "--token-file=/etc/downpour-token/token" not in container["args"]:
+        yield "--token-file must name the mounted token"
+    if [source["secretRef"]["name"] for source in container["envFrom"]] != [f"{pod.release}-store-read-only"]:
+        yield "it must load only the read-only credentials of the store"
+    if any(mount["name"] != "tmp" and not mount.get("readOnly") for mount in container["volumeMounts"]):
+        yield "every mount but /tmp must be read-only"
     if not settings["admin"].startswith("127."):
         yield "`admin` must be a loopback address"
     if pod.spec["terminationGracePeriodSeconds"] < (settings["drain_ms"] + settings["shutdown_ms"]) / 1000 + 10:
@@ -253,15 +349,11 @@ def check_model_server(pod, objects):
 def check_python_worker(pod, objects):
     (container,) = pod.spec["containers"]
     variables = environment(container, objects)
-    script = ROOT.parent.parent / container["command"][1]
-    for option in (arg.partition("=")[0] for arg in container["args"]):
-        if f'"{option}"' not in script.read_text():
-            yield f"{script.name} has no option {option}"
     if not variables.get("DOWNPOUR_COORDINATORS"):
         yield "DOWNPOUR_COORDINATORS is not set"
     if int(variables["DOWNPOUR_WORKERS"]) != pod.owner["spec"]["completions"]:
         yield "DOWNPOUR_WORKERS must equal completions"
-    (initial_size,) = Pod(objects.get("StatefulSet", "downpour-psctl")).spec["initContainers"]
+    (initial_size,) = Pod(objects.get("StatefulSet", f"{pod.release}-psctl")).spec["initContainers"]
     if int(variables["DOWNPOUR_REPLICAS"]) > int(environment(initial_size, objects)["SERVERS"]):
         yield "DOWNPOUR_REPLICAS exceeds the number of servers"
     if int(variables["OMP_NUM_THREADS"]) != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
@@ -272,9 +364,7 @@ def check_python_worker(pod, objects):
 
 def check_server(pod, objects):
     (container,) = pod.spec["containers"]
-    service = objects.get("Service", pod.owner["spec"]["serviceName"])["spec"]
-    if service["clusterIP"] != "None" or not service["publishNotReadyAddresses"]:
-        yield "its Service must be headless and set publishNotReadyAddresses"
+    yield from check_headless(objects.get("Service", pod.owner["spec"]["serviceName"]))
     settings = settings_of(pod, objects)
     hook = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [""])[-1]
     drain = 0

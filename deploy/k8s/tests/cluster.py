@@ -2,6 +2,7 @@
 
 Runs the commands of deploy/k8s/README.md, then restarts and upgrades a cluster while workers and
 `psctl verify` push to it. With `python`, the workers run Python, and model servers follow them.
+`chart` installs two Helm releases side by side, and `run` disrupts a Job that is a whole run.
 Works on a copy of the manifests, in new namespaces that it deletes.
 """
 
@@ -9,7 +10,6 @@ import argparse
 import json
 import os
 import re
-import secrets
 import shutil
 import signal
 import subprocess
@@ -21,24 +21,34 @@ from pathlib import Path
 
 import yaml
 
+import releases
+import whole_run
+from harness import (
+    IMAGE,
+    FailureError,
+    Sandbox,
+    expect,
+    forward,
+    log,
+    one_node,
+    readme_blocks,
+    readme_sections,
+    replace,
+    run,
+    wait_for,
+)
 from manifests import ROOT, Objects, render
 
-# The limit for one command or wait, in seconds. A rolling restart on a busy node takes ten minutes.
-TIMEOUT_S = 1800
-IMAGE = "downpour:0.1.0"
 OVERLAYS = ("dev", "prod", "python")
+SCENARIOS = (*OVERLAYS, "chart", "run")
 RESTARTED = ("statefulset/downpour-coordinator", "statefulset/downpour-ps")
 WORKERS = "--selector=app.kubernetes.io/component=worker"
-EXAMPLES = f"""examples:
+EXAMPLES = """examples:
   kind create cluster --kubeconfig /tmp/kind.yaml
-  kind load docker-image downpour{{,-python,-worker}}:0.1.0
+  kind load docker-image downpour{,-python,-worker}:0.1.0
   KUBECONFIG=/tmp/kind.yaml cargo xtask k8s
-  KUBECONFIG=/tmp/kind.yaml cargo xtask k8s --overlay prod --restarts 1 --next-image downpour:0.2.0
+  KUBECONFIG=/tmp/kind.yaml cargo xtask k8s --only prod --restarts 1 --next-image downpour:0.2.0
 """
-
-
-class FailureError(Exception):
-    """A command or an expectation failed."""
 
 
 def parse_arguments():
@@ -46,7 +56,7 @@ def parse_arguments():
         "cargo xtask k8s", description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--overlay", choices=OVERLAYS, help="test only this overlay; the README's commands run with dev")
+    add("--only", choices=SCENARIOS, help="run only this scenario")
     add("--restarts", type=int, default=5, metavar="N", help="number of rolling restarts (default: 5)")
     add("--image", default=IMAGE, help=f"workers add -worker or -python to its name (default: {IMAGE})")
     add("--next-image", metavar="IMAGE", help="the image to upgrade to (default: --image under its full name)")
@@ -72,15 +82,11 @@ def main():
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     figures = {}
-    for overlay in [arguments.overlay] if arguments.overlay else OVERLAYS:
+    for scenario in [arguments.only] if arguments.only else SCENARIOS:
         with tempfile.TemporaryDirectory() as directory:
-            cluster = Cluster(Path(directory), overlay, arguments.image)
+            cluster = (Cluster if scenario in OVERLAYS else Sandbox)(Path(directory), scenario)
             try:
-                figures[overlay] = run_readme(cluster) if overlay == "dev" else {}
-                start_cluster(cluster)
-                scenario = run_python_workers if overlay == "python" else run_rust_workers
-                figures[overlay] |= scenario(cluster, arguments.restarts, arguments.next_image)
-                cluster.stop_training()
+                figures[scenario] = run_scenario(cluster, scenario, arguments)
             except BaseException:
                 cluster.print_diagnostics()
                 if not arguments.keep:
@@ -88,50 +94,31 @@ def main():
                 raise
             cluster.delete()
         if arguments.output == "text":
-            print(f"{overlay} passed", *(f"  {name:28} {value}" for name, value in figures[overlay].items()), sep="\n")
+            lines = (f"  {name:28} {value}" for name, value in figures[scenario].items())
+            print(f"{scenario} passed", *lines, sep="\n")
     if arguments.output == "json":
         print(json.dumps(figures))
 
 
-def log(message):
-    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
+def run_scenario(cluster, scenario, arguments):
+    if scenario == "chart":
+        return releases.run_releases(cluster, arguments.image)
+    if scenario == "run":
+        return whole_run.run_jobs(cluster, arguments.image)
+    cluster.configure(scenario, arguments.image)
+    figures = run_readme(cluster) if scenario == "dev" else {}
+    start_cluster(cluster)
+    run_workers = run_python_workers if scenario == "python" else run_rust_workers
+    figures |= run_workers(cluster, arguments.restarts, arguments.next_image)
+    cluster.stop_training()
+    return figures
 
 
-def expect(condition, message):
-    if not condition:
-        raise FailureError(message)
+class Cluster(Sandbox):
+    """A sandbox that runs an overlay."""
 
-
-def wait_for(description, condition):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        expect(time.monotonic() < deadline, f"timed out waiting until {description}")
-        time.sleep(1)
-    return result
-
-
-def run(*command, **options):
-    """Runs a command and returns its output."""
-    options = {"stdout": subprocess.PIPE, "text": True, "timeout": TIMEOUT_S} | options
-    result = subprocess.run(command, check=False, **options)
-    expect(result.returncode == 0, f"`{' '.join(map(str, command))}` exited with status {result.returncode}")
-    return result.stdout
-
-
-def replace(path, pattern, replacement):
-    text, count = re.subn(pattern, replacement, path.read_text())
-    expect(count, f"{path.name} does not contain {pattern}")
-    path.write_text(text)
-
-
-class Cluster:
-    """A copy of an overlay in `directory`, with a namespace of its own."""
-
-    def __init__(self, directory, overlay, image):
-        self.directory = directory
-        self.namespace = f"downpour-test-{overlay}-{secrets.token_hex(4)}"
-        overlays = shutil.copytree(ROOT, directory / "deploy/k8s") / "overlays"
+    def configure(self, overlay, image):
+        overlays = self.manifests / "overlays"
         self.overlay = overlays / ("dev" if overlay == "python" else overlay)
         self.training = self.overlay / "training"
         self.python = overlays / "python"
@@ -146,9 +133,6 @@ class Cluster:
         self.set_image(self.serving, image)
         self.set_image(self.training, image, "-worker")
         self.set_image(self.python, image, "-python")
-        # This fails if the namespace exists, so the test never uses or deletes one that is not its own.
-        run("kubectl", "create", "--save-config", "--filename", self.overlay / "setup/namespace.yaml")
-        log(f"testing {overlay} in namespace {self.namespace}")
 
     def shrink(self):
         """Gives prod the resources, the volumes and the synthetic data of dev."""
@@ -161,12 +145,7 @@ class Cluster:
         replace(self.training / "worker.toml", r"checkpoint_every = .*", 'checkpoint_every = "30s"')
 
     def pin_to_one_node(self):
-        """The pods share ReadWriteOnce volumes."""
-        nodes = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
-        nodes = [node for node in nodes if not node["spec"].get("taints")]
-        expect(nodes, "the cluster has no node without taints")
-        selector = {"kubernetes.io/hostname": nodes[0]["metadata"]["labels"]["kubernetes.io/hostname"]}
-        patch = json.dumps([{"op": "add", "path": "/spec/template/spec/nodeSelector", "value": selector}])
+        patch = json.dumps([{"op": "add", "path": "/spec/template/spec/nodeSelector", "value": one_node()}])
         target = {"kind": "StatefulSet|Job|Deployment"}
         for directory in (self.overlay, self.training, self.serving):
             path = directory / "kustomization.yaml"
@@ -180,17 +159,6 @@ class Cluster:
         replace(directory / "kustomization.yaml", "newName: .*", f"newName: {name}{suffix}")
         replace(directory / "kustomization.yaml", "newTag: .*", f'newTag: "{tag}"')
 
-    def kubectl(self, *arguments, **options):
-        return run("kubectl", "--namespace", self.namespace, *arguments, **options)
-
-    def get(self, *arguments):
-        return json.loads(self.kubectl("get", *arguments, "--output=json"))
-
-    def psctl(self, *arguments):
-        return json.loads(
-            self.kubectl("exec", "downpour-psctl-0", "--", "psctl", *arguments, "--timeout=60s", "-ojson")
-        )
-
     def wait_for_rollout(self):
         self.kubectl("rollout", "status", "statefulset/downpour-psctl", *RESTARTED)
 
@@ -198,43 +166,25 @@ class Cluster:
         command = f"kubectl --namespace {self.namespace} exec downpour-psctl-0 -- psctl status --healthy"
         return subprocess.run(command.split(), check=False, stdout=subprocess.DEVNULL).returncode == 0
 
-    def expect_no_failed_hook(self):
-        events = self.get("events", "--field-selector=reason=FailedPreStopHook")["items"]
-        expect(not events, f"a preStop hook failed in {[event['involvedObject']['name'] for event in events]}")
-
-    def print_diagnostics(self):
-        for arguments in ("get pods,pvc", "events --types=Warning", "logs -l app.kubernetes.io/name --prefix"):
-            command = ["kubectl", "--namespace", self.namespace, *arguments.split()]
-            subprocess.run(command, check=False, stdout=sys.stderr)
-
     def stop_training(self):
         """Deletes all jobs. Otherwise, the last server tries to save them until `save_timeout_ms` has passed."""
         self.kubectl("delete", "jobs", "--all", "--cascade=foreground")
         for job in self.psctl("job", "list"):
             self.psctl("job", "delete", job["name"], "--yes")
 
-    def delete(self):
-        log(f"deleting namespace {self.namespace}")
-        run("kubectl", "delete", "namespace", self.namespace, "--wait=false")
-        # Servers that still have shards would use their whole grace period to look for a coordinator.
-        self.kubectl("delete", "statefulsets,jobs,deployments", "--all")
-        self.kubectl("delete", "pods", "--all", "--now", "--ignore-not-found")
-        run("kubectl", "delete", "namespace", self.namespace, "--ignore-not-found")
-
 
 def run_readme(cluster):
-    """Runs every `sh` block of the README, and checks after each section what the README promises."""
+    """Runs the README's `sh` blocks for `dev`, and checks after each section what it promises."""
     figures = {}
     checks = {"Start a cluster": check_start, "Get the results": check_results, "Upgrade": check_scale_is_kept}
-    text = (ROOT / "README.md").read_text().replace("downpour-dev", cluster.namespace)
-    for section in text.split("\n## ")[1:]:
-        title, started = section.partition("\n")[0], time.monotonic()
+    for title in readme_sections():
+        if title in (releases.SECTION, whole_run.SECTION):
+            continue
+        started = time.monotonic()
         log(f"README: {title}")
-        for exempt, block in re.findall(r"(<!-- not tested: [^\n]*\n)?```sh\n(.*?)```", section, re.DOTALL):
-            if "port-forward" in block:
-                check_dashboard(block)
-            elif not exempt:
-                run("bash", "-euxo", "pipefail", "-c", block, cwd=cluster.directory, stdout=sys.stderr)
+        for block in readme_blocks(title):
+            execute = check_dashboard if "port-forward" in block else cluster.shell
+            execute(block.replace("downpour-dev", cluster.namespace))
         if title in checks:
             figures |= checks.pop(title)(cluster, time.monotonic() - started) or {}
     expect(not checks, f"the README has no sections {list(checks)}")
@@ -257,15 +207,9 @@ def check_start(cluster, seconds):
 def check_dashboard(block):
     """Runs the block in the background, with a free local port."""
     command = re.sub(r"(\d+)$", r":\1", block.strip())
-    with subprocess.Popen(["bash", "-c", f"exec {command}"], stdout=subprocess.PIPE, text=True) as forward:
-        try:
-            address = re.search(r"127\.0\.0\.1:\d+", forward.stdout.readline())
-            expect(address, f"`{command}` failed")
-            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            with opener.open(f"http://{address[0]}/", timeout=60) as page:
-                expect(b"Downpour" in page.read(), "the forwarded port does not serve the dashboard")
-        finally:
-            forward.terminate()
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with forward(command) as address, opener.open(f"http://{address}/", timeout=60) as page:
+        expect(b"Downpour" in page.read(), "the forwarded port does not serve the dashboard")
 
 
 def check_results(cluster, _):
@@ -317,6 +261,8 @@ def run_python_workers(cluster, restarts, next_image):
     cluster.kubectl("create", "--filename=-", input=yaml.safe_dump_all(objects.documents))
     cluster.kubectl("label", "namespace", cluster.namespace, "downpour/calls-models=true")
     client = {"metadata": {}, "spec": template["spec"] | {"automountServiceAccountToken": True}}
+    token = {"secretKeyRef": {"name": "downpour-serve-token", "key": "token"}}
+    client["spec"]["containers"][0]["env"].append({"name": "TOKEN", "valueFrom": token})
     start_pod(cluster, "client", client, "python", "-c", script, "ask")
     replace(cluster.directory / "deploy/k8s/serving/serve.yaml", 'cpu: "1"', "cpu: 100m")
 

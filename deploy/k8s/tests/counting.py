@@ -1,4 +1,4 @@
-"""The pods of `cluster.py --overlay python`, which count records from a folder to the served scores.
+"""The pods of the scenarios `python` and `chart`, which count records from a folder to the served scores.
 
 `counting.py train` follows the folder, and adds 1 to a key's row for each of its records.
 `counting.py ask` fills the folder and calls the model servers. On SIGINT, it prints its counts.
@@ -6,6 +6,7 @@
 
 import http.client
 import json
+import os
 import random
 import signal
 import ssl
@@ -59,13 +60,14 @@ def ready_servers():
     )
     with urllib.request.urlopen(request, context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt")) as response:
         endpoints = [endpoint for item in json.load(response)["items"] for endpoint in item["endpoints"] or []]
-    return [endpoint["addresses"][0] for endpoint in endpoints if endpoint["conditions"]["ready"]]
+    return [endpoint["addresses"][0] + ":8080" for endpoint in endpoints if endpoint["conditions"]["ready"]]
 
 
-def scores(server):
+def scores(server, token):
     body = {"inputs": [{"name": "key", "datatype": "INT64", "shape": [len(KEYS)], "data": KEYS}]}
-    url = f"http://{server}:8080/v2/models/clicks/infer"
-    with urllib.request.urlopen(url, json.dumps(body).encode(), timeout=30) as response:
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    request = urllib.request.Request(f"http://{server}/v2/models/clicks/infer", json.dumps(body).encode(), headers)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
         return json.load(response)["outputs"][0]["data"]
 
 
@@ -79,6 +81,7 @@ def add_file():
 def ask():
     is_over = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: is_over.set())
+    token = os.environ["TOKEN"]
     written = Counter()
     requests = 0
     failures = 0
@@ -91,12 +94,13 @@ def ask():
             if servers or requests:
                 requests += 1
                 try:
-                    scores(random.choice(servers))
+                    scores(random.choice(servers), token)
                 except (OSError, IndexError, http.client.HTTPException) as error:
                     print(f"a request to one of {servers} failed: {error}", file=sys.stderr)
                     failures += 1
     for _ in range(CATCH_UP_S):
-        surplus = [score - written[key] for server in ready_servers() for key, score in enumerate(scores(server))]
+        answers = [scores(server, token) for server in ready_servers()]
+        surplus = [score - written[key] for answer in answers for key, score in enumerate(answer)]
         if surplus and not any(surplus):
             break
         time.sleep(1)

@@ -1,4 +1,4 @@
-"""Renders the manifests with `kubectl kustomize` and models the pods that they create."""
+"""Renders the manifests with kustomize or helm, and models the pods that they create."""
 
 import re
 import subprocess
@@ -12,7 +12,15 @@ ROOT = Path(__file__).resolve().parent.parent
 
 def render(directory):
     """Returns all objects of a kustomization."""
-    command = ["kubectl", "kustomize", str(directory)]
+    return objects_from("kubectl", "kustomize", directory)
+
+
+def render_chart(release, *options):
+    """Returns all objects of a release of the chart."""
+    return objects_from("helm", "template", release, ROOT / "chart", "--kube-version=1.29.0", *options)
+
+
+def objects_from(*command):
     text = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     return [document for document in yaml.safe_load_all(text) if document]
 
@@ -41,6 +49,7 @@ class Pod:
         self.name = owner["metadata"]["name"]
         self.labels = owner["spec"]["template"]["metadata"]["labels"]
         self.component = self.labels["app.kubernetes.io/component"]
+        self.release = self.labels["app.kubernetes.io/instance"]
         self.spec = owner["spec"]["template"]["spec"]
 
 

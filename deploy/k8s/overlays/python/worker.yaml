@@ -1,6 +1,6 @@
 # Trains DCN-v2 on the Census-Income data in the image. The SDK takes the worker's index from
 # JOB_COMPLETION_INDEX, and the cluster's address and the certificate from the variables in
-# base/config/environment.env.
+# base/environment.yaml.
 apiVersion: batch/v1
 kind: Job
 metadata:

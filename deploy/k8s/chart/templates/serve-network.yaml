@@ -1,0 +1,28 @@
+{{- if .Values.serving.job }}
+# Allows requests and scraping from labeled namespaces. No policy opens the admin port.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-serve
+  labels:
+    {{- include "downpour.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "downpour.selector" . | nindent 6 }}
+      app.kubernetes.io/component: model-server
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              downpour/calls-models: "true"
+      ports:
+        - port: inference
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              downpour/collects-metrics: "true"
+      ports:
+        - port: http
+{{- end }}

@@ -1,0 +1,71 @@
+# The image of all pods but workers. The default is `downpour` with the chart's version as its tag.
+image: ""
+imagePullSecrets: []
+# `coordinator`, `server`, `workers` and `serving` accept these two keys too, and theirs win.
+nodeSelector: {}
+tolerations: []
+# Environment variables of coordinators, servers, workers and psctl, such as OTEL_*.
+env: {}
+# Whether cert-manager issues the certificates. Otherwise, run setup.sh before `helm install`.
+certManager: false
+
+storage:
+  # A location such as s3://bucket/prefix, which replaces the volume for checkpoints.
+  bucket: ""
+  # ReadWriteOnce works only if all pods run on one node. Otherwise, use ReadWriteMany.
+  accessMode: ReadWriteOnce
+  className: ""
+  checkpoints: 10Gi
+  results: 5Gi
+
+coordinator:
+  # Settings, as the DOWNPOUR_* variables of `downpour-coordinator --help`.
+  env: {}
+  resources:
+    requests:
+      cpu: 250m
+      memory: 256Mi
+    limits:
+      memory: 512Mi
+
+server:
+  # The number of servers of a new cluster. Use `psctl scale ps` to change it afterward.
+  initialCount: 3
+  # The chart derives `data_threads` and `memory_limit` from these.
+  cpu: 1
+  memory: 1Gi
+  # Settings, as the DOWNPOUR_* variables of `downpour-ps --help`.
+  env: {}
+
+workers:
+  # A command such as [python, train.py]. If it is empty, the release has no workers.
+  command: []
+  # The image that contains the script.
+  image: ""
+  count: 2
+  resources:
+    requests:
+      cpu: 1
+      memory: 1Gi
+    limits:
+      memory: 2Gi
+
+serving:
+  # The job that the model servers follow. If it is empty, the release has no model servers.
+  job: ""
+  # More options of `downpour-serve`.
+  args: []
+  minReplicas: 2
+  maxReplicas: 10
+  resources:
+    requests:
+      cpu: "1"
+      memory: 1Gi
+    limits:
+      memory: 2Gi
+
+podMonitor:
+  # Needs the Prometheus Operator.
+  enabled: false
+  # The labels that the `podMonitorSelector` of your Prometheus asks for.
+  labels: {}
