@@ -133,6 +133,16 @@ def local_cluster(servers=1):
 
 
 @contextlib.contextmanager
+def extra_server(address):
+    """Yields a server that may be killed. `psctl local` would stop if it lost one of its own."""
+    process, stack = started(PROGRAMS / "downpour-ps", "--name=extra", "--coordinators", address)
+    with stack:
+        while all(node["name"] != "extra" for node in psctl("node", "list", "--coordinators", address)):
+            assert process.poll() is None, "the server has failed"
+        yield process
+
+
+@contextlib.contextmanager
 def model_server(*flags):
     """Yields the process and the URL of the model of the job "size"."""
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -343,7 +353,7 @@ def lifecycle(root):
 
     probe = distinct(200, 0, 100)
     model = Linear(200, 4)
-    with local_cluster(4) as (cluster, [victim, *servers]):
+    with local_cluster(3) as (cluster, servers), extra_server(cluster.address) as victim:
         options = {"checkpoints": root / "checkpoints", "checkpoint_every": "10h", "replicas": 2}
         with cluster.job("size", **options) as job:
             with stage("training", servers):

@@ -136,7 +136,9 @@ def test_workers_copy_one_version_of_a_checkpoint(cluster, job, tmp_path):
     jobs = [cluster.job(name, worker=index, warm_start=tmp_path, shards=3) for index in range(2)]
     job.table("t").write(np.arange(100), -rows[:100])
     psctl(cluster, "checkpoint", "create", job.name, "--to", tmp_path)
-    psctl(cluster, "checkpoint", "delete", tmp_path, job.name, "--keep=1", "--yes")
+    subprocess.check_call(
+        ["psctl", "checkpoint", "delete", tmp_path, job.name, "--keep=1", "--yes"]
+    )
 
     def work(warm):
         with warm:
