@@ -287,6 +287,27 @@ def test_a_delta_table_trains_only_added_rows(deltalake, train, tmp_path):
     assert train(path, skip_rewrites=True) == ids(400, 500)
 
 
+@pytest.mark.parametrize("partition", [None, "day"])
+def test_a_change_feed_gives_the_inserted_rows(deltalake, train, tmp_path, partition):
+    def upsert(keys):
+        merge = table.merge(rows(keys), "s.id = t.id", "s", "t")
+        merge.when_matched_update({"click": "1 - t.click"}).when_not_matched_insert_all().execute()
+
+    options = {"configuration": {"delta.enableChangeDataFeed": "true"}, "partition_by": partition}
+    deltalake.write_deltalake(tmp_path, rows(ids(100)), **options)
+    assert train(tmp_path) == ids(100)
+    table = deltalake.DeltaTable(tmp_path)
+    upsert(ids(50, 9000))
+    upsert(ids(20))
+    table.update({"click": "1 - click"}, predicate="id = 4")
+    table.delete("id = 5")
+    upsert(ids(8990, 9010))
+    assert train(tmp_path) == ids(100, 9010)
+    deltalake.write_deltalake(tmp_path, rows(ids(10)), mode="overwrite", predicate="id < 10")
+    with pytest.raises(downpour.DataError, match="rewrites rows"):
+        train(tmp_path)
+
+
 def test_a_delta_table_that_lost_rows_is_an_error(deltalake, train, tmp_path):
     configuration = {"delta.logRetentionDuration": "interval 0 seconds"}
     deltalake.write_deltalake(tmp_path, rows(ids(100)), configuration=configuration)

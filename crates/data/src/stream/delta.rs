@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use arrow_array::cast::AsArray as _;
+use arrow_schema::DataType;
 use delta_kernel::actions::deletion_vector::DeletionVectorDescriptor;
 use downpour_core::setting::Setting;
 use downpour_store::BucketPath;
@@ -22,7 +24,7 @@ use crate::source::discover::Found;
 use crate::source::lines::Lines;
 use crate::source::selector::Selector;
 use crate::source::storage::{Entry, Object, file_name, join};
-use crate::{Error, Files, Result, Schema};
+use crate::{Dataset as _, Error, Files, Result, Schema};
 
 /// To pass more commits than this, the kernel is faster than reading each of them.
 const STEPS_MAX: u64 = 64;
@@ -46,6 +48,8 @@ struct Addition {
     files: Vec<LiveFile>,
     /// The commit's operation, if its files may contain earlier rows.
     rewrite: Option<String>,
+    /// Whether the files are of the change data feed, of which only the inserts are read.
+    is_feed: bool,
 }
 
 /// What is known of the log.
@@ -197,8 +201,25 @@ impl DeltaStream {
                     || selector.evaluate(&partitions)? != Some(false);
             }
         }
+        let mut feed =
+            actions.iter().map(|action| &action["cdc"]).filter(|file| file.is_object()).peekable();
+        // The feed of an overwrite lists the rows that it writes again as inserts.
+        if rewrites
+            && feed.peek().is_some()
+            && matches!(operation, Some("MERGE" | "UPDATE" | "DELETE"))
+        {
+            let written_ms = files.iter().map(|file| file.written_ms).max().unwrap_or(0);
+            files.clear();
+            // The feed of an update or a deletion has no inserts.
+            for action in feed.filter(|_| operation == Some("MERGE")) {
+                let mut file = parse_file(&table, action).ok_or_else(|| self.damaged(version))?;
+                file.written_ms = written_ms;
+                files.push(file);
+            }
+            return Ok(Addition { table, files, rewrite: None, is_feed: true });
+        }
         let rewrite = rewrites.then(|| operation.unwrap_or("unknown operation").into());
-        Ok(Addition { table, files, rewrite })
+        Ok(Addition { table, files, rewrite, is_feed: false })
     }
 
     fn addition(&self, log: &mut Log, version: u64, snapshot: bool) -> Result<Arc<Addition>> {
@@ -211,7 +232,7 @@ impl DeltaStream {
             let mut table = self.open(Some(version), true)?;
             let mut files = std::mem::take(&mut table.files);
             files.sort_by_key(|file| file.written_ms);
-            Addition { table: Arc::new(table), files, rewrite: None }
+            Addition { table: Arc::new(table), files, rewrite: None, is_feed: false }
         } else {
             self.read_commit(log, version, &selector)?
         };
@@ -226,7 +247,8 @@ impl DeltaStream {
         Ok(addition)
     }
 
-    fn found(&self, table: &Table, file: &LiveFile) -> Result<Found> {
+    fn found(&self, addition: &Addition, file: &LiveFile) -> Result<Found> {
+        let table = &addition.table;
         if self.reader.storage.find(&file.object.path)?.is_none() {
             let cause = "this file of the Delta table was deleted before it was trained; let \
                          VACUUM keep files for longer";
@@ -239,9 +261,32 @@ impl DeltaStream {
         })?;
         Ok(Found {
             table: Some(table.schema.clone()),
-            deleted,
+            deleted: if addition.is_feed { self.other_changes(&file.object)? } else { deleted },
             ..Found::plain(file.object.clone(), file.partitions.clone())
         })
+    }
+
+    /// Returns the indices of the rows that are not inserts, in a file of the change data feed.
+    fn other_changes(&self, object: &Object) -> Result<Vec<u64>> {
+        let schema = Schema::parse("dim = 1\nkey = [{ column = '_change_type', table = 'type' }]")?;
+        let found = [Found::plain(object.clone(), Vec::new())];
+        let files = Files::of_found(&self.reader.storage, &found, &schema, None)?;
+        let Some(files) = files.filter(|files| files.summary().rows > 0) else {
+            return Ok(Vec::new());
+        };
+        let mut others = Vec::new();
+        let mut row = 0;
+        for split in files.splits()? {
+            for chunk in files.open(&split)? {
+                let kinds = arrow_cast::cast(chunk?.batch.column(0), &DataType::Utf8);
+                let kinds = kinds.map_err(|error| Error::file(&object.path, error))?;
+                for kind in kinds.as_string::<i32>() {
+                    others.extend((kind != Some("insert")).then_some(row));
+                    row += 1;
+                }
+            }
+        }
+        Ok(others)
     }
 
     fn cursor_at(&self, start: Start, after: Option<u64>) -> Result<String> {
@@ -332,7 +377,8 @@ impl Stream for DeltaStream {
                 } else if packer.is_empty() {
                     let reason = format!(
                         "{cause}, so new rows cannot be told from trained ones; use {} to skip \
-                         such commits, including any rows that they insert",
+                         such commits, including any rows that they insert. Later merges can be read \
+                         if the table has delta.enableChangeDataFeed",
                         Setting::SkipRewrites
                     );
                     return Err(Error::file(&self.root, reason));
@@ -344,7 +390,7 @@ impl Stream for DeltaStream {
             }
             while let Some(file) = files.get(cursor.file) {
                 let name = to_text(&(version, snapshot, cursor.file));
-                if !packer.add(&name, &self.found(&addition.table, file)?, &mut cursor.rest)? {
+                if !packer.add(&name, &self.found(&addition, file)?, &mut cursor.rest)? {
                     break;
                 }
                 cursor.file += 1;
@@ -374,7 +420,7 @@ impl Stream for DeltaStream {
             // The piece's fingerprint detects the file of another table.
             let addition = self.addition(log, version, snapshot)?;
             let file = addition.files.get(index).ok_or_else(|| self.replaced(version))?;
-            pieces.push((piece, self.found(&addition.table, file)?, file.written_ms));
+            pieces.push((piece, self.found(&addition, file)?, file.written_ms));
         }
         self.reader.read(pieces, schema, block_rows)
     }
@@ -385,7 +431,7 @@ impl Stream for DeltaStream {
         let addition = self.addition(log, log.latest, true)?;
         let mut newest = Vec::new();
         for file in addition.files.iter().rev().take(SAMPLE_FILES) {
-            newest.push(self.found(&addition.table, file)?);
+            newest.push(self.found(&addition, file)?);
         }
         self.reader.sample(&self.path, &newest, schema)
     }
