@@ -1,4 +1,4 @@
-//! Parses TFRecord files of `tf.train.Example`.
+//! Parses TFRecord files of `tf.train.Example` and `tf.train.SequenceExample`.
 //!
 //! See <https://www.tensorflow.org/tutorials/load_data/tfrecord>.
 
@@ -16,6 +16,29 @@ const HEADER_BYTES: usize = 8 + CHECKSUM_BYTES;
 struct Example {
     #[prost(message, optional, tag = "1")]
     features: Option<Features>,
+    /// Only a `SequenceExample` has these, and `features` is then its context.
+    #[prost(message, optional, tag = "2")]
+    lists: Option<FeatureLists>,
+}
+
+#[derive(Message)]
+struct FeatureLists {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<ListEntry>,
+}
+
+#[derive(Message)]
+struct ListEntry {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    list: Option<FeatureList>,
+}
+
+#[derive(Message)]
+struct FeatureList {
+    #[prost(message, repeated, tag = "1")]
+    steps: Vec<Feature>,
 }
 
 #[derive(Message)]
@@ -66,12 +89,10 @@ struct Int64List {
     values: Vec<i64>,
 }
 
-/// Parses one example. A feature with one value is that value, and one without any is null.
-pub(crate) fn parse(bytes: &[u8]) -> std::result::Result<Record<'_>, String> {
-    let example =
-        Example::decode(bytes).map_err(|error| format!("not a tf.train.Example ({error})"))?;
-    let convert = |Entry { name, feature }| {
-        let mut items: Vec<Value> = match feature.and_then(|feature| feature.kind) {
+impl Feature {
+    /// A feature with one value is that value, and one without any is null.
+    fn into_value<'a>(self) -> Value<'a> {
+        let mut items: Vec<Value> = match self.kind {
             Some(Kind::Bytes(list)) => {
                 list.values.into_iter().map(|bytes| Value::Text(bytes.into())).collect()
             }
@@ -79,10 +100,28 @@ pub(crate) fn parse(bytes: &[u8]) -> std::result::Result<Record<'_>, String> {
             Some(Kind::Integers(list)) => list.values.into_iter().map(Value::Integer).collect(),
             None => Vec::new(),
         };
-        let value = if items.len() > 1 { Some(Value::List(items)) } else { items.pop() };
-        (name.into(), value.unwrap_or(Value::Null))
+        if items.len() > 1 { Value::List(items) } else { items.pop().unwrap_or(Value::Null) }
+    }
+}
+
+/// Parses one example. A feature list becomes a list of its steps.
+pub(crate) fn parse(bytes: &[u8]) -> std::result::Result<Record<'_>, String> {
+    let example =
+        Example::decode(bytes).map_err(|error| format!("not a tf.train.Example ({error})"))?;
+    let context = example.features.unwrap_or_default().entries;
+    let mut lists = example.lists.unwrap_or_default().entries;
+    // The two parts have separate names, so both may have an `item`.
+    for list in &mut lists {
+        if context.iter().any(|entry| entry.name == list.name) {
+            list.name.extend_from_slice(b"_list");
+        }
+    }
+    let single = |Entry { name, feature }| (name.into(), feature.unwrap_or_default().into_value());
+    let sequence = |ListEntry { name, list }| {
+        let steps = list.unwrap_or_default().steps.into_iter();
+        (name.into(), Value::List(steps.map(Feature::into_value).collect()))
     };
-    Ok(example.features.unwrap_or_default().entries.into_iter().map(convert).collect())
+    Ok(context.into_iter().map(single).chain(lists.into_iter().map(sequence)).collect())
 }
 
 /// Returns the length of the record with which `bytes` start, if they start with one.
@@ -113,4 +152,21 @@ fn verified(bytes: &[u8]) -> Option<&[u8]> {
     let (data, stored) = bytes.split_last_chunk()?;
     let checksum = crc_fast::crc32_iscsi(data).rotate_right(15).wrapping_add(0xa282_ead8);
     (checksum == u32::from_le_bytes(*stored)).then_some(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feature_list_of_one_step_stays_a_list() {
+        let context = b"\x0a\x0b\x0a\x09\x0a\x01a\x12\x04\x1a\x02\x08\x09";
+        let lists = b"\x12\x0d\x0a\x0b\x0a\x01a\x12\x06\x0a\x04\x1a\x02\x08\x07";
+        let bytes = [&context[..], lists].concat();
+        let record = parse(&bytes).unwrap();
+        let [(_, Value::Integer(9)), (name, Value::List(steps))] = &record[..] else {
+            panic!("expected an integer and a list");
+        };
+        assert!(**name == *b"a_list" && matches!(steps[..], [Value::Integer(7)]));
+    }
 }
