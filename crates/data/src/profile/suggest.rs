@@ -314,9 +314,12 @@ fn single(column: &ColumnProfile) -> Section {
     let (min, max) = values.numbers.range().unwrap_or_default();
     let is_unique = distinct > CATEGORIES_MAX && distinct * 20 >= present * 19;
     let is_whole = matches!(kind, Kind::Integer | Kind::Float) && values.fractions == 0;
-    let is_time = is_whole && min > 1e8 && ends_with_word(&column.name, TIME_WORDS);
+    // RecBole's headers state a type, as in `user_id:token` and `timestamp:float`.
+    let name = column.name.strip_suffix(":float").unwrap_or(&column.name);
+    let is_time = is_whole && min > 1e8 && ends_with_word(name, TIME_WORDS);
     // Criteo and Avazu call their categories C1, C2 and so on. Hashes are too large to be amounts.
     let is_id = is_id_name(&column.name)
+        || column.name.ends_with(":token")
         || column.name.strip_prefix('C').is_some_and(|digits| digits.parse::<u32>().is_ok())
         || (kind == Kind::Integer && (column.is_string() || max.max(-min) > 1e15))
         || (kind == Kind::Integer && is_unique && max - min < 1.1 * present as f64);

@@ -274,7 +274,7 @@ impl Finder {
                 false => _ = self.visit_entry(selector, entry, false)?,
             }
         }
-        Ok(())
+        require_one_split(selector, &self.found[before..])
     }
 
     /// Adds a file, or returns a folder that must be listed.
@@ -303,6 +303,11 @@ impl Finder {
         let format = FileName::new(name).format;
         if is_marker(name) {
             return Ok(None);
+        }
+        if name.starts_with("ducklake-") && format == Some(Format::Parquet) {
+            let reason = "this file is of a DuckLake table, whose data files include deleted and \
+                          overwritten rows; write its current rows to a Parquet folder with DuckDB's COPY";
+            return Err(Error::file(&object.path, reason));
         }
         // A shell expands `**` to the uncommitted files of a Spark job too.
         if let Some((output, _)) = object.path.split_once("/_temporary/") {
@@ -467,4 +472,19 @@ fn folders_of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<String> {
 fn is_entered(folder: &str) -> bool {
     let name = file_name(folder);
     filter::partition(name).is_some() || FileName::new(name).format.is_some()
+}
+
+/// Fails if `files` mix the splits of a dataset, as Hugging Face and TFDS name their shards.
+fn require_one_split(selector: &Selector, files: &[Found]) -> Result<()> {
+    let has =
+        |name: &str, words: &[&str]| name.split(['-', '_', '.']).any(|word| words.contains(&word));
+    let names = files.iter().map(|file| file_name(&file.object.path));
+    let (train, others): (Vec<_>, Vec<_>) =
+        names.filter(|name| name.contains("-of-")).partition(|name| has(name, &["train"]));
+    let held_out = others.iter().find(|name| has(name, &["test", "validation", "valid", "dev"]));
+    let Some((train, held_out)) = train.first().zip(held_out) else { return Ok(()) };
+    Err(selector.error(format!(
+        "{train} and {held_out} belong to different splits; select one with a pattern such as \
+         *train*, or pass a path for each"
+    )))
 }
