@@ -101,7 +101,7 @@ class Shop:
 
     def __init__(self, folder):
         self.path = folder / "items.parquet"
-        self.flags = [f"--catalog={self.path}", "--poll-ms=20"]
+        self.flags = [f"--catalog={self.path}", "--poll-ms=20", "--attribute=color"]
         self.address = None
         self.write(catalog(0))
 
@@ -328,7 +328,7 @@ def test_bad_requests_and_catalogs_change_nothing(shop):
         "candidates": [[[1]], [2**70]],
         "similar_to": ["none"],
         "user": [{}, {"user": 1, "item": 2}, {"user": [[1]]}, {"user": [1, 2]}, {"user": "x"}],
-        "attributes": [["size"]],
+        "attributes": [["size"], ["price"]],
         "excluded": [[1]],
         "ranker": ["other ranker"],
     }.items():
@@ -343,6 +343,17 @@ def test_bad_requests_and_catalogs_change_nothing(shop):
     shop.update(catalog(4).assign(brand="no number"), "catalog_errors_total")
     shop.update(catalog(4).assign(item=None), "catalog_errors_total")
     assert shop.ask() == expected
+    assert "color" in shop.ask(attributes=["color"])["items"][0]["attributes"]
+
+
+def test_an_empty_or_unfinished_catalog_is_refused(trained, shop, tmp_path):
+    shop.update(catalog(5))
+    shop.update(catalog(5)[:0], "catalog_errors_total")
+    assert shop.metric("catalog_items") == len(catalog(5))
+    catalog(5).to_parquet(tmp_path / "part-0.parquet")
+    (tmp_path / "_temporary").mkdir()
+    with pytest.raises(downpour.DownpourError, match="is running or has failed"):
+        downpour.Recommender(downpour.load(trained.folder / "towers"), tmp_path)
 
 
 def test_vectors_follow_training_and_rollbacks(trained, tmp_path):

@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 24] = [
+pub(crate) static BENCHMARKS: [Benchmark; 25] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -109,6 +109,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 24] = [
         name: "serve",
         description: "the model server against PyTorch behind FastAPI",
         prepare: |build| build.on_programs("serve.py", FASTAPI),
+    },
+    Benchmark {
+        name: "overload",
+        description: "what the model server answers in time at three times its capacity",
+        prepare: |build| build.on_wheel("overload.py", &["onnx onnxruntime pandas psutil"]),
     },
     Benchmark {
         name: "recommend",

@@ -41,7 +41,9 @@ pub struct Catalog {
 }
 
 fn list(paths: &[String]) -> Result<Listed> {
-    Listed::new(paths, &FileSpec::default(), &[])
+    let listed = Listed::new(paths, &FileSpec::default(), &[])?;
+    listed.require_finished()?;
+    Ok(listed)
 }
 
 impl Catalog {

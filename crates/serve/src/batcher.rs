@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
+use crate::backlog::Backlog;
 use crate::error::{Error, Result};
 use crate::inputs::{Inputs, arrow};
 use crate::server::Server;
@@ -41,6 +42,7 @@ struct Job {
 #[derive(Clone)]
 pub(crate) struct Batcher {
     pub(crate) server: Arc<Server>,
+    pub(crate) backlog: Arc<Backlog>,
     jobs: mpsc::UnboundedSender<Job>,
 }
 
@@ -51,7 +53,9 @@ impl Batcher {
         stopping: CancellationToken,
     ) -> (Self, impl Future<Output = ()>) {
         let (jobs, queue) = mpsc::unbounded_channel();
-        (Self { server: server.clone(), jobs }, run(server, queue, stopping))
+        let limit_ms = server.config.queue_ms + 2 * server.config.batch_delay_ms;
+        let backlog = Backlog::new(limit_ms, 1, &server.metrics).into();
+        (Self { server: server.clone(), backlog, jobs }, run(server, queue, stopping))
     }
 
     /// Queues `inputs` and waits for their scores.
@@ -65,7 +69,7 @@ impl Batcher {
         self.server.metrics.queue.inc();
         // If the task is gone, the reply is dropped.
         _ = self.jobs.send(Job { inputs, reply, _permits: permits });
-        scores.await.unwrap_or_else(|_| {
+        self.backlog.wait_for(scores).await.unwrap_or_else(|_| {
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server is shutting down"))
         })
     }

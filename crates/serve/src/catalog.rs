@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_predict::Result;
 use downpour_predict::recommend::{Catalog, Index};
+use downpour_predict::{Error, Result};
 use tracing::{info, warn};
 
 use crate::server::{Indexes, Served, Server};
@@ -67,6 +67,9 @@ impl Updater {
             return Ok(false);
         }
         let catalog = read(&self.server)?;
+        if catalog.items().num_rows() == 0 {
+            return Err(invalid("it has no items; write it again".into()));
+        }
         let update =
             |index: &Index| Index::new(index.model().clone(), catalog.clone(), Some(index));
         let updated = indexes.iter().map(|index| index.as_ref().map(update).transpose());
@@ -116,5 +119,15 @@ impl Updater {
 }
 
 fn read(server: &Server) -> Result<Arc<Catalog>> {
-    Ok(Catalog::read(&server.config.catalog, server.config.catalog_id.as_deref())?.into())
+    let catalog = Catalog::read(&server.config.catalog, server.config.catalog_id.as_deref())?;
+    for column in &server.config.attribute {
+        catalog
+            .column(column)
+            .map_err(|problem| invalid(format!("{problem}; check --attribute")))?;
+    }
+    Ok(catalog.into())
+}
+
+fn invalid(problem: String) -> Error {
+    Error::Model { object: "--catalog".into(), problem }
 }

@@ -44,6 +44,10 @@ pub(crate) struct Config {
     /// The catalog's column of IDs (default: item_id, item or id)
     #[arg(long, value_name = "COLUMN")]
     pub(crate) catalog_id: Option<String>,
+    /// A column of the catalog that requests may ask for. Repeat it for several columns
+    #[arg(long, value_name = "COLUMN")]
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) attribute: Vec<String>,
     /// Checkpoint location (a directory or {s3,gs,az}://bucket/prefix) from which to apply each new
     /// checkpoint of the job
     #[arg(long, value_name = "LOCATION")]
@@ -77,6 +81,9 @@ pub(crate) struct Config {
     /// are already waiting
     #[arg(long, value_name = "MS")]
     pub(crate) batch_delay_ms: u64,
+    /// Longest expected wait of a new request, in milliseconds. Beyond it, requests get status 429
+    #[arg(long, value_name = "MS")]
+    pub(crate) queue_ms: u64,
     /// Maximum number of requests that are waiting to be scored. Further ones get status 429
     #[arg(long, value_name = "REQUESTS")]
     pub(crate) queue_size: usize,
@@ -145,6 +152,7 @@ impl Default for Config {
             name: Vec::new(),
             catalog: Vec::new(),
             catalog_id: None,
+            attribute: Vec::new(),
             follow: None,
             job: Vec::new(),
             pin: Vec::new(),
@@ -154,6 +162,7 @@ impl Default for Config {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             batch_rows: 256,
             batch_delay_ms: 0,
+            queue_ms: 250,
             queue_size: 1024,
             queue_bytes: 256 << 20,
             request_bytes_max: 8 << 20,
@@ -210,6 +219,7 @@ impl Options for Config {
             ("threads", self.threads as u64, 1, 1024),
             ("batch_rows", self.batch_rows as u64, 1, 1 << 20),
             ("batch_delay_ms", self.batch_delay_ms, 0, YEAR_MS),
+            ("queue_ms", self.queue_ms, 1, YEAR_MS),
             ("queue_size", self.queue_size as u64, 1, 1 << 20),
             ("queue_bytes", self.queue_bytes as u64, 1, 1 << 40),
             // Positions within a request are 32-bit numbers.

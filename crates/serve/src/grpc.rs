@@ -136,7 +136,9 @@ fn describe(server: &Server, method: &str, message: &Bytes) -> Result<Reply> {
 
 async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> {
     let server = &batcher.server;
-    let mut request: ModelInferRequest = decode(receive(server, body).await?)?;
+    let message = receive(server, body).await?;
+    batcher.backlog.admit()?;
+    let mut request: ModelInferRequest = decode(message)?;
     let model = server.model(&request.model_name, &request.model_version)?;
     call.span.text("model.version", model.version());
     let mut outputs = Vec::new();

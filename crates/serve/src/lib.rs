@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod backlog;
 mod batcher;
 mod catalog;
 pub mod cli;

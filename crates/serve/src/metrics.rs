@@ -12,6 +12,7 @@ pub(crate) struct Metrics {
     pub(crate) batch_rows: Histogram,
     pub(crate) batch_latency: Histogram,
     pub(crate) queue: IntGauge,
+    pub(crate) abandoned: IntCounter,
     pub(crate) connections: IntGauge,
     pub(crate) model: IntGaugeVec,
     pub(crate) unauthorized: IntCounter,
@@ -64,6 +65,10 @@ impl Metrics {
                 .latency("downpour_serve_batch_seconds", "Time to score a batch"),
             queue: registry
                 .gauge("downpour_serve_queue_requests", "Requests that are waiting to be scored"),
+            abandoned: registry.counter(
+                "downpour_serve_abandoned_requests_total",
+                "Requests whose client left before the answer",
+            ),
             connections: registry.gauge("downpour_serve_connections", "Open connections"),
             model: registry.gauge_by(
                 "downpour_serve_model_info",

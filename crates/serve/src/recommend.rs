@@ -42,12 +42,16 @@ async fn queue(
 ) -> Result<Reply> {
     let (body, received) = transport::read(server, body).await;
     received?;
+    server.search_backlog.admit()?;
     let _places = server.search_queue.reserve(body.len())?;
-    let thread = server.search_threads.clone().acquire_owned().await;
-    let server = server.clone();
-    let search = tokio::task::spawn_blocking(move || {
-        let _thread = thread;
-        answer(&server, &name, &version, &body)
+    let search = server.search_backlog.wait_for(async {
+        let thread = server.search_threads.clone().acquire_owned().await;
+        let server = server.clone();
+        let search = move || {
+            let _thread = thread;
+            answer(&server, &name, &version, &body)
+        };
+        tokio::task::spawn_blocking(search).await
     });
     search.await.map_err(|_| Error::internal("the search failed; see the server's log"))?
 }
@@ -71,6 +75,13 @@ fn answer(server: &Server, name: &str, version: &str, body: &[u8]) -> Result<Rep
     for (position, json) in batch.into_iter().enumerate() {
         let request = Request::parse(json)
             .map_err(|error| if is_batch { error.in_request(position) } else { error })?;
+        let listed = &server.config.attribute;
+        if let Some(column) = request.attributes.iter().find(|column| !listed.contains(column)) {
+            return Err(Error::invalid(format!(
+                "attributes: this server does not return {}; list it with --attribute",
+                quote(column)
+            )));
+        }
         let ranker =
             request.ranker.as_ref().map(|name| find(server, &indexes, name)).transpose()?;
         requests.push((request, ranker));

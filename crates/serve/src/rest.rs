@@ -168,6 +168,7 @@ async fn infer(
     let (body, received) = transport::read(server, body).await;
     let model = server.model(&route.name, &route.version)?;
     call.span.text("model.version", model.version());
+    batcher.backlog.admit()?;
     let request = decode(&model, head, &body, server.config.request_rows_max);
     drop(body);
     if let Err(mut error) = received {

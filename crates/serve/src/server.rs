@@ -11,6 +11,7 @@ use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::info;
 
+use crate::backlog::Backlog;
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::drift::Window;
@@ -34,6 +35,7 @@ pub(crate) struct Server {
     pub(crate) indexes: ArcSwap<Indexes>,
     pub(crate) queue: Queue,
     pub(crate) search_queue: Queue,
+    pub(crate) search_backlog: Backlog,
     pub(crate) search_threads: Arc<Semaphore>,
 }
 
@@ -66,8 +68,10 @@ impl Server {
             drift: Window::new(Duration::from_millis(config.drift_window_ms)),
             model: ArcSwapOption::empty(),
         };
+        let metrics = Metrics::new(&node.registry);
         Self {
-            metrics: Metrics::new(&node.registry),
+            search_backlog: Backlog::new(config.queue_ms, config.threads, &metrics),
+            metrics,
             credentials: ArcSwap::from_pointee(credentials),
             models: names.iter().map(served).collect(),
             indexes: ArcSwap::default(),

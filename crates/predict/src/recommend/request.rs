@@ -31,7 +31,8 @@ pub struct Request {
     pub ranker: Option<String>,
     pub(super) retrieve: Option<usize>,
     pub(super) output: Option<String>,
-    pub(super) attributes: Vec<String>,
+    /// The catalog's columns to return.
+    pub attributes: Vec<String>,
 }
 
 impl Request {

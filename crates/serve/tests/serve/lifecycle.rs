@@ -59,6 +59,18 @@ async fn full_queue_gets_429_and_shutdown_drains_it() {
 }
 
 #[test]
+fn abandoned_request_is_counted_and_not_scored() {
+    let server = Server::start(&format!("{WAIT} --batch-rows=2"));
+    let mut impatient = Client::new(&server.address);
+    impatient.send_infer(&user("ada"));
+    server.wait_for("queue_requests", 1.0);
+    drop(impatient);
+    server.wait_for("abandoned_requests_total", 1.0);
+    server.infer(&user("alan")).assert_logits(&[-1.]);
+    assert_eq!(server.metric("batch_rows_sum"), Some(1.0));
+}
+
+#[test]
 fn memory_of_waiting_requests_is_bounded() {
     let server = Server::start(&format!("{WAIT} --queue-bytes=3000 --request-bytes-max=3000"));
     let mut first = Client::new(&server.address);

@@ -166,6 +166,14 @@ impl Listed {
         self.found = self.found.drain(..).step_by(step).collect();
     }
 
+    /// Fails if a job such as Spark's has begun to write the files, and has not committed them.
+    pub(crate) fn require_finished(&self) -> Result<()> {
+        let reason =
+            "a write into this folder is running or has failed; let it finish, or repeat it";
+        let folder = self.finder.skipped.get(&Skipped::Temporary).into_iter().flatten().next();
+        folder.map_or(Ok(()), |folder| Err(Error::file(folder, reason)))
+    }
+
     /// Returns a hash that changes when a file does.
     pub(crate) fn revision(&self) -> u64 {
         self.found.iter().fold(0, |hash, (_, stamp)| mix64(hash ^ stamp))
