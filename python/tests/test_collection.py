@@ -113,7 +113,7 @@ def test_strings_and_empty_batches(job):
     assert stored(job, "c") == downpour.hash_ids("c", ["red"]).tolist()
 
 
-def test_all_tables_are_pulled_in_one_round_trip(cluster, job):
+def test_all_tables_are_pulled_in_one_round_trip(cluster):
     _, args = server(cluster)
 
     def pulls():
@@ -121,11 +121,11 @@ def test_all_tables_are_pulled_in_one_round_trip(cluster, job):
         with opener.open(f"http://{args[args.index('--http') + 1]}/metrics") as response:
             return int(re.search(rb"downpour_ps_pull_seconds_count (\d+)", response.read())[1])
 
-    model = torch.nn.ModuleList([downpour.nn.Embedding("t", 2), EmbeddingBagCollection(CONFIGS)])
-    job.optimizer(model)
-    # One round trip has parallel requests on all connections to the server.
-    before = pulls()
-    model[0](torch.arange(60))
-    between = pulls()
-    model[1](jagged(["x", "y", "z"], torch.arange(60), torch.full((30,), 2)))
-    assert pulls() - between == between - before > 0
+    # With more shards, a round trip has one request on each connection to a server that is idle.
+    with cluster.job("one-round-trip", shards=1) as job:
+        model = EmbeddingBagCollection(CONFIGS)
+        job.optimizer(model)
+        before = pulls()
+        model(jagged(["x", "y", "z"], torch.arange(60), torch.full((30,), 2)))
+        assert pulls() - before == 1
+    cluster.delete_job("one-round-trip")
