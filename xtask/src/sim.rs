@@ -1,14 +1,16 @@
 //! Builds and runs the simulator. Its `sim` feature replaces clocks, networks and disks in
 //! Downpour's crates. All other libraries are those of the tests.
 
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
 use std::thread;
 
 use crate::steps::Tier;
 use crate::{Result, process};
 
-const DEFAULT_SEEDS: &str = "1..5";
+/// The first seed runs twice, to show that a run can be repeated.
+const DEFAULT_SEEDS: [u64; 5] = [1, 1, 2, 3, 4];
 const FULL_SEEDS: &str = "1..21";
 /// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
 /// time: the step then searches [`SEARCH_SEEDS`] and prints the seed to enter here.
@@ -75,24 +77,73 @@ fn build_command(root: &Path, tier: Tier) -> Command {
     cargo
 }
 
+/// The simulations of the default tier. Their time is virtual, so they can run at the lowest
+/// priority, on the cores that the other tests leave idle.
+pub(crate) struct Background(Vec<(u64, Child, PathBuf)>);
+
+impl Background {
+    pub(crate) fn start(root: &Path) -> Result<Self> {
+        let program = build(root, Tier::Default)?;
+        process::deny_warnings(&mut build_command(root, Tier::Default))?;
+        let mut runs = Self(Vec::new());
+        for (index, seed) in DEFAULT_SEEDS.into_iter().enumerate() {
+            let log = program.with_extension(format!("{index}.out"));
+            let start = || {
+                let mut nice = process::command(root, "nice");
+                nice.args(["-n", "19"]).arg(&program).args([
+                    "--seed",
+                    &seed.to_string(),
+                    "-o",
+                    "json",
+                ]);
+                nice.stdout(File::create(&log)?).stderr(Stdio::null()).spawn()
+            };
+            let child = start().map_err(|error| format!("cannot start the simulator: {error}"))?;
+            runs.0.push((seed, child, log));
+        }
+        Ok(runs)
+    }
+
+    pub(crate) fn finish(mut self) -> Result<()> {
+        let mut outputs = Vec::new();
+        for (seed, child, log) in &mut self.0 {
+            let ended = child.wait().and_then(|status| Ok((status, fs::read(log)?)));
+            let (status, stdout) = ended.map_err(|error| format!("seed {seed}: {error}"))?;
+            let output = Output { status, stdout, stderr: Vec::new() };
+            if !status.success() {
+                return Err(format!(
+                    "`cargo xtask sim --seed {seed}` fails: {}",
+                    describe(&output)
+                ));
+            }
+            eprintln!("Seed {seed} passed");
+            outputs.push(output);
+        }
+        eprintln!("The planted bugs were left for `cargo xtask test --full`");
+        compare_runs(&outputs[0], &outputs[1])
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.0.iter_mut().for_each(|(_, child, _)| _ = child.kill());
+    }
+}
+
 /// Runs the `sim` step of `cargo xtask test`.
 pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+    if tier == Tier::Default {
+        return Background::start(root)?.finish();
+    }
     let program = build(root, tier)?;
     process::deny_warnings(&mut build_command(root, tier))?;
     let sim = || process::command(root, &program);
-    let seeds = if tier == Tier::Full { FULL_SEEDS } else { DEFAULT_SEEDS };
-    process::run(sim().args(["--seeds", seeds]))?;
-    if tier == Tier::Full {
-        process::run(sim().args(["--crash", "all"]))?;
-    }
+    process::run(sim().args(["--seeds", FULL_SEEDS]))?;
+    process::run(sim().args(["--crash", "all"]))?;
     let runs = in_parallel(&["1", "1"], |seed| {
         process::output(sim().args(["--seed", seed, "-o", "json"]))
     })?;
     compare_runs(&runs[0], &runs[1])?;
-    if tier == Tier::Default {
-        eprintln!("The planted bugs were left for `cargo xtask test --full`");
-        return Ok(());
-    }
 
     // Test the simulation itself: it must find every planted bug.
     let bugs = process::stdout(sim().arg("--bugs"))?;

@@ -132,10 +132,21 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()
     }
     let started = Instant::now();
     let mut times = Vec::new();
+    let mut simulation = None;
     for (index, step) in steps.iter().enumerate() {
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
-        (step.run)(root, tier).map_err(|error| {
+        if step.name == "test"
+            && tier == Tier::Default
+            && steps[index..].iter().any(|later| later.name == "sim")
+        {
+            simulation = Some(sim::Background::start(root)?);
+        }
+        let result = match simulation.take_if(|_| step.name == "sim") {
+            Some(simulation) => simulation.finish(),
+            None => (step.run)(root, tier),
+        };
+        result.map_err(|error| {
             let name = step.name;
             let full = if tier == Tier::Full { " --full" } else { "" };
             format!(
