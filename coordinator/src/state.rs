@@ -326,6 +326,7 @@ impl State {
             Command::EvictHolder(stalled) => self.evict_holder(&stalled),
             Command::ReplaceJob(replacement) => self.replace_job(replacement),
             Command::AcceptQuality(job) => self.accept_quality(job),
+            Command::ChangeStream(job, change) => self.change_stream(job, &change),
             Command::AdvanceTaskQueue(job, session, generation, advance) => {
                 self.advance_task_queue(job, session, generation, advance)
             }

@@ -83,6 +83,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/CreateCheckpoint", &[Server, Worker, Operator]),
     ("Operator/CancelCheckpoint", &[Server, Operator]),
     ("Operator/AcceptQuality", &[Operator]),
+    ("Operator/ChangeStream", &[Operator]),
     ("Operator/SetConsistency", TRAIN),
     ("Operator/SetOptimizers", TRAIN),
     ("Operator/GetEvents", &[Coordinator, Server, Operator, Reader]),

@@ -2,8 +2,9 @@
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +24,7 @@ from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
-from downpour.errors import DataError, UsageError
+from downpour.errors import DataError, DownpourError, UsageError
 from downpour.optim._optimizer import Optimizer
 
 if TYPE_CHECKING:
@@ -34,6 +35,9 @@ _log = logging.getLogger("downpour")
 #: Without `epochs`, training ends after this many epochs without a better score.
 _PATIENCE = 2
 _EPOCHS_MAX = 100
+#: A stream stops at the third failing batch among this many, because the model must be at fault.
+_RECENT_BATCHES = 200
+_FAILURES_MAX = 2
 
 
 def fit(
@@ -85,10 +89,12 @@ def fit(
             job.name,
             _EPOCHS_MAX,
         )
-    if model.batch is None and not isinstance(data, Stream):
+    has_network = loader.is_left_behind and model.native.graph_fingerprint() is not None
+    if model.batch is None and not isinstance(data, Stream) and not has_network:
         # An earlier run or the other workers have done all the work, but an export needs a batch.
-        for batch in islice(Dataset(data, loader.schema, shard=False), 1):
-            model.batch = batch
+        with suppress(DataError) if loader.is_left_behind else nullcontext():
+            for batch in islice(Dataset(data, loader.schema, shard=False), 1):
+                model.batch = batch
     return history
 
 
@@ -115,6 +121,8 @@ class Run:
         self._epoch = 0
         self._epochs: dict[int, dict[str, float]] = {}
         self._validations: list[dict[str, Any]] = []
+        #: Whether each of the latest batches of a stream has failed.
+        self._failures: deque[bool] = deque(maxlen=_RECENT_BATCHES)
 
     @property
     def validated_epochs(self) -> int:
@@ -130,23 +138,51 @@ class Run:
         optimizer: Optimizer,
         loss_of: Callable[[Batch], Tensor],
     ) -> dict[str, Any]:
-        batch_size = loader.options.batch_size
+        def compute(batch: Batch) -> Tensor:
+            optimizer.zero_grad()
+            loss = loss_of(batch)
+            # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
+            # A quiet stream consists of such batches.
+            (loss * (len(batch) / loader.options.batch_size)).backward()
+            return loss
+
         with torch.enable_grad():
             for batch in batches:
-                optimizer.zero_grad()
-                loss = loss_of(batch)
-                # The loss is a mean, so a few leftover samples would otherwise count as a whole
-                # batch. A quiet stream consists of such batches.
-                (loss * (len(batch) / batch_size)).backward()
-                optimizer.step(loss=loss)
-                # The step has copied the loss to the host, together with the gradients.
-                self._record(batch, self._step.last_loss)
+                if (loss := self._attempt(loader, compute, batch)) is not None:
+                    optimizer.step(loss=loss)
+                    # The step has copied the loss to the host, together with the gradients.
+                    self._record(batch, self._step.last_loss)
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
             "best": loader.best,
             "stopped_early": loader.stopped_early,
         }
+
+    def _attempt(
+        self, loader: Loader, compute: Callable[[Batch], Tensor], batch: Batch
+    ) -> Tensor | None:
+        """Returns the loss, or `None` for a batch of a stream on which the model fails twice."""
+        source = loader.source
+        # At the end of the data, a batch would be dropped without proof that the model works.
+        if not isinstance(source, Stream) or not (source.follow or self._step.has_pushed):
+            return compute(batch)
+        for _ in range(2):
+            try:
+                loss = compute(batch)
+            except (DownpourError, MemoryError, torch.OutOfMemoryError):
+                raise
+            except Exception as error:
+                if sum(self._failures) >= _FAILURES_MAX:
+                    raise
+                failure = error
+            else:
+                self._failures.append(False)
+                return loss
+        self._failures.append(True)
+        records = loader.reject_batch()
+        _log.warning("skipped a batch on which the model fails: %s", records, exc_info=failure)
+        return None
 
     def _record(self, batch: Batch, loss: float | None) -> None:
         # `Loader.best` counts epochs from 1 too.

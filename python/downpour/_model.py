@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _native, _signature, _stamp, _torch_private
+from downpour import _check, _native, _network, _signature, _stamp, _torch_private
 from downpour._device import floats
 from downpour._environment import group_size
 from downpour._item_set import SharedItems
@@ -58,6 +58,8 @@ class AttachedModel:
         self.loader_device: torch.device | None = None
         #: The `example`, `predict` and `outputs` of the last export that had any.
         self.exported: tuple[Any, ...] | None = None
+        #: It is taken before training, which may change the attributes of a layer.
+        self.fingerprint = _network.fingerprint(module)
         self.embeddings = [
             child for child in module.modules() if isinstance(child, EmbeddingModule)
         ]

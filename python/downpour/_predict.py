@@ -64,6 +64,7 @@ class Model:
         self.path = location.directory() or location.uri()
         self.native = _native.Model(self.path)
         described = json.loads(self.native.describe())
+        self._aliases: dict[str, list[str]] = described["aliases"]
         self.job: str = described["job"]
         self.version: str = described["version"]
         self.inputs = tuple(
@@ -118,7 +119,12 @@ class Model:
         return report
 
     def _stream(self, frame: object) -> object:
-        names = [column.name for column in self.inputs]
+        present = _frames.column_names(frame, "frame")
+        names = []
+        for column in self.inputs:
+            spellings = [column.name, *self._aliases.get(column.name, ())]
+            found = [name for name in spellings if _frames.parent(name, present) is not None]
+            names += found or [column.name]
         return _frames.select(frame, names).__arrow_c_stream__()
 
     def __reduce__(self) -> tuple[Any, ...]:

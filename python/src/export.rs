@@ -53,6 +53,8 @@ pub(crate) struct Request {
     location: String,
     job: String,
     checkpoint: String,
+    /// Whether the user has chosen the checkpoint.
+    is_named: bool,
     path: String,
     rows: String,
     unseen: String,
@@ -207,7 +209,15 @@ impl Request {
                 let exporter = Exporter::new(Some(&self.path), registry, options).await?;
                 let catalog = Catalog::new(Store::connect(&self.location, Access::Read).await?);
                 let checkpoint = CheckpointName::new(&self.checkpoint)?;
-                let manifest = catalog.manifest(&self.job, &checkpoint).await?;
+                let mut manifest = catalog.manifest(&self.job, &checkpoint).await?;
+                let breach = manifest.stream().and_then(|stream| stream.quality.breach.clone());
+                if let Some(breach) = breach.filter(|_| !self.is_named) {
+                    manifest = catalog.approved(&self.job).await?.manifest;
+                    let name = &manifest.checkpoint;
+                    tracing::warn!(
+                        "exporting the last approved checkpoint {name}, because {breach}"
+                    );
+                }
                 Ok::<_, Failure>((exporter, catalog, manifest))
             };
             let prepared = stop.run_until_cancelled(Box::pin(preparing)).await;

@@ -445,6 +445,11 @@ impl Job {
         self.with_job(py, downpour_engine::Job::withdraw_graph)
     }
 
+    /// Returns the fingerprint of the model from which the stored network was made, if it is known.
+    fn graph_fingerprint(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.with_job(py, |job| Ok(job.graph()?.and_then(|graph| graph.fingerprint)))
+    }
+
     /// Returns true if the job stores a network for which the user gave arguments.
     fn has_custom_graph(&self, py: Python<'_>) -> PyResult<bool> {
         self.with_job(py, |job| Ok(job.graph()?.is_some_and(|graph| !graph.automatic)))

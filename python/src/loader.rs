@@ -56,6 +56,8 @@ enum Running {
     Evaluating(Box<(Option<Step>, Evaluation)>),
     /// The job has moved on from this data.
     Skipped,
+    /// The other workers have taken the tasks of this loop.
+    Stalled,
     Closed,
 }
 
@@ -160,7 +162,13 @@ impl Running {
             Self::Training(steps) | Self::Fed(steps, _) => {
                 state.check_accumulation()?;
                 state.set_step(None);
-                Ok(match steps.next_event()? {
+                let event = steps.next_event();
+                if let Err(Error::Stalled(_)) = event {
+                    state.end_loader();
+                    *self = Self::Stalled;
+                    return Ok(Next::End);
+                }
+                Ok(match event? {
                     Some(Event::Step(mut step)) => {
                         let next = load(&mut step, &mut state, Some(steps));
                         state.set_step(Some(step));
@@ -184,7 +192,7 @@ impl Running {
                 *step = evaluation.next()?;
                 Ok(step.as_mut().map_or(Next::End, |step| load(step, &mut state, None)))
             }
-            Self::Skipped => Ok(Next::End),
+            Self::Skipped | Self::Stalled => Ok(Next::End),
             Self::Closed => Err(usage(
                 "this training loop was closed, because a restore or another loader has \
                  started; validate with job.evaluate, or on batches without job.prefetch",
@@ -265,6 +273,23 @@ impl Loop {
         })
     }
 
+    /// Returns a loop without batches if the job has left `paths` behind.
+    #[staticmethod]
+    fn skipping(
+        py: Python<'_>,
+        job: &Job,
+        paths: Vec<String>,
+        seed: Option<u64>,
+    ) -> PyResult<Option<Self>> {
+        let shared = job.0.get(py)?.clone();
+        wait(py, move || {
+            // The previous loop holds the state while it closes.
+            drop(shared.state.lock());
+            let skips = shared.explain(shared.passes.lock().skip(&shared.job, &paths, seed))?;
+            Ok(skips.then(|| Self(Local::new(Owned { shared, running: Running::Skipped.into() }))))
+        })
+    }
+
     /// Starts a training loop whose batches [`Loop::feed`] announces.
     #[staticmethod]
     fn fed(py: Python<'_>, job: &Job, tables: Vec<String>, depth: Option<usize>) -> PyResult<Self> {
@@ -332,6 +357,11 @@ impl Loop {
             shared.state.lock().withhold_batch();
             Ok(())
         })
+    }
+
+    /// See [`StepState::reject_batch`].
+    fn reject_batch(&self, py: Python<'_>) -> PyResult<String> {
+        self.with(py, |_, shared| Ok(shared.state.lock().reject_batch()))
     }
 
     /// Returns the number of batches that the program fetches beyond the one that it trains.
@@ -425,6 +455,7 @@ impl Loop {
                 }
                 Running::Evaluating(evaluating) => json!(evaluating.1.report()?),
                 Running::Skipped => json!({"skipped": true}),
+                Running::Stalled => json!({"stalled": true}),
                 Running::Fed(..) | Running::Closed => json!({}),
             };
             Ok(report.to_string())

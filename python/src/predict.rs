@@ -36,6 +36,7 @@ impl Model {
             "job": model.job(),
             "version": model.version(),
             "inputs": model.columns(),
+            "aliases": model.schema().spec().file.aliases,
             "outputs": model.outputs(),
         });
         described.to_string()

@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import subprocess
 import time
 import urllib.request
@@ -205,10 +206,10 @@ class Follower(Process):
 
     def __init__(self, directory: Path, location: Any, *more: str, poll_ms: int = 100) -> None:
         self.address = new_address()
-        self.admin = new_address()
+        self.location = location
         self.scratch = directory / "scratch"
         flags = [f"--follow={location}", f"--job={JOB}", f"--scratch-dir={self.scratch}"]
-        flags += [f"--listen={self.address}", f"--admin={self.admin}", f"--poll-ms={poll_ms}"]
+        flags += [f"--listen={self.address}", f"--poll-ms={poll_ms}"]
         super().__init__(directory / "follower.log", "downpour-serve", *flags, *more)
 
     def counts(self) -> list[float] | None:
@@ -220,8 +221,21 @@ class Follower(Process):
         except OSError:
             return None
 
-    def order(self, route: str) -> None:
-        _post(f"{self.admin}/{route}", None)
+    def polls(self) -> int:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{self.address}/metrics", timeout=60) as response:
+            [count] = re.findall(rb"^downpour_serve_polls_total (\d+)", response.read(), re.M)
+        return int(count)
+
+    def catch_up(self) -> None:
+        """Waits for the end of a poll that begins after this call."""
+        before = self.polls()
+        wait_until(lambda: self.polls() >= before + 2)
+
+    def obey(self, command: str, *flags: str) -> None:
+        """Changes the channel with `psctl model`, and waits for the server."""
+        run_psctl("model", command, self.location, JOB, *flags)
+        self.catch_up()
 
 
 def _post(url: str, body: bytes | None) -> Any:

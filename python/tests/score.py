@@ -242,6 +242,8 @@ def attempt(function, v):
         return None
 
 
+if "missing_by_column" in spec:
+    raise SystemExit("this script does not support missing values for single columns")
 MISSING = {b"", *(word.encode() for word in spec["missing"])}
 MISSING_NUMBERS = [x for word in spec["missing"] if (x := attempt(float, word)) is not None]
 MISSING |= {attempt(canonical, word) for word in MISSING} - {None}

@@ -129,7 +129,7 @@ def test_fit_on_a_stream_stores_the_network_for_a_follower(tmp_path):
 
     def assert_served(logits):
         wait_until(follower.counts)
-        follower.order("unpin")
+        follower.catch_up()
         assert follower.counts() == pytest.approx(logits.sigmoid().tolist(), abs=1e-5)
 
     with Cluster(tmp_path) as cluster, ExitStack() as stack:

@@ -156,7 +156,7 @@ def test_every_program_runs_the_id_graph(cluster, job, tmp_path):
     )
     assert_close(pq.read_table(scores)["output"].to_numpy(), model(ids))
     location = tmp_path / "checkpoints"
-    with serve(tmp_path / "log", "--model", path, "--follow", location) as [_, address]:
+    with serve(tmp_path / "log", "--model", path, "--follow", location) as [address]:
         assert_close(served(address, job, rows), model(ids))
         for flags in (["--incremental"], []):
             model.offsets += 7

@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import urllib.error
 from contextlib import ExitStack
 
 import azurite
@@ -21,6 +20,7 @@ from clusters import (
     current,
     export,
     listed,
+    run_psctl,
     wait_until,
 )
 
@@ -254,9 +254,8 @@ def test_follower_and_resume_get_the_chosen_model(tmp_path, location):
         cluster.connection.delete_job(JOB)
         job = cluster.job(location, keep_checkpoints=0)
         assert counts(job) == all_keys(5)
-        follower.order(f"pin/{job.save()}")
-        follower.order("rollback")
-        assert follower.counts() == all_keys(5), "the rejected checkpoint is not the previous one"
+        rollback = run_psctl("model", "rollback", location, JOB, "--before=now", "--dry-run")
+        assert good in rollback.stdout, "the rejected checkpoint is not the previous one"
 
         # A fresh start holds even if the cluster is lost before the first checkpoint.
         Counter(cluster.job(location, fresh=True)).push()
@@ -268,16 +267,15 @@ def test_follower_and_resume_get_the_chosen_model(tmp_path, location):
         cluster.psctl("checkpoint", "create", JOB)
         wait_until(lambda: first not in [entry["checkpoint"] for entry in listed(location)])
         assert good in [entry["checkpoint"] for entry in listed(location)]
-        follower.order("unpin")
+        follower.catch_up()
         assert follower.counts() == all_keys(5)
         wait_until(lambda: follower.count("has started fresh"))
-        with pytest.raises(urllib.error.HTTPError, match="409"):
-            follower.order(f"pin/{job.save()}")  # The new life has stored no network.
-        follower.order(f"pin/{export(job, tmp_path / 'second')}")
-        follower.order("unpin")
+        assert "has no network" in run_psctl("model", "promote", location, JOB, check=False).stderr
+        export(job, tmp_path / "second")
+        follower.obey("promote")
         assert follower.counts() == all_keys(1)
-        cluster.restore(location, good)
-        wait_until(lambda: follower.counts() == all_keys(5))
+        follower.obey("rollback", "--release")
+        assert follower.counts() == all_keys(5)
 
 
 def test_jobs_write_only_to_the_allowed_locations(tmp_path):

@@ -19,6 +19,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 import torch
+from clusters import run_psctl
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pages import blocks, run
@@ -166,7 +167,8 @@ requests = st.fixed_dictionaries(
 @settings(max_examples=30, deadline=None, database=None)
 @given(st.integers(0, 99), st.sampled_from([0.99, 0.9, 0.01, 0]), st.lists(requests, max_size=5))
 def test_top_k_equals_a_brute_force_search(shop, seed, share, batch):
-    shop.update(catalog(seed, share))
+    # A server refuses an empty catalog, so the smallest has one item.
+    shop.update(catalog(seed, share) if share else catalog(seed).head(1))
     with closing(sqlite3.connect(":memory:")) as database:
         shop.items.to_sql("items", database)
         for request, response in zip(batch, shop.post(batch), strict=True):
@@ -366,7 +368,7 @@ def test_vectors_follow_training_and_rollbacks(trained, tmp_path):
 
     follow = f"--follow={trained.folder / 'checkpoints'}"
     with (
-        serve(tmp_path / "log", *trained.flags, *shop.flags, follow) as [admin, shop.address],
+        serve(tmp_path / "log", *trained.flags, *shop.flags, follow) as [shop.address],
         ThreadPoolExecutor(1) as pool,
     ):
         first = shop.ask(k=100)
@@ -386,7 +388,8 @@ def test_vectors_follow_training_and_rollbacks(trained, tmp_path):
                 scores = [score for _, score in pairs(shop.ask(k=100))]
                 assert scores == pytest.approx([score for _, score in expected], abs=1e-4)
             shop.update(catalog(0))
-            call(admin, f"/models/towers/pin/{first['model_version']}", b"")
+            pin = ["model", "pin", trained.folder / "checkpoints", "towers"]
+            run_psctl(*pin, "--checkpoint", first["model_version"])
             eventually(lambda: shop.ask(k=100) == first)
             assert shop.metric('oldest_vector_age_seconds{model="towers"}') > 0
         finally:

@@ -64,7 +64,7 @@ def run(cluster, tmp_path_factory):
 def test_the_served_model_is_calibrated_on_complete_data(cluster, run, tmp_path):
     location = f"file://{run.directory}/checkpoints"
     flags = ["--model", run.directory / "export", f"--follow={location}"]
-    with serve(tmp_path / "log", *flags) as [_, address]:
+    with serve(tmp_path / "log", *flags) as [address]:
         version, served = infer(address, {"user": USERS})
         assert 0.95 < calibration(served) < 1.05
         for kind in (["--incremental"], []):

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from clusters import run_psctl
 from support import DIM, INIT, loss_of, psctl, write_parquet
 from torch import Tensor, nn
 
@@ -118,7 +119,7 @@ def eventually(condition: Callable[[], Any]) -> Any:
 
 @contextmanager
 def serve(log: Path, *flags: Any) -> Iterator[list[str]]:
-    """Yields the addresses of a server, the public one last, and expects a clean shutdown."""
+    """Yields the addresses of a server, and expects a clean shutdown."""
     command = ["downpour-serve", "--listen=127.0.0.1:0", "--threads=2", *flags]
     with log.open("w") as file, subprocess.Popen(command, stderr=file) as process:
         try:
@@ -203,7 +204,7 @@ def test_server_follows_a_job_and_refuses_damage(
         return name, pytest.approx(training.scores(), abs=1e-5)
 
     flags = ["--model", training.directory / "export", f"--follow=file://{checkpoints}"]
-    with serve(tmp_path / "log", *flags) as [admin, address]:
+    with serve(tmp_path / "log", *flags) as [address]:
         versions = []
         for _ in range(2):
             versions.append(train_and_save("--incremental"))
@@ -216,13 +217,13 @@ def test_server_follows_a_job_and_refuses_damage(
         with serve(tmp_path / "fresh.log", "--model", tmp_path / "fresh") as [fresh]:
             assert infer(fresh) == infer(address)
 
-        call(admin, "/rollback", b"")
-        assert infer(address) == versions[0]
+        run_psctl("model", "rollback", checkpoints, "ctr")
+        eventually(lambda: infer(address) == versions[0])
         damaged, _ = train_and_save("--incremental")
         file = max((checkpoints / "ctr" / damaged).glob("shard-*"))
         file.write_bytes(file.read_bytes()[:-8] + b"damaged!")
-        call(admin, "/unpin", b"")
-        assert "downpour_serve_follow_errors_total 1\n" in call(address, "/metrics")
+        run_psctl("model", "promote", checkpoints, "ctr")
+        eventually(lambda: "downpour_serve_follow_errors_total 1\n" in call(address, "/metrics"))
         assert infer(address)[0] in (versions[0][0], versions[1][0])
         eventually(lambda: infer(address) == versions[1])
 

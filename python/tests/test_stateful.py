@@ -102,6 +102,8 @@ class Lifecycle(RuleBasedStateMachine):
         #: The locations whose files may have changed since they were last restored and exported.
         self.unchecked = set()
         self.served = None
+        #: The state of the channel `live`: "unset", "following" or "pinned".
+        self.channel = "unset"
         #: Each state dict that was taken, with its model.
         self.state_dicts = []
         #: The keys of each file in the folder that the job reads as a stream.
@@ -141,7 +143,8 @@ class Lifecycle(RuleBasedStateMachine):
         self.current[location] = name
         self.unchecked.add(location)
         self.recoverable = self.live
-        if location == "own" and (self.served is None or self.served.life == self.live.life):
+        is_followed = self.served is None or self.served.life == self.live.life
+        if location == "own" and is_followed and self.channel != "pinned":
             self.served = self.live
 
     def change(self, rows):
@@ -240,7 +243,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.forget_checkpoints_of_this_life()
         self.record("own", name)
 
-    @rule(keys=some_keys, remedy=st.sampled_from(["accept", "skip"]))
+    @rule(keys=some_keys, remedy=st.sampled_from(["accept", "skip", "seek"]))
     def withhold_and_decide(self, keys, remedy):
         self.train_what_has_arrived(keys, None, 8)
         good = self.live
@@ -252,8 +255,8 @@ class Lifecycle(RuleBasedStateMachine):
             self.cluster.psctl("checkpoint", "accept", JOB)
         else:
             self.cluster.leave()
-            flags = ["--replace", "--yes", "--skip-until=now"]
-            self.cluster.psctl("checkpoint", "restore", self.own, JOB, *flags)
+            self.cluster.psctl("checkpoint", "restore", self.own, JOB, "--replace", "--yes")
+            self.leave_out_the_rest(remedy)
             self.live = replace(good, streamed=len(self.arrived))
             self.join()
         self.forget_checkpoints_of_this_life()
@@ -262,6 +265,47 @@ class Lifecycle(RuleBasedStateMachine):
         # This removes the limit, which the other actions do not expect.
         self.forget_checkpoints_of_this_life()
         self.train_what_has_arrived(keys, None, 8)
+
+    def leave_out_the_rest(self, command):
+        times = ["now"] if command == "seek" else ["--from=1d", "--until=now"]
+        self.cluster.psctl("stream", command, JOB, *times)
+
+    @rule(keys=some_keys, way=st.sampled_from(["leave", "warm start"]))
+    def carry_the_position_over(self, keys, way):
+        self.join()
+        stream = self.arrive(keys)
+        with closing(iter(self.job.loader(stream, SCHEMA, 2))) as batches:
+            self.counter.learn(next(batches))
+        self.job.save()
+        self.cluster.leave()
+        self.forget_checkpoints_of_this_life()
+        if way == "leave":
+            self.cluster.psctl("stream", "leave", JOB)
+            self.join()
+            assert list(self.job.loader({"key": keys}, SCHEMA, seed=next(self.numbers)))
+        else:
+            self.join(fresh=True, warm_start=self.own / JOB)
+            self.live = replace(self.live, life=next(self.numbers), item_id="key")
+        self.catch_up(stream, 2)
+        self.export(negated=False)
+        self.promote()
+
+    @rule()
+    def promote(self):
+        run_psctl("model", "promote", self.own, JOB)
+        self.channel = "following"
+        self.served = self.model_in("own")
+
+    @rule(command=st.sampled_from(["pin", "rollback"]))
+    def hold_a_version(self, command):
+        if command == "rollback":
+            self.train_and_save("own", full=False)
+            self.promote()
+            earlier = self.served
+            self.train_and_save("own", full=False)
+            self.served = earlier
+        run_psctl("model", command, self.own, JOB)
+        self.channel = "pinned"
 
     def interrupt(self, batches, fault):
         """Makes the job train the first step of a task again."""
@@ -337,7 +381,8 @@ class Lifecycle(RuleBasedStateMachine):
         name = kept[-1 - age % len(kept)]
         self.cluster.restore(self.root / location, name)
         self.live = self.saved[location][name]
-        if location == "own" and self.live.life != self.model_in("own").life:
+        is_other_life = self.live.life != self.model_in("own").life
+        if location == "own" and is_other_life and self.channel == "unset":
             self.served = self.live
         self.record(location, name)
         self.join()
@@ -362,7 +407,7 @@ class Lifecycle(RuleBasedStateMachine):
     def start_fresh(self, warm):
         self.join(fresh=True, warm_start=self.own / JOB if warm else None)
         source = self.model_in("own") if warm else Model(0, {})
-        self.live = Model(next(self.numbers), source.rows, items=source.items)
+        self.live = Model(next(self.numbers), source.rows, source.streamed, items=source.items)
         self.train(KEYS[:2])
         self.export(negated=warm)
 
@@ -370,7 +415,6 @@ class Lifecycle(RuleBasedStateMachine):
     def kill_follower(self):
         self.follower.kill()
         self.follower.start()
-        self.served = self.model_in("own")
 
     @rule(together=st.booleans())
     def stop_servers(self, together):
@@ -426,8 +470,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def check_follower(self):
         wait_until(self.follower.counts)
-        # This returns after a poll, so the follower has seen the last action.
-        self.follower.order("unpin")
+        self.follower.catch_up()
         assert self.follower.counts() == self.served.scores()
         assert len(list(self.follower.scratch.iterdir())) == 1
 

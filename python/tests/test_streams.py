@@ -165,7 +165,8 @@ def test_bad_data_that_is_learned_in_a_window_is_caught(tmp_path, folder):
         assert window["samples"] == 4096 and window["auc"] > 0.7
         assert "in a row" in stream["breach"]
         cluster.leave()
-        cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y", "--skip-until=now")
+        cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y")
+        cluster.psctl("stream", "seek", JOB, "now")
         job = cluster.job(location)
         Clicks(job)
         assert not list(job.loader(folder.new(), CLICKS))
@@ -224,16 +225,19 @@ def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
             name = job.save()
         folder.add(key=KEYS)
 
-        def resume(batch_size, *flags):
+        def resume(batch_size, time=None):
             cluster.leave()
             restore = ["checkpoint", "restore", location, JOB, f"--checkpoint={name}"]
-            cluster.psctl(*restore, "--replace", "-y", *flags)
+            cluster.psctl(*restore, "--replace", "-y")
+            if time:
+                cluster.psctl("stream", "seek", JOB, time)
             job = cluster.job(location, keep_checkpoints=100)
             count(job, Counter(job), folder.new(), batch_size=batch_size)
             return sorted(counts(job))
 
         assert resume(3) == resume(7) == [2] * 16
-        assert resume(4, f"--skip-until={before:%FT%TZ}") == [1] * 12 + [2] * 4
+        # A seek to before a task cuts it anew, so it repeats the first step and loses nothing.
+        assert resume(4, f"{before:%FT%TZ}") == [2] * 12 + [3] * 4
         cluster.psctl("job", "pause", JOB)
         cluster.restore(location, name)
         assert cluster.describe()["paused"]
@@ -276,7 +280,7 @@ def test_a_new_job_saves_its_start_at_the_end(tmp_path, folder, is_warm, min_auc
         # No window has vouched for this model, so model servers must not get it.
         assert not cluster.describe()["stream"].get("approved")
         if min_auc:
-            restore = ["checkpoint", "restore", location, JOB, "--replace", "--skip-until=now"]
+            restore = ["checkpoint", "restore", location, JOB, "--replace"]
             assert "no checkpoint has passed" in cluster.psctl(*restore, check=False).stderr
         folder.add(key=KEYS[4:], age_s=60)
         cluster.restore(location, current(location))
@@ -389,8 +393,7 @@ def test_skipping_a_rewrite_still_knows_the_trained_files(tmp_path, folder):
         job.save()
         folder.add(key=KEYS, age_s=5)
         cluster.leave()
-        flags = ["--replace", "--yes", "--skip-until=now"]
-        cluster.psctl("checkpoint", "restore", location, JOB, *flags)
+        cluster.psctl("stream", "seek", JOB, "now")
         job = cluster.job(location)
         counter = Counter(job)
         count(job, counter, folder.new())
@@ -525,7 +528,7 @@ def test_bad_window_is_not_served(tmp_path, folder, remedy):
 
         def served():
             wait_until(follower.counts)
-            follower.order("unpin")
+            follower.catch_up()
             return follower.counts()
 
         batches = iter(job.loader(stream, CLICKS))
@@ -548,9 +551,11 @@ def test_bad_window_is_not_served(tmp_path, folder, remedy):
         else:
             batches.close()
             cluster.leave()
-            restore = ["checkpoint", "restore", location, JOB, "--replace", "-y", "--skip-until"]
-            assert "twice" in cluster.psctl(*restore, "2020-01-01T00:00:00Z", check=False).stderr
-            cluster.psctl(*restore, "now")
+            with cluster.connection.open(JOB, checkpoint=location) as opened:
+                assert counts(opened) == good
+            cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y")
+            assert "twice" in cluster.psctl("stream", "seek", JOB, "1d", check=False).stderr
+            cluster.psctl("stream", "seek", JOB, "now")
             job = cluster.job(location, keep_checkpoints=1)
             model = Clicks(job)
             assert counts(job) == good == served()

@@ -6,7 +6,7 @@ use downpour_checkpoint::manifest::{DESCRIPTION_LABEL, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::model::spec::JobSpec;
-use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
 use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -45,7 +45,6 @@ pub async fn command(
         if_version,
         keep_task_queue,
         temporary,
-        skip_until_ms,
     } = request;
     let named =
         |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
@@ -74,6 +73,8 @@ pub async fn command(
         named(checkpoint)?
     } else if keeps_name && damaged.is_none() {
         catalog.resume_point(&job).await.map_err(none)?
+    } else if temporary && damaged.is_none() {
+        Box::pin(catalog.approved(&job)).await.map_err(none)?.manifest.checkpoint
     } else {
         catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
     };
@@ -132,7 +133,7 @@ pub async fn command(
         let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
         task_queue.map(|task_queue| task_queue.with_best_restored().with_new_run(cluster.version))
     } else {
-        saved_task_queue(&handle.cluster(), manifest, skip_until_ms)?
+        saved_task_queue(&handle.cluster(), &catalog, manifest).await
     };
     let checkpoint_spec = v1::RestoreSpec {
         uri,
@@ -160,36 +161,26 @@ pub async fn command(
 }
 
 /// Returns the task queue with which a job continues from `manifest`.
-fn saved_task_queue(
+async fn saved_task_queue(
     cluster: &Cluster,
+    catalog: &Catalog,
     manifest: &Manifest,
-    skip_until_ms: Option<u64>,
-) -> Result<Option<TaskQueue>, Failure> {
+) -> Option<TaskQueue> {
     let name = manifest.checkpoint.as_str();
-    let running = cluster.jobs.values().find(|job| job.view.spec.name == manifest.job.name);
-    let running = running.and_then(|job| cluster.task_queues.get(&job.view.job));
-    let mut task_queue = manifest.task_queue.clone();
-    if let Some(until_ms) = skip_until_ms {
-        // The last good checkpoint may be from before the job went on to its stream.
-        if let Some(plan) = running.map(|queue| queue.plan()).filter(|plan| plan.is_stream()) {
-            task_queue = Some(match task_queue {
-                Some(saved) if saved.plan().data == plan.data || !saved.is_finished() => saved,
-                Some(saved) => saved.followed_by(plan.clone()),
-                None => TaskQueue::new(plan.clone(), 0),
-            });
-        }
-        let no_stream = || Failure::Invalid(format!("checkpoint {name} has not read a stream"));
-        let skipping = task_queue.ok_or_else(no_stream)?.skipping(until_ms);
-        task_queue = Some(skipping.map_err(|error| Failure::Invalid(error.to_string()))?);
-    }
+    let mut task_queue = manifest.task_queue.clone()?;
     // A checkpoint cannot record its own approval, and the one that it names may be deleted.
-    let approved = running.and_then(|queue| queue.stream()?.quality.approved.as_ref());
-    let is_approved = approved.is_some_and(|approved| name == approved.checkpoint);
-    if let Some(queue) = task_queue.as_mut().filter(|_| is_approved || skip_until_ms.is_some())
-        && let Some(tasks) = queue.stream().map(|stream| stream.tasks)
-        && let Some(quality) = queue.quality_mut().filter(|quality| quality.breach.is_none())
-    {
-        quality.accept(tasks, Some(name));
+    let running = cluster.jobs.values().find(|job| job.view.spec.name == manifest.job.name);
+    let approved = running.and_then(|job| cluster.stream(job.view.job)?.quality.approved.as_ref());
+    let mut is_approved = approved.is_some_and(|approved| name == approved.checkpoint);
+    if !is_approved && manifest.stream().is_some_and(StreamState::is_withheld) {
+        let is_reached = |other: &Manifest| other.checkpoint <= manifest.checkpoint;
+        let found = catalog.servable(&manifest.job.name, &manifest.life, is_reached).await;
+        is_approved = matches!(found, Ok(Some(found)) if found.checkpoint == manifest.checkpoint);
     }
-    Ok(task_queue)
+    if let Some(stream) = manifest.stream().filter(|_| is_approved)
+        && let Some(quality) = task_queue.quality_mut().filter(|quality| quality.breach.is_none())
+    {
+        quality.accept(stream.tasks, Some(name));
+    }
+    Some(task_queue)
 }

@@ -208,6 +208,21 @@ impl Operator for Service {
         Ok(Response::new(v1::AcceptQualityResponse {}))
     }
 
+    async fn change_stream(
+        &self,
+        request: Request<v1::ChangeStreamRequest>,
+    ) -> RpcResult<v1::ChangeStreamResponse> {
+        let request = request.into_inner();
+        if request.dry_run {
+            let changed =
+                self.read().await?.changed_stream(JobId(request.job), &request.try_into()?);
+            changed.map_err(|rejection| Status::failed_precondition(rejection.to_string()))?;
+        } else {
+            self.propose(Body::ChangeStream(request)).await?;
+        }
+        Ok(Response::new(v1::ChangeStreamResponse {}))
+    }
+
     async fn evict_session(
         &self,
         request: Request<v1::EvictSessionRequest>,

@@ -209,9 +209,9 @@ impl State {
             let restored_from = &job.view.requests.restore;
             // Treat a retry after a lost response as success. If the job has since been used or has
             // lost a shard, a replace request restores it again.
-            let skipped = self.cluster.stream(view.job).and_then(|stream| stream.skip_until_ms);
+            let positions = self.cluster.task_queues.get(&view.job).map(|queue| queue.positions());
             let untouched = job.sessions.is_empty()
-                && skipped == task_queue.as_ref().and_then(|queue| queue.stream()?.skip_until_ms)
+                && positions == task_queue.as_ref().map(TaskQueue::positions)
                 && job.checkpoints.current_at_restore == current_at_restore
                 && job.checkpoints.locations.iter().all(|location| !location.taken_over)
                 && view.sessions.high_water == high_water

@@ -25,9 +25,7 @@ use downpour_core::id::{
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::protocol::claims::Action;
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_core::protocol::task_queue::{
-    Advance, CURSOR_BYTES_MAX, Plan, StreamSettings, TaskQueue,
-};
+use downpour_core::protocol::task_queue::{Advance, Plan, StreamChange, StreamSettings, TaskQueue};
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -67,8 +65,8 @@ pub struct LoggedCommand {
     #[prost(
         oneof = "Body",
         tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, \
-                22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 70, 80, 81, 82, 101, 102, \
-                103"
+                22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 63, 70, 80, 81, 82, 101, \
+                102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -169,6 +167,8 @@ pub enum Body {
     AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
     #[prost(message, tag = "62")]
     AcceptQuality(v1::AcceptQualityRequest),
+    #[prost(message, tag = "63")]
+    ChangeStream(v1::ChangeStreamRequest),
     #[prost(message, tag = "65")]
     Attach(v1::AttachRequest),
     #[prost(message, tag = "70")]
@@ -421,6 +421,8 @@ pub enum Command {
     ReplaceJob(Replacement),
     /// Approves all training of a job's stream so far.
     AcceptQuality(JobId),
+    /// Changes a job's position in its stream.
+    ChangeStream(JobId, StreamChange),
     /// Reports a worker's finished tasks and requests new ones from the task queue of this
     /// generation.
     AdvanceTaskQueue(JobId, SessionId, u64, Advance),
@@ -647,13 +649,13 @@ impl TryFrom<Body> for Command {
                     session: one,
                     plan,
                     limits,
-                    first_cursor,
+                    start,
                     visit,
                 } = request;
-                check_range("first_cursor", first_cursor.len() as u64, 0, CURSOR_BYTES_MAX as u64)?;
+                let start = start.map(TryInto::try_into).transpose()?;
                 let limits = limits.map(TryInto::try_into).transpose()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
-                let settings = StreamSettings { limits, first_cursor };
+                let settings = StreamSettings { limits, start };
                 Command::DefineTaskQueue(job(id)?, session(one)?, plan, nonzero(visit), settings)
             }
             Body::AdvanceClaim(request) => {
@@ -662,6 +664,9 @@ impl TryFrom<Body> for Command {
             Body::EvictHolder(request) => Command::EvictHolder((&request).try_into()?),
             Body::ReplaceJob(command) => Command::ReplaceJob(command.try_into()?),
             Body::AcceptQuality(request) => Command::AcceptQuality(job(request.job)?),
+            Body::ChangeStream(request) => {
+                Command::ChangeStream(job(request.job)?, request.try_into()?)
+            }
             Body::AdvanceTaskQueue(request) => {
                 let id = job(request.job)?;
                 let one = session(request.session)?;

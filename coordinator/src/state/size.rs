@@ -122,7 +122,7 @@ impl State {
                 .map(|one| {
                     task_queue_bytes(one.plan())
                         + one.validation().text_bytes()
-                        + one.earlier_cursor_bytes()
+                        + one.earlier_position_bytes()
                 })
                 .sum::<usize>()
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::quality::{Candidate, Quality};
 use downpour_core::protocol::task_queue::{
-    DEFINITIONS_BYTES_MAX, Plan, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
+    DEFINITIONS_BYTES_MAX, Plan, StreamChange, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
+    TaskQueue,
 };
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1;
@@ -44,6 +45,21 @@ impl Cluster {
         })
     }
 
+    /// Returns the job's task queue as it would be after an operator's change.
+    pub(crate) fn changed_stream(
+        &self,
+        id: JobId,
+        change: &StreamChange,
+    ) -> Result<TaskQueue, Rejection> {
+        let refuse = |problem| {
+            Rejection::FailedPrecondition(format!("the job keeps its position, because {problem}"))
+        };
+        let known = self.task_queues.get(&id);
+        let mut task_queue = TaskQueue::clone(known.ok_or_else(|| refuse("it reads no stream"))?);
+        task_queue.change_stream(change).map_err(refuse)?;
+        Ok(task_queue)
+    }
+
     /// Returns the location, job and name of each checkpoint that is approved or may be next.
     pub(super) fn servable_checkpoints(&self) -> impl Iterator<Item = (&str, &str, &str)> {
         let of_jobs = self.jobs.iter().filter_map(|(&id, job)| {
@@ -68,7 +84,7 @@ impl State {
         session: SessionId,
         plan: Plan,
         visit: Option<u64>,
-        StreamSettings { limits, first_cursor }: StreamSettings,
+        StreamSettings { limits, start }: StreamSettings,
     ) -> Outcome {
         let run_before = self.cluster.task_queues.get(&id).map(|task_queue| task_queue.run());
         let reply = self.enter_run(id, session, plan, visit)?;
@@ -98,8 +114,10 @@ impl State {
         }
         if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
             let task_queue = Arc::make_mut(task_queue);
-            task_queue.start_stream_at(&first_cursor);
             task_queue.continue_stream();
+            if start.is_some_and(|start| task_queue.start_stream_at(start)) {
+                self.capture_start(id);
+            }
         }
         if let Some(quality) = self.quality_mut(id) {
             quality.limits = limits;
@@ -126,6 +144,33 @@ impl State {
         Ok(Reply::Done)
     }
 
+    pub(super) fn change_stream(&mut self, id: JobId, change: &StreamChange) -> Outcome {
+        let name = &self.job(id)?.view.spec.name;
+        let task_queue = self.cluster.changed_stream(id, change)?;
+        let action = match change {
+            StreamChange::Skip(_) => "skips a range of",
+            StreamChange::Seek(_) => "moves forward in",
+            StreamChange::Rewind(_) => "repeats a part of",
+            StreamChange::Leave => "may leave",
+        };
+        self.record_event("job", format!("job {name} {action} its stream"));
+        self.cluster.task_queues.insert(id, task_queue.into());
+        Ok(Reply::Done)
+    }
+
+    /// Puts the first position of a run into the open checkpoint, whose shards may get the marks of
+    /// its tasks.
+    fn capture_start(&mut self, id: JobId) {
+        let Some(started) = self.cluster.captured_task_queue(id) else { return };
+        let open = self.cluster.job(id).and_then(Job::unsaved_checkpoint);
+        let captured = open.and_then(|open| open.task_queue.as_ref());
+        if captured.is_some_and(|captured| captured.run == started.run)
+            && let Some(open) = &mut self.job_mut(id).checkpoints.open
+        {
+            open.task_queue = Some(started);
+        }
+    }
+
     /// Adds the tasks that have just been cut to the open checkpoint. Its shards may get their
     /// marks, which are right only if a restored job trains the very same tasks.
     pub(super) fn capture_new_tasks(&mut self, id: JobId) {
@@ -145,6 +190,7 @@ impl State {
         captured.cursor = stream.cursor.to_string();
         captured.revision = stream.revision;
         captured.skip_until_ms = stream.skip_until_ms;
+        captured.skipped_ranges = stream.skipped_ranges.iter().map(Into::into).collect();
         captured.is_ending = false;
         record.epoch = 0;
     }

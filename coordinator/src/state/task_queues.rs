@@ -48,7 +48,8 @@ impl State {
                 return Ok(Reply::Done);
             }
             check_may_leave_stream(task_queue, &differences)?;
-            if !task_queue.is_finished() && !task_queue.is_untouched() {
+            let is_midway = !task_queue.is_finished() && !task_queue.is_untouched();
+            if is_midway && task_queue.stream().is_none() {
                 let epoch = task_queue.epoch() + 1;
                 let epochs = task_queue.plan().epochs;
                 return Err(Rejection::AlreadyExists(format!(
@@ -62,7 +63,7 @@ impl State {
             Some(previous) => previous.followed_by(plan),
             None => TaskQueue::new(plan, 0),
         };
-        if task_queue.earlier_cursor_bytes() > CURSOR_BYTES_MAX {
+        if task_queue.earlier_position_bytes() > CURSOR_BYTES_MAX {
             let problem = "the job cannot remember its position in yet another stream; \
                            warm-start a new job from it";
             return Err(Rejection::FailedPrecondition(problem.into()));
@@ -181,11 +182,13 @@ fn check_may_leave_stream(task_queue: &TaskQueue, differences: &[String]) -> Res
              or restore an earlier one before training on other data"
         )));
     }
-    if task_queue.is_finished() || task_queue.is_untouched() {
+    let (leased, _) = task_queue.leased_and_pending();
+    if task_queue.is_finished() || task_queue.is_untouched() || (stream.may_leave && leased == 0) {
         return Ok(());
     }
     Err(Rejection::AlreadyExists(format!(
-        "the job follows a stream, and can leave it only after a run that stops at its end: {}",
+        "the job follows a stream, and can leave it only after a run that stops at its end, or \
+         after `psctl stream leave`: {}",
         differences.join("; ")
     )))
 }

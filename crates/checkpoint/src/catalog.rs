@@ -618,7 +618,7 @@ impl Catalog {
     }
 
     /// Deletes the checkpoints of all lives that [`Catalog::plan_retention`] reports as surplus,
-    /// except the current model and its best and approved checkpoints.
+    /// except the current model, its best and approved checkpoints, and those of the channels.
     ///
     /// # Errors
     /// Fails if a store operation fails.
@@ -629,6 +629,10 @@ impl Catalog {
         used: &[CheckpointName],
     ) -> Result<PruneResult, Error> {
         let mut used = used.to_vec();
+        for channel in self.channels(job).await?.into_values() {
+            let served = self.servable(job, &channel.choice.life, |_| true).await?;
+            used.extend(served.map(|manifest| manifest.checkpoint));
+        }
         match self.latest(job).await {
             Ok(Latest { manifest, .. }) => {
                 used.extend(manifest.best());
@@ -684,7 +688,7 @@ impl Catalog {
                 Some((by, _)) => needed.push((name.clone(), by.clone())),
             }
         }
-        if referenced.is_empty() {
+        if referenced.keys().all(|name| listed.iter().any(|(other, _)| other == name)) {
             self.delete_unused_attachments(job, &listed).await?;
         }
         Ok(needed)

@@ -36,6 +36,9 @@ pub struct Claim {
     pub life: String,
     /// True if this life displaced another one by a restore, and not by a fresh start.
     pub life_was_restored: bool,
+    /// An earlier life that model servers keep until an operator promotes this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_life: Option<String>,
     /// True if the job started from scratch, so that a resume must not go back to `parent`.
     pub started_fresh: bool,
     /// The lowest time in the names of this epoch's checkpoints. It is after all earlier names, so
@@ -123,6 +126,25 @@ impl Catalog {
         Err(Malformed::new("claim", problem).in_object(self.store().full_name(&object)))
     }
 
+    /// Returns the newest claim up to `newest` that `accept` accepts.
+    ///
+    /// # Errors
+    /// See [`Catalog::newest_claim`].
+    pub async fn find_claim(
+        &self,
+        job: &str,
+        newest: Option<Claim>,
+        accept: impl Fn(&Claim) -> bool,
+    ) -> Result<Option<Claim>, Error> {
+        let mut claim = newest;
+        while let Some(other) = claim.take_if(|claim| !accept(claim))
+            && let Some(epoch) = other.epoch.checked_sub(1)
+        {
+            claim = self.claim(job, epoch).await?;
+        }
+        Ok(claim)
+    }
+
     /// Makes `writer` the successor of `previous`, which must be the newest claim.
     ///
     /// # Errors
@@ -147,7 +169,15 @@ impl Catalog {
         };
         let newest_ms = self.names(job).await?.last().and_then(CheckpointName::unix_ms);
         let names_from_ms = newest_ms.map_or(0, |unix_ms| unix_ms + 1);
+        let served_life = match (previous, takeover) {
+            (Some(previous), _) if previous.life == life => previous.served_life.clone(),
+            (Some(previous), Takeover::FreshStart | Takeover::Save) => {
+                Some(Box::pin(self.default_life(job, previous)).await?)
+            }
+            _ => None,
+        };
         let claim = Claim {
+            served_life,
             epoch: previous.map_or(1, |previous| previous.epoch + 1),
             writer,
             life: life.into(),

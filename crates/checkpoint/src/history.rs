@@ -3,7 +3,7 @@
 use downpour_core::protocol::task_queue::StreamState;
 use downpour_core::sim_bugs::{Bug, planted};
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, Latest};
 use crate::claim::Claim;
 use crate::manifest::Manifest;
 use crate::name::CheckpointName;
@@ -23,8 +23,8 @@ pub struct History<'a> {
     claim: Option<Claim>,
     end: Option<CheckpointName>,
     has_yielded: bool,
-    /// Whether a manifest has approved all remaining checkpoints.
-    is_approved: bool,
+    /// The checkpoint that a manifest has approved. That covers the earlier ones up to a breach.
+    approved: Option<CheckpointName>,
 }
 
 impl<'a> History<'a> {
@@ -42,15 +42,7 @@ impl<'a> History<'a> {
         while let Some(fence) = claim.take_if(|claim| claim.is_fence() && claim.epoch > 0) {
             claim = catalog.claim(job, fence.epoch - 1).await?;
         }
-        Ok(History {
-            catalog,
-            job,
-            names,
-            claim,
-            end: None,
-            has_yielded: false,
-            is_approved: false,
-        })
+        Ok(History { catalog, job, names, claim, end: None, has_yielded: false, approved: None })
     }
 
     /// Ends the history before the checkpoint `known`, unless a restore has abandoned it.
@@ -99,13 +91,16 @@ impl<'a> History<'a> {
     ) -> Result<Option<(CheckpointName, Result<Manifest, Error>)>, Error> {
         loop {
             let next = self.next().await?;
-            let Some((_, Ok(manifest))) = &next else { return Ok(next) };
-            if self.is_approved || !manifest.stream().is_some_and(StreamState::is_withheld) {
+            let Some((name, Ok(manifest))) = &next else { return Ok(next) };
+            let withheld = manifest.stream().filter(|stream| stream.is_withheld());
+            let Some(StreamState { quality, .. }) = withheld else { return Ok(next) };
+            let is_sound = quality.breach.is_none() && quality.tasks_approved.is_some();
+            if self.approved.as_ref().is_some_and(|approved| approved == name || is_sound) {
                 return Ok(next);
             }
-            if let Some(approved) = manifest.approved() {
-                self.names.retain(|name| *name <= approved);
-                self.is_approved = true;
+            self.approved = manifest.approved();
+            if let Some(approved) = &self.approved {
+                self.names.retain(|name| name <= approved);
             }
         }
     }
@@ -134,6 +129,27 @@ impl<'a> History<'a> {
 }
 
 impl Catalog {
+    /// Returns the checkpoint that all readers but a resume default to: the
+    /// [latest](Catalog::latest) one, or the approved one if a quality limit withholds that.
+    ///
+    /// # Errors
+    /// Fails as [`Catalog::latest`] does, or if no checkpoint has passed the limit.
+    pub async fn approved(&self, job: &str) -> Result<Latest, Error> {
+        let latest = self.latest(job).await?;
+        let Manifest { checkpoint, life, .. } = &latest.manifest;
+        if !latest.manifest.stream().is_some_and(StreamState::is_withheld) {
+            return Ok(latest);
+        }
+        let Some(manifest) = Box::pin(self.servable(job, life, |_| true)).await? else {
+            let problem = format!(
+                "no checkpoint has passed the job's quality limit; name one, such as {checkpoint}"
+            );
+            let directory = self.store().full_name(&self.job_dir(job)?);
+            return Err(Malformed::new("checkpoints", problem).in_object(directory));
+        };
+        Ok(Latest { manifest, ..latest })
+    }
+
     /// Returns the checkpoint that a resume starts from.
     ///
     /// # Errors

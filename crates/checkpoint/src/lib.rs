@@ -23,6 +23,7 @@
 mod attachment;
 pub mod catalog;
 pub mod chain;
+pub mod channel;
 mod checksum;
 pub mod claim;
 pub mod export;

@@ -102,21 +102,30 @@ impl Catalog {
         self.keep(job, name, LIFETIME).await.inspect_err(warn).ok()
     }
 
-    /// Returns the protected checkpoints and their bases, each with the URI of a reference. Deletes
-    /// the references that have expired.
+    /// Returns the protected and pinned checkpoints and their bases, each with the URI of a
+    /// reference. Deletes the references that have expired.
     pub(crate) async fn referenced(
         &self,
         job: &str,
     ) -> Result<BTreeMap<CheckpointName, String>, Error> {
         let directory = self.job_dir(job)?;
-        let mut referenced = BTreeMap::new();
-        for file in self.store().list_sizes(&directory).await?.keys() {
+        let files = self.store().list_sizes(&directory).await?;
+        let mut references = Vec::new();
+        for (name, channel) in self.channels_among(job, &files).await? {
+            let object = self.channel_object(job, &name, channel.revision)?;
+            references.extend(channel.choice.pin().map(|pinned| (pinned, object)));
+        }
+        for file in files.keys() {
             let Some((name, expiry)) = parse(file) else { continue };
             let object = format!("{directory}/{file}");
             if expiry < since_epoch() {
                 self.store().delete(&object).await?;
-                continue;
+            } else {
+                references.push((name, object));
             }
+        }
+        let mut referenced = BTreeMap::new();
+        for (name, object) in references {
             let bases = match self.manifest_even_if_marked(job, &name).await {
                 Err(error) if error.is_damage() => continue,
                 manifest => manifest?.chain,

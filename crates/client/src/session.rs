@@ -148,6 +148,7 @@ impl std::fmt::Debug for Session {
 }
 
 struct Inner {
+    timeout: Duration,
     coordinators: Coordinators,
     id: SessionId,
     options: SessionOptions,
@@ -261,6 +262,7 @@ impl Session {
             tasks.spawn(barrier_task.run(barrier_permits));
         }
         Ok(Session(Arc::new(Inner {
+            timeout: renewal,
             coordinators: coordinators.clone(),
             id,
             puller: Puller {
@@ -300,6 +302,12 @@ impl Session {
     #[must_use]
     pub fn job(&self) -> JobId {
         self.0.puller.job
+    }
+
+    /// Returns the time without a renewal after which the coordinators close a session.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.0.timeout
     }
 
     /// Returns [`SessionOptions::deadline`].

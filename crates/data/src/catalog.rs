@@ -1,7 +1,5 @@
 //! A table of items that is held in memory, to be looked up by ID and filtered by attributes.
 
-mod attribute;
-
 use std::sync::{Arc, OnceLock};
 
 use arrow_array::cast::AsArray as _;
@@ -11,9 +9,9 @@ use arrow_schema::{ArrowError, DataType, Field};
 use foldhash::HashMap;
 use serde_json::Value;
 
-use self::attribute::{Attribute, Truth};
 use crate::encode::canonical::write_uuid;
-use crate::source::filter::Filter;
+use crate::filter::Filter;
+use crate::filter::attribute::{self, Attribute, Truth};
 use crate::{
     Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Listed, Result, Schema, Spec, Split,
     Unlabeled,

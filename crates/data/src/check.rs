@@ -7,6 +7,8 @@
 
 mod columns;
 mod findings;
+mod inputs;
+mod monitor;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -17,12 +19,12 @@ use arrow_array::cast::AsArray as _;
 use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Scratch, show};
-use crate::encode::rules::Rules;
 use crate::{
     Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
     Split,
 };
 use findings::Findings;
+pub use monitor::{InputMonitor, InputPatterns};
 pub use tally::LargeValues;
 use tally::Tally;
 
@@ -99,6 +101,9 @@ impl DataCheck {
         open: impl Fn(&Schema) -> std::result::Result<Arc<dyn Dataset>, E>,
         mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
     ) -> std::result::Result<Self, E> {
+        if options.trains {
+            schema.require_used_columns()?;
+        }
         let mut dataset = open(schema)?;
         let splits = dataset.splits()?;
         let mut files = splits.clone();
@@ -141,6 +146,7 @@ impl DataCheck {
             let has_lists = || check.list_features().iter().any(|&(_, is_list)| is_list);
             if (sampled.insert(&split.file)
                 || check.is_open()
+                || check.schema.spec().condition.is_some()
                 || (index < LIST_SPLITS && has_lists()))
                 && let Some(chunk) = check.dataset.open(split)?.next().transpose()?
             {
@@ -225,6 +231,14 @@ impl DataCheck {
                  whole text is one key; use Parquet, or join the items and set `separator`"
             )
         }));
+        if self.options.trains {
+            problems.extend(tally.inputs.warnings(&self.schema));
+        }
+        if tally.is_complete() && tally.rows > 0 && tally.rows_seen == 0 && self.options.trains {
+            let reason =
+                format!("none of {} rows meets the schema's `where`; correct it", tally.rows);
+            return Err(Error::NoData { path: self.name.clone(), reason });
+        }
         if tally.is_complete() && !findings.is_empty() {
             // A hint is not worth failing for.
             let present =
@@ -257,7 +271,7 @@ impl DataCheck {
     #[must_use]
     pub fn list_features(&self) -> Vec<(&str, bool)> {
         let tally = self.tally();
-        let is_nested = |column: &String| tally.is_nested.get(column).copied().unwrap_or(true);
+        let is_nested = |column: &String| tally.inputs.nested_share(column) != Some(0.0);
         let is_list = |source: &Source| match source {
             Source::Column { column, separator, .. } => separator.is_some() || is_nested(column),
             Source::Bucket { .. } | Source::Cross { .. } => false,
@@ -325,9 +339,9 @@ impl DataCheck {
                 if is_over(total + rows) {
                     return Ok(());
                 }
-                let batch = self.sample(&encoder, split, &chunk?)?;
-                each(&batch)?;
-                rows += batch.rows() as u64;
+                let chunk = chunk?;
+                each(&self.sample(&encoder, split, &chunk)?)?;
+                rows += chunk.rows.len() as u64;
             }
             total += rows;
             self.tally().finish_sampled(split, rows);
@@ -346,13 +360,10 @@ impl DataCheck {
         let batch = encoder.encode(&Arc::new(split.clone()), chunk)?;
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
-        let fields = chunk.batch.schema_ref().fields().iter();
-        for field in fields.filter(|field| !field.data_type().is_null()) {
-            *tally.is_nested.entry(field.name().clone()).or_default() |=
-                field.data_type().is_nested();
-        }
+        tally.inputs.add(encoder.schema(), chunk, &batch);
+        let selected = self.schema.filter(split, chunk, false)?;
+        let chunk = selected.as_ref().unwrap_or(chunk);
         let labels = self.schema.labels();
-        let rules = Rules::new(&self.schema.spec().missing);
         let mut scratch = Scratch::default();
         for feature in self.schema.features() {
             if let Source::Column { column, .. } = &feature.source
@@ -364,8 +375,9 @@ impl DataCheck {
         for (at, label) in labels.iter().enumerate() {
             let field = chunk.batch.schema_ref().fields().find(&label.column);
             let field = field.filter(|_| matches!(label.rule, LabelRule::OneOf { .. }));
-            let column =
-                field.map(|(at, field)| Column::new(field, chunk.batch.column(at), &rules));
+            let column = field.map(|(at, field)| {
+                Column::new(field, chunk.batch.column(at), encoder.rules(&label.column))
+            });
             let Some(Ok(column)) = column else { continue };
             for (row, classes) in batch.labels.chunks(labels.len()).enumerate() {
                 let seen = &mut tally.labels[at];

@@ -5,6 +5,7 @@ pub(crate) mod encoded;
 pub mod hash;
 pub(crate) mod rules;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use arrow_array::RecordBatch;
@@ -27,12 +28,27 @@ const MISSING_LABEL: &str =
 pub struct Encoder {
     schema: Arc<Schema>,
     rules: Rules,
+    /// The rules of the columns that have their own.
+    own_rules: BTreeMap<String, Rules>,
+    reads_stream: bool,
 }
 
 impl Encoder {
     pub fn new(schema: impl Into<Arc<Schema>>) -> Self {
         let schema: Arc<Schema> = schema.into();
-        Self { rules: Rules::new(&schema.spec().missing), schema }
+        let own = schema.missing_by_column().into_iter();
+        let own_rules = own.map(|(column, words)| (column.into(), Rules::new(words))).collect();
+        Self { rules: Rules::new(&schema.spec().missing), own_rules, schema, reads_stream: false }
+    }
+
+    /// Creates an encoder that rejects the records for which the schema's condition is unknown. A
+    /// renamed field would otherwise use up a stream without a word.
+    pub(crate) fn for_stream(schema: &Schema) -> Self {
+        Self { reads_stream: true, ..Self::new(schema.clone()) }
+    }
+
+    pub(crate) fn rules(&self, column: &str) -> &Rules {
+        self.own_rules.get(column).unwrap_or(&self.rules)
     }
 
     #[must_use]
@@ -40,7 +56,7 @@ impl Encoder {
         &self.schema
     }
 
-    /// Encodes a chunk that was read from `split`.
+    /// Encodes the rows of a chunk from `split` that meet the schema's condition.
     pub fn encode(&self, split: &Arc<Split>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
         self.append(&mut encoded, split, chunk)?;
@@ -55,9 +71,10 @@ impl Encoder {
         split: &Arc<Split>,
         chunk: &Chunk,
     ) -> Result<()> {
+        let selected = self.schema.filter(split, chunk, self.reads_stream)?;
+        let chunk = selected.as_ref().unwrap_or(chunk);
         let batch = &chunk.batch;
-        let rows =
-            Rows { schema: &self.schema, rules: &self.rules, split, batch, numbers: &chunk.rows };
+        let rows = Rows { schema: &self.schema, encoder: self, split, batch, numbers: &chunk.rows };
         for (index, feature) in self.schema.features().iter().enumerate() {
             if let Some(target) = self.schema.target.filter(|target| target.list == index) {
                 let max_len = feature.max_len.map(|len| len.saturating_add(1));
@@ -86,7 +103,7 @@ impl Encoder {
 /// The rows being encoded, with their location for error messages.
 struct Rows<'a> {
     schema: &'a Schema,
-    rules: &'a Rules,
+    encoder: &'a Encoder,
     split: &'a Split,
     batch: &'a RecordBatch,
     numbers: &'a [u64],
@@ -98,7 +115,7 @@ impl<'a> Rows<'a> {
     }
 
     fn column(&self, name: &str) -> Result<Column<'a>> {
-        self.column_with(name, self.rules)
+        self.column_with(name, self.encoder.rules(name))
     }
 
     fn column_with(&self, name: &str, rules: &'a Rules) -> Result<Column<'a>> {
@@ -145,8 +162,11 @@ impl<'a> Rows<'a> {
                     salt: hash.as_ref(),
                     keys_max: feature.max_len.map_or(usize::MAX, |len| len as usize),
                     keep: feature.keep,
-                    rules: self.rules,
+                    rules: self.encoder.rules(column),
                 };
+                if self.schema.single_valued.contains(&feature.name) {
+                    bag.require_single_values(self.count()).map_err(self.row_fault(column))?;
+                }
                 if self.count() > 0 {
                     bag.append(self.count(), out).map_err(self.row_fault(column))?;
                 }

@@ -31,6 +31,7 @@ mod catalog;
 mod check;
 pub mod encode;
 mod error;
+mod filter;
 pub mod generate;
 mod list_lengths;
 mod order;
@@ -45,17 +46,18 @@ mod vectors;
 pub use arrow_array::RecordBatch;
 pub use batches::Batches;
 pub use catalog::Catalog;
-pub use check::{CheckOptions, DataCheck, LabelUse, LargeValues};
+pub use check::{CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
 pub use error::{Error, Result};
 pub use order::{RowOrder, SplitOrder};
 pub use schema::{
-    Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
-    LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck, SamplingRate,
-    Schema, Source, Spec, Transform,
+    Bucket, BucketSpec, ColumnSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec,
+    Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck,
+    SamplingRate, Schema, Source, Spec, Transform,
 };
+pub use source::aliases::select_inputs;
 pub use source::files::listed::Listed;
 pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};

@@ -3,6 +3,7 @@
 //! `discover` expands paths into files, with `selector`, `delta` and `filter`. `survey` examines
 //! each file, and `files` plans and opens the splits. All I/O goes through `storage`.
 
+pub(crate) mod aliases;
 mod avro;
 mod avro_file;
 pub(crate) mod bucket;
@@ -11,7 +12,6 @@ pub(crate) mod delta;
 mod dialect;
 pub(crate) mod discover;
 pub(crate) mod files;
-pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod frame;
 mod iceberg;

@@ -89,7 +89,21 @@ pub struct Block {
     pub rows: Encoded,
     /// Why each malformed record was skipped. The message names its partition and offset, or row.
     pub malformed: Vec<String>,
+    /// The arrival of each row.
+    pub arrivals: Vec<Arrival>,
+    /// The same for each malformed record.
+    pub malformed_arrivals: Vec<Arrival>,
     /// When the newest record was written, in milliseconds since the Unix epoch, or 0 if unknown.
+    pub written_ms: u64,
+}
+
+/// Where and when a record was written. Its order within a task does not depend on the schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Arrival {
+    /// Counts the files, splits or partitions of the task.
+    source: u32,
+    row: u64,
+    /// In milliseconds since the Unix epoch.
     pub written_ms: u64,
 }
 
@@ -190,7 +204,7 @@ fn from_text<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
 
 /// Returns the error for a job that cannot continue at its position.
 fn lost(path: &str, cause: &str) -> Error {
-    let command = "`psctl checkpoint restore LOCATION JOB --replace --skip-until TIME`";
+    let command = "`psctl stream seek JOB TIME`";
     Error::file(path, format!("{cause}. To continue without these records, run {command}"))
 }
 

@@ -42,6 +42,10 @@ pub enum Error {
          again to resume from there"
     )]
     JobRolledBack,
+    /// A step took so long that the loop has given its tasks to the job's other workers. Start the
+    /// loop again to get new ones.
+    #[error("this worker made no progress for {0} s, so the other workers have taken its tasks")]
+    Stalled(u64),
     /// The token passed to [`Cluster::connect`](crate::Cluster::connect) was canceled.
     #[error("stopped by a signal")]
     Stopped,

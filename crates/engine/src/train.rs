@@ -61,7 +61,7 @@ pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
 use progress::Progress;
-use reader::{Assignment, ReaderEvent};
+use reader::{Assignment, KnownInputs, ReaderEvent};
 pub use report::LoopReport;
 use report::Reporter;
 pub use sharing::Sharing;
@@ -304,15 +304,15 @@ impl TrainBuilder {
         // After a stop signal, the loop has no steps and nothing to wait for.
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
-            self.job.store_list_features(&data)?;
+            self.job.store_inputs(&data, &layout, start_position.is_stream)?;
             self.job.store_objectives(&data)?;
             self.job.finish_warm_start()?;
             self.job.require_whole_model()?;
             if layout.checked && !start_position.done {
                 self.job.record_data(finished_paths);
             }
-            if let Some((tasks, reason)) = tasks.as_ref().zip(first_save) {
-                self.save_start(tasks, reason)?;
+            if let Some(tasks) = &tasks {
+                self.settle_run(tasks, &layout, first_save)?;
             }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
@@ -339,7 +339,9 @@ impl TrainBuilder {
         let assignment = match (tasks, self.stream()) {
             (None, _) => Assignment::Splits(0..usize::MAX),
             (Some(tasks), None) => Assignment::Shared(tasks),
-            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream),
+            (Some(tasks), Some(stream)) => {
+                Assignment::Stream(tasks, stream, KnownInputs::read(&self.job, &layout)?)
+            }
         };
         let options = (self.read_options, self.options);
         Steps::start(self.job, options, (layout, data), Some(metrics), start_position, assignment)
@@ -365,6 +367,7 @@ impl TrainBuilder {
         let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
         let before = if self.dynamic_sharding { 0 } else { start_position.samples };
         Ok(rows.filter(|_| !start_position.is_stream).map(|rows| {
+            let rows = (rows as f64 * data.selected_share()) as u64;
             rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
                 .saturating_add(before)
         }))
@@ -444,12 +447,15 @@ impl Steps {
     ) -> Result<Self> {
         let tasks = match &assignment {
             Assignment::Splits(_) => None,
-            Assignment::Shared(tasks) | Assignment::Stream(tasks, _) => Some(tasks.clone()),
+            Assignment::Shared(tasks) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
         };
         if read_options.batch_size == 0 {
             return Err(Error::usage("the batch size must be positive"));
         }
-        let progress = EpochProgress::new(metrics.is_some().then(|| job.session().clone()));
+        let progress = EpochProgress::new(
+            metrics.is_some().then(|| job.session().clone()),
+            data.selected_share(),
+        );
         let checked = (data.clone(), job.warning_log().clone());
         let losses = LossCheck::new(layout.schema.labels(), data.options().labels);
         let ahead = options.depth.unwrap_or(1) + 1;
@@ -572,7 +578,11 @@ impl Steps {
             return Err(open_step_error(Blocker::Round));
         }
         self.report_skipped();
-        if self.tasks.as_ref().is_some_and(|(_, lease_loop)| lease_loop.is_finished()) {
+        if self
+            .tasks
+            .as_ref()
+            .is_some_and(|(tasks, lease_loop)| !tasks.end_step_watch() || lease_loop.is_finished())
+        {
             self.finish_tasks()?;
         }
         if let Some((tasks, _)) = &self.tasks {
@@ -647,6 +657,7 @@ impl Steps {
             wait = wait_start.elapsed();
         }
         self.clock += 1;
+        self.tasks.iter().for_each(|(tasks, _)| tasks.watch_step());
         let reading = loaded.read_delay.min(wait);
         self.last_step = Some((
             wait_start + wait,

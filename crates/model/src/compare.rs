@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
-const MAY_CHANGE: [&str; 4] = ["file", "weight", "user", "table"];
+const MAY_CHANGE: [&str; 6] = ["file", "weight", "user", "table", "where", "column"];
 /// Label settings that may differ between runs.
 const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];
@@ -226,9 +226,13 @@ impl Resolved {
         let inputs = named(InputKind::Feature, features)
             .chain(named(InputKind::Number, numbers))
             .chain(named(InputKind::Label, labels));
+        let mut missing = json!({"missing": set(&json!(spec.missing))});
+        for (column, words) in schema.missing_by_column() {
+            missing[format!("{column}.missing")] = set(&json!(words));
+        }
         Self {
             inputs: inputs.collect(),
-            missing: json!({"missing": set(&json!(spec.missing))}),
+            missing,
             settings: without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing"]].concat()),
         }
     }

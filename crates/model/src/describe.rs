@@ -1,6 +1,8 @@
 //! Spells out a schema's inputs for exports, so that raw rows can be scored without Downpour
 //! (docs/reference/export-format.md). Downpour itself reads only the schema.
 
+use std::collections::BTreeMap;
+
 use downpour_core::hash;
 use downpour_core::model::init::ELEMENT_STEP;
 use downpour_data::schema::Part;
@@ -12,6 +14,8 @@ use serde::Serialize;
 pub struct Inputs<'a> {
     hash: Hash,
     missing: &'a [String],
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    missing_by_column: BTreeMap<&'a str, &'a [String]>,
     features: Vec<Feature<'a>>,
     numbers: Vec<Number<'a>>,
     labels: Vec<&'a str>,
@@ -104,6 +108,7 @@ impl<'a> Inputs<'a> {
                 stream: ELEMENT_STEP,
             },
             missing: &schema.spec().missing,
+            missing_by_column: schema.missing_by_column(),
             features: schema.features().iter().map(Feature::new).collect(),
             numbers: numbers.collect(),
             labels: labels.clone().map(|label| label.name.as_str()).collect(),

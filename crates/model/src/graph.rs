@@ -38,6 +38,9 @@ pub struct Graph {
     /// Why a prediction may be of the wrong kind. Every export of the graph repeats this warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubt: Option<String>,
+    /// A hash of the Python model's layers and code, by which a worker notices that it has another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<String>,
 }
 
 impl Graph {

@@ -13,9 +13,10 @@ use std::str::FromStr;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_data::Inventory;
-use serde::Serialize;
+use downpour_data::{InputPatterns, Inventory};
+use downpour_proto::v1;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::graph::Graph;
 use crate::{Error, ModelSpec, Result};
@@ -42,6 +43,18 @@ pub static GRAPH_WITHDRAWN: Label<bool> = Label::plain("graph-withdrawn");
 pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 /// For each feature, whether any training data had lists for it.
 pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
+/// For each input, how many of a thousand rows of the job's first files had it.
+pub static INPUT_PRESENCE: Label<Vec<u16>> = Label::json("input-presence");
+/// How the inputs vary in the job's stream.
+pub static INPUT_PATTERNS: Label<InputPatterns> = Label::json("input-patterns");
+/// The latest datasets that the model was trained on, oldest first.
+pub static PHASES: Label<Vec<Phase>> = Label::json("phases");
+/// How far the source of the job's warm start had read its streams.
+pub static INHERITED_POSITIONS: Attached<Vec<v1::StreamPosition>> = Attached {
+    key: "inherited-positions",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |positions| serde_json::to_vec(positions).expect("positions serialize to JSON"),
+};
 /// The Delta tables and versions of the current run, for people to read.
 pub static DELTA_TABLES: Label<String> = Label::plain("delta-tables");
 /// The files that the current run started with.
@@ -69,6 +82,17 @@ pub static MLFLOW_KEY: Label<String> = Label::plain("mlflow-key");
 pub static MLFLOW_OWNER: Label<String> = Label::plain("mlflow-owner");
 /// The name of the worker that sends the training curves to MLflow.
 pub static MLFLOW_WRITER: Label<String> = Label::plain("mlflow-writer");
+
+/// Says which data a program's paths stood for, so that a worker can skip it without opening it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Phase {
+    /// A hash of the paths and the shuffle's seed.
+    pub name: u64,
+    /// The [ID](downpour_core::protocol::task_queue::order_id) of the data and its order.
+    pub plan: String,
+    /// Whether the source of the job's warm start has trained it.
+    pub is_inherited: bool,
+}
 
 /// A label whose text stands for a `T`.
 pub struct Label<T> {

@@ -279,7 +279,10 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.
-pub(crate) async fn stored_graph(catalog: &Catalog, manifest: &Manifest) -> Result<Option<Graph>> {
+///
+/// # Errors
+/// Fails if the stored network cannot be read.
+pub async fn stored_graph(catalog: &Catalog, manifest: &Manifest) -> Result<Option<Graph>> {
     if let Some(content) = GRAPH.saved_content(catalog, manifest).await? {
         return Ok(Some(GRAPH.decode(&content)?));
     }

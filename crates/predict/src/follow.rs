@@ -1,12 +1,13 @@
 //! Turns the checkpoints of a running job into new versions of a model.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_checkpoint::Error as CheckpointError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::Change;
+use downpour_checkpoint::channel::{Choice, LIVE};
 use downpour_checkpoint::claim::Claim;
 use downpour_checkpoint::history::History;
 use downpour_checkpoint::layout::Scope;
@@ -30,10 +31,10 @@ use crate::{Error, Predictor, Result, blocking};
 /// The memory for changed rows. Beyond it, they move to the scratch directory.
 const CHANGED_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 20 };
 
-/// Follows the current model of one job: its last save or restore that no quality limit withholds.
+/// Follows a [channel](downpour_checkpoint::channel) of one job: its pinned checkpoint, or else the
+/// last save or restore of its life that no quality limit withholds.
 ///
-/// When the job starts fresh, the follower stays with the trained model until
-/// [`go_to`](Follower::go_to) names a checkpoint of the new life.
+/// While no channel is set, a fresh start of the job does not replace the trained model.
 ///
 /// The changes since the current version are applied on top of it, and all other rows are shared.
 /// A checkpoint whose changes are unknown is exported to a temporary directory, and so is a full
@@ -42,6 +43,15 @@ const CHANGED_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 20 };
 pub struct Follower {
     uri: String,
     job: String,
+    channel: String,
+    /// The channel's value at the last poll, if it is set.
+    choice: Option<Choice>,
+    /// Whether the channel has asked for `current`, which an export may be older or newer than.
+    is_confirmed: bool,
+    /// Whether `current` comes from a pin, and so may be withheld or abandoned.
+    was_pinned: bool,
+    /// The life and the version of the export that the follower began with.
+    origin: Option<(String, CheckpointName)>,
     scratch: PathBuf,
     /// `None` until the location exists.
     catalog: Option<Catalog>,
@@ -69,12 +79,18 @@ impl Follower {
         let mut follower = Self {
             uri: Location::parse(location).map_err(CheckpointError::from)?.uri().into(),
             job: job.into(),
+            channel: LIVE.into(),
+            choice: None,
+            is_confirmed: false,
+            was_pinned: false,
+            origin: None,
             scratch: scratch_dir.into(),
             catalog: None,
             current: base,
             manifest: None,
             refused: BTreeSet::new(),
         };
+        follower.origin = follower.life().map(str::to_owned).zip(follower.version());
         match follower.catalog() {
             Ok(catalog) => follower.catalog = Some(catalog),
             Err(Error::Checkpoint(CheckpointError::Missing(_))) => {}
@@ -88,52 +104,138 @@ impl Follower {
         self.catalog.clone().map_or_else(open, Ok)
     }
 
-    /// Moves to the checkpoint that was last saved or restored. Returns `None` if that is the
-    /// current version.
+    /// Follows another channel than `live`.
+    #[must_use]
+    pub fn with_channel(self, channel: &str) -> Self {
+        Self { channel: channel.into(), ..self }
+    }
+
+    /// Returns the version to serve. An export counts only once the channel is known to allow it.
+    #[must_use]
+    pub fn served(&self) -> Option<&Arc<Predictor>> {
+        self.current.as_ref().filter(|_| self.is_confirmed)
+    }
+
+    /// Returns true if the channel has a pinned checkpoint.
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        self.choice.as_ref().is_some_and(|choice| choice.pinned.is_some())
+    }
+
+    /// Reads the channel without loading a version.
     ///
     /// # Errors
-    /// Fails if the location cannot be read or the job has started fresh. Also fails if the
-    /// checkpoint is damaged or belongs to a model with other inputs, and later calls then skip it.
-    /// The current version stays after any error.
+    /// Fails if the location exists and cannot be read.
+    pub async fn read_channel(&mut self) -> Result<()> {
+        let mut channels = match self.catalog() {
+            Err(Error::Checkpoint(CheckpointError::Missing(_))) => BTreeMap::new(),
+            catalog => catalog?.channels(&self.job).await?,
+        };
+        let channel = channels.remove(&self.channel).or_else(|| channels.remove(LIVE));
+        let choice = channel.map(|channel| channel.choice);
+        if choice != self.choice {
+            self.refused.clear();
+        }
+        self.is_confirmed |= choice.is_none();
+        self.choice = choice;
+        Ok(())
+    }
+
+    /// Moves to the checkpoint of the channel. Returns `None` if that is the current version.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be read, or if the job has started fresh and has no channel.
+    /// Also fails if the checkpoint is damaged or has no network, and later calls then skip it. The
+    /// current version stays after any error.
     pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
+        self.read_channel().await?;
         let catalog = self.catalog()?;
+        let moved = match self.choice.as_ref().and_then(Choice::pin) {
+            Some(name) if self.refused.contains(&name) => {
+                let problem = "it is pinned, but cannot be served; pin another one";
+                return Err(Error::model(format!("checkpoint {name}"), problem));
+            }
+            Some(name) if self.has(&name) => None,
+            Some(name) => {
+                let manifest = catalog.manifest(&self.job, &name).await?;
+                Some(Box::pin(self.try_move(&catalog, name, Ok(manifest))).await?)
+            }
+            None => Box::pin(self.follow(&catalog)).await?,
+        };
+        self.was_pinned = self.is_pinned();
+        self.is_confirmed |= self.life() == self.choice.as_ref().map(|choice| &*choice.life);
+        Ok(moved)
+    }
+
+    /// Returns the life to follow, unless the location has no claim.
+    async fn wanted_life(
+        &self,
+        catalog: &Catalog,
+        newest: Option<&Claim>,
+    ) -> Result<Option<String>> {
+        Ok(match (&self.choice, &self.origin, newest) {
+            (Some(choice), ..) => Some(choice.life.clone()),
+            (None, Some((life, version)), _) => {
+                let may_follow = |claim: &Claim| {
+                    claim.life == *life || (claim.life_was_restored && claim.starts_after(version))
+                };
+                let claim = catalog.find_claim(&self.job, newest.cloned(), may_follow).await?;
+                Some(claim.map_or_else(|| life.clone(), |claim| claim.life))
+            }
+            (None, None, Some(newest)) => Some(catalog.default_life(&self.job, newest).await?),
+            (None, None, None) => None,
+        })
+    }
+
+    async fn follow(&mut self, catalog: &Catalog) -> Result<Option<Arc<Predictor>>> {
         let job = self.job.clone();
         let newest = catalog.newest_claim(&job).await?;
-        let mut claim = newest.clone();
-        while let Some(other) = claim.take_if(|claim| !self.may_follow(claim)) {
-            claim = catalog.claim(&job, other.epoch.saturating_sub(1)).await?;
-            claim.take_if(|earlier| earlier.epoch >= other.epoch);
-        }
+        let life = self.wanted_life(catalog, newest.as_ref()).await?;
+        let is_wanted = |other: &str| life.as_ref().is_none_or(|life| life == other);
+        let claim =
+            catalog.find_claim(&job, newest.clone(), |claim| is_wanted(&claim.life)).await?;
         let mut has_other_life = claim != newest;
-        let restored = claim.as_ref().filter(|claim| claim.life_was_restored);
-        let life =
-            restored.map(|claim| claim.life.as_str()).or_else(|| self.life()).map(str::to_owned);
-        let version =
-            self.version().filter(|_| life.as_deref() == self.life() && !self.is_damaged());
-        let mut history = History::new(&catalog, &job, claim).await?.since(version);
+        let goes_on = self.life().is_some_and(is_wanted) && !self.was_pinned && !self.is_damaged();
+        let known = self.version().filter(|_| goes_on);
+        let mut history = History::new(catalog, &job, claim).await?.since(known);
         while let Some((name, manifest)) = history.next_servable().await? {
-            let moved = match manifest {
-                _ if self.refused.contains(&name) => continue,
-                Ok(manifest) if life.as_ref().is_some_and(|life| *life != manifest.life) => {
-                    has_other_life = true;
-                    continue;
-                }
-                Ok(manifest) => self.move_to(&catalog, manifest).await,
-                Err(error) => Err(error.into()),
-            };
-            match &moved {
-                Ok(_) => self.refused.retain(|refused| *refused > name),
-                Err(error) if is_transient(error) => {}
-                Err(_) => _ = self.refused.insert(name),
+            if manifest.as_ref().is_ok_and(|manifest| !is_wanted(&manifest.life)) {
+                has_other_life = true;
+            } else if self.has(&name) {
+                break;
+            } else if !self.refused.contains(&name) {
+                return self.try_move(catalog, name, manifest.map_err(Into::into)).await.map(Some);
             }
-            return moved.map(Some);
         }
-        if has_other_life {
-            let problem = "it has started fresh, so its checkpoints belong to another model; once \
-                           that is trained, pin one of them and unpin it, or serve its export";
+        if has_other_life && self.choice.is_none() {
+            let problem = format!(
+                "it has started fresh, so its new checkpoints belong to another model; once that \
+                 is trained, run `psctl model promote {} {job}`",
+                self.uri
+            );
             return Err(Error::model(format!("job {job:?}"), problem));
         }
         Ok(None)
+    }
+
+    /// Moves to a checkpoint, or remembers that it cannot be served.
+    async fn try_move(
+        &mut self,
+        catalog: &Catalog,
+        name: CheckpointName,
+        manifest: Result<Manifest>,
+    ) -> Result<Arc<Predictor>> {
+        let moved = async { self.move_to(catalog, manifest?).await }.await;
+        match &moved {
+            Ok(_) => self.refused.retain(|refused| *refused > name),
+            Err(error) if is_transient(error) => {}
+            Err(_) => _ = self.refused.insert(name),
+        }
+        moved
+    }
+
+    fn has(&self, name: &CheckpointName) -> bool {
+        self.version().as_ref() == Some(name) && !self.is_damaged()
     }
 
     fn is_damaged(&self) -> bool {
@@ -145,59 +247,8 @@ impl Follower {
         self.current.as_ref().map(|model| model.shared.features.life.as_str())
     }
 
-    /// Returns true if `claim` continues the current version's life, or restored another since.
-    fn may_follow(&self, claim: &Claim) -> bool {
-        let is_later = self.version().is_some_and(|version| claim.starts_after(&version));
-        self.life().is_none_or(|life| life == claim.life) || (claim.life_was_restored && is_later)
-    }
-
     fn version(&self) -> Option<CheckpointName> {
         CheckpointName::new(self.current.as_ref()?.version()).ok()
-    }
-
-    /// Moves to an older or newer checkpoint, which may belong to another life of the job.
-    ///
-    /// # Errors
-    /// Fails as [`Follower::poll`] does, or if there is no such checkpoint.
-    pub async fn go_to(&mut self, version: &str) -> Result<Arc<Predictor>> {
-        if let Some(current) = self.current.as_ref().filter(|current| current.version() == version)
-            && !self.is_damaged()
-        {
-            return Ok(current.clone());
-        }
-        let name =
-            CheckpointName::new(version).map_err(|error| Error::model(version, error.problem))?;
-        let catalog = self.catalog()?;
-        let manifest = catalog.manifest(&self.job, &name).await?;
-        self.move_to(&catalog, manifest).await
-    }
-
-    /// Returns the names of the job's complete checkpoints, oldest first.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be read.
-    pub async fn versions(&self) -> Result<Vec<String>> {
-        let all = self.catalog()?.list(&self.job).await?.into_iter();
-        Ok(all
-            .filter(|(_, manifest)| manifest.is_ok())
-            .map(|checkpoint| checkpoint.0.to_string())
-            .collect())
-    }
-
-    /// Returns the newest checkpoint before `version` that leads to the current model. A checkpoint
-    /// that an operator has rejected by a restore does not.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be read.
-    pub async fn previous(&self, version: &str) -> Result<Option<String>> {
-        match self
-            .catalog()?
-            .latest_before(&self.job, CheckpointName::new(version).ok().as_ref())
-            .await
-        {
-            Err(error) if error.is_damage() => Ok(None),
-            latest => Ok(Some(latest?.manifest.checkpoint.to_string())),
-        }
     }
 
     async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
@@ -320,14 +371,10 @@ impl Follower {
         let current = self.current.clone();
         blocking(move || {
             let mut model = Predictor::load(&directory.path().to_string_lossy())?;
-            let Some(current) = current else { return Ok(model) };
-            if !model.has_interface_of(&current) {
-                let problem = "its features or outputs differ from those of the model in use; \
-                               export it, and start a new server";
-                return Err(Error::model(object, problem));
+            if let Some(current) = current.filter(|current| model.has_interface_of(current)) {
+                model.profile = current.profile.clone();
+                model.reserve_like(&current);
             }
-            model.profile = current.profile.clone();
-            model.reserve_like(&current);
             Ok(model)
         })
         .await

@@ -40,6 +40,7 @@ mod tests;
 
 use std::fmt::Display;
 
+pub use downpour_checkpoint::channel;
 pub use downpour_data::Encoded;
 pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
 pub use drift::{Drift, Report, Tally};

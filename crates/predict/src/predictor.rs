@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
-use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_columns};
+use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_inputs};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
@@ -197,7 +197,8 @@ impl Predictor {
     }
 
     /// Returns true if `other` encodes rows in the same way and has the same outputs.
-    pub(crate) fn has_interface_of(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn has_interface_of(&self, other: &Self) -> bool {
         let a = self.schema();
         let b = other.schema();
         // Defaults are NaN here, and only the network sees them.
@@ -208,6 +209,7 @@ impl Predictor {
         };
         (a.features(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), &b.spec().missing, numbers(b), other.outputs())
+            && a.missing_by_column() == b.missing_by_column()
             && self.profile.fits(&other.profile)
     }
 
@@ -223,10 +225,9 @@ impl Predictor {
     /// Fails if a column is absent, or a value is invalid. The error names both, and counts rows
     /// from 1.
     pub fn encode(&self, batch: &RecordBatch) -> Result<Encoded> {
-        match self.columns().iter().any(|column| column.name.contains('.')) {
-            true => self.encode_from(self.select(batch)?, 1),
-            false => self.encode_from(batch.clone(), 1),
-        }
+        let is_nested = self.columns().iter().any(|column| column.name.contains('.'));
+        let is_plain = !is_nested && self.schema().spec().file.aliases.is_empty();
+        self.encode_from(if is_plain { batch.clone() } else { self.select(batch)? }, 1)
     }
 
     /// Encodes a batch of any size in chunks of 1,024 rows. Errors count rows from `first_row`.
@@ -248,7 +249,8 @@ impl Predictor {
     }
 
     fn select(&self, batch: &RecordBatch) -> Result<RecordBatch> {
-        Ok(select_columns(SOURCE, batch, self.columns().iter().map(|column| column.name.as_str()))?)
+        let names = Vec::from_iter(self.columns().iter().map(|column| column.name.as_str()));
+        Ok(select_inputs(SOURCE, self.schema(), batch, &names)?)
     }
 
     fn encode_from(&self, batch: RecordBatch, first_row: u64) -> Result<Encoded> {

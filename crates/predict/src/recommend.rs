@@ -453,7 +453,7 @@ impl IdHasher {
         }
         // An item must have the same hash in its own column and in a history.
         key.table = Some("ids".into());
-        let missing = schema.spec().missing.clone();
+        let missing = schema.missing_in(id).to_vec();
         let spec = Spec { missing, dim: Some(1), keys: vec![key], ..Spec::default() };
         Ok(Self(Encoder::new(Schema::new(spec)?)))
     }

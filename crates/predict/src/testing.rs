@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::channel::{Channel, Choice, LIVE};
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
@@ -71,6 +72,14 @@ pub struct TinyJob {
 }
 
 impl TinyJob {
+    /// Sets the channel `live` to a checkpoint, or with `None` to the newest one.
+    pub async fn pin(&self, revision: u64, version: Option<&str>) {
+        let life = self.catalog.latest(JOB).await.expect("a checkpoint").manifest.life;
+        let choice = Choice { life, pinned: version.map(Into::into), previous_life: None };
+        let channel = Channel { revision, choice };
+        self.catalog.set_channel(JOB, LIVE, &channel).await.expect("a new revision");
+    }
+
     /// Creates a job that saves its checkpoints in an absolute `directory`.
     #[must_use]
     pub fn new(directory: &Path) -> Self {

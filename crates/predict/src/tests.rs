@@ -272,9 +272,10 @@ async fn follower_scores_like_a_fresh_export() {
             }
         }
         assert_eq!(scores(&base), before);
-        assert_eq!(follower.versions().await.unwrap().len(), 13);
-        assert_eq!(scores(&follower.go_to(base.version()).await.unwrap()), before);
-        assert!(follower.go_to("absent").await.unwrap_err().to_string().contains("absent"));
+        fixture.job.pin(1, Some(base.version())).await;
+        assert_eq!(scores(&follower.poll().await.unwrap().unwrap()), before);
+        fixture.job.pin(2, Some("absent")).await;
+        assert!(follower.poll().await.unwrap_err().to_string().contains("absent"));
     }
 }
 

@@ -3,15 +3,15 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 use downpour_client::{Coordinators, tls};
 use downpour_proto::status::Cluster;
 
 use crate::commands::{
-    bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, node,
-    predict, recommend, run, scale, shard, status, table, top, verify, worker,
+    bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, model,
+    node, predict, recommend, run, scale, shard, status, stream, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 
@@ -106,6 +106,18 @@ pub(crate) struct Confirm {
     pub(crate) yes: bool,
 }
 
+/// Parses a time in UTC, `now` or an age such as `2h`, into milliseconds since the Unix epoch.
+pub(crate) fn unix_ms(text: &str) -> Result<u64, &'static str> {
+    let age = humantime::parse_duration(if text == "now" { "0s" } else { text });
+    let time = match age {
+        Ok(age) => SystemTime::now().checked_sub(age),
+        Err(_) => humantime::parse_rfc3339_weak(text).ok(),
+    };
+    let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let expected = "expected a UTC time such as 2026-12-01T14:00:00Z, an age such as 2h, or `now`";
+    Ok(since.ok_or(expected)?.as_millis() as u64)
+}
+
 /// Arguments of a command that changes one job or server.
 #[derive(Debug, Args)]
 pub(crate) struct TargetArgs {
@@ -152,6 +164,12 @@ enum Command {
     /// Create, inspect and restore checkpoints
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
+    /// Choose what model servers serve, without a cluster
+    #[command(subcommand)]
+    Model(model::Command),
+    /// Show and change a job's position in its stream
+    #[command(subcommand)]
+    Stream(stream::Command),
     /// Show a live view of server load, latency, hot shards and workers
     Top(top::Args),
     /// Show recent coordinator decisions and their reasons
@@ -245,6 +263,8 @@ impl Cli {
                 Command::Table(command) => command.run(format).await,
                 Command::Worker(command) => command.run(format).await,
                 Command::Checkpoint(command) => Box::pin(command.run(format)).await,
+                Command::Model(command) => Box::pin(command.run(format)).await,
+                Command::Stream(command) => Box::pin(command.run(format)).await,
                 Command::Top(args) => top::run(args, format).await,
                 Command::Events(args) => events::run(args, format).await,
                 Command::Export(args) => export::run(args, format).await,

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use downpour_predict::{Predictions, Tally};
+use downpour_predict::Predictions;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use crate::backlog::Backlog;
+use crate::drift::ThreadTally;
 use crate::error::{Error, Result};
 use crate::inputs::{Inputs, arrow};
 use crate::server::Server;
@@ -122,7 +123,7 @@ async fn run(
 /// Appends the result of each request. A batch that fails is halved until the culprits are alone.
 fn score(
     server: &Server,
-    tally: &Mutex<Option<Tally>>,
+    tally: &Mutex<ThreadTally>,
     requests: &[&Inputs],
     results: &mut Vec<Result<Scores>>,
 ) {
@@ -154,20 +155,19 @@ fn score(
     }
 }
 
-fn predict(tally: &Mutex<Option<Tally>>, requests: &[&Inputs]) -> Result<Predictions> {
-    let predictor = &requests[0].model.predictor;
-    let empty = || predictor.tally();
+fn predict(tally: &Mutex<ThreadTally>, requests: &[&Inputs]) -> Result<Predictions> {
+    let model = &requests[0].model;
+    let predictor = &model.predictor;
     if requests[0].is_for_one_user() {
         let columns = arrow::columns(requests).map_err(Error::internal)?;
-        let mut counted = empty();
+        let mut counted = predictor.tally();
         let predictions = predictor.run_for_user(&columns, Some(&mut counted))?;
-        tally.lock().get_or_insert_with(empty).merge(&counted);
+        tally.lock().of(model).merge(&counted);
         return Ok(predictions);
     }
     let mut encoded = Vec::new();
     for requests in requests.chunk_by(|a, b| arrow::compatible(a, b)) {
         encoded.push(predictor.encode(&arrow::batch(requests).map_err(Error::internal)?)?);
     }
-    Ok(predictor
-        .run_and_count(&Vec::from_iter(&encoded), tally.lock().get_or_insert_with(empty))?)
+    Ok(predictor.run_and_count(&Vec::from_iter(&encoded), tally.lock().of(model))?)
 }

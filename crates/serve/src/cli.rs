@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use downpour_node::config::{self, Program};
 use downpour_node::listen;
 use downpour_node::process::{self, Node};
@@ -16,9 +16,8 @@ use tracing::{info, warn};
 use crate::catalog::Updater;
 use crate::config::Config;
 use crate::credentials::{Contents, Credentials};
-use crate::follow::Versions;
 use crate::server::{PROGRAM, Served, Server};
-use crate::{admin, listener};
+use crate::{follow, listener};
 
 /// Time between updates of the drift window, the model's age and the credentials.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -65,11 +64,6 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
         follow(&server, uri, &jobs, &bases).await?;
     } else {
         for (position, base) in bases.into_iter().enumerate() {
-            ensure!(
-                pin(config, position).is_none_or(|pin| pin == base.version()),
-                "--model has version {}; add --follow to pin another one",
-                base.version()
-            );
             server.publish(position, base);
         }
     }
@@ -102,10 +96,6 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     info!(address = %socket.local_addr()?, tls, "listening for HTTP and gRPC");
     node.shutdown.spawn_critical("requests", listener::serve(server.clone(), socket));
     Ok(())
-}
-
-fn pin(config: &Config, position: usize) -> Option<&String> {
-    config.pin.get(position).filter(|version| !version.is_empty())
 }
 
 /// Waits until the catalog is in service. Its thread does not delay the exit of the process.
@@ -156,36 +146,30 @@ async fn follow(
     bases: &[Arc<Predictor>],
 ) -> anyhow::Result<()> {
     let Server { config, node, .. } = &**server;
-    let socket = listen::bind("admin", &config.admin, config.common.insecure).await?;
     let parent = config.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
     let scratch = std::fs::create_dir_all(&parent)
         .and_then(|()| Scratch::new(&parent))
         .with_context(|| format!("cannot write to {} (--scratch-dir)", parent.display()))?;
     let scratch = Arc::new(scratch);
-    let mut followers = admin::Followers::new();
     for (position, job) in jobs.iter().enumerate() {
         let base = bases.get(position).cloned();
-        let follower = Follower::new(uri, job, base.clone(), scratch.path());
+        let follower = Follower::new(uri, job, base, scratch.path());
         let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
-        let mut versions = Versions::new(server.clone(), position, follower, base.clone());
-        match (pin(config, position), base) {
-            (Some(pin), _) => {
-                versions.pin(pin).await.map_err(|error| anyhow!("--pin: {}", error.message))?;
-            }
-            (None, Some(base)) => server.publish(position, base),
-            (None, None) => info!(job, uri, "waiting for a checkpoint"),
+        let mut follower = follower.with_channel(&config.channel);
+        // The first poll reports the same error.
+        _ = follower.read_channel().await;
+        follow::publish(server, position, &follower);
+        if follower.served().is_none() {
+            info!(job, uri, "waiting for a checkpoint");
         }
-        let (orders, received) = mpsc::channel(1);
-        followers.insert(server.models[position].name.clone(), orders);
+        let following = Box::pin(follow::run(server.clone(), position, follower));
         let stopping = node.shutdown.token();
         let scratch = scratch.clone();
         node.shutdown.spawn_critical("follow", async move {
-            stopping.run_until_cancelled(Box::pin(versions.run(received))).await;
+            stopping.run_until_cancelled(following).await;
             drop(scratch);
             Ok(())
         });
     }
-    info!(address = %socket.local_addr()?, "listening for admin requests");
-    tokio::spawn(admin::serve(socket, followers.into()));
     Ok(())
 }

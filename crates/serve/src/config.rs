@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use downpour_node::config::{Common, Options, Problem, check_host_port};
+use downpour_node::config::{Common, Options, Problem};
 use downpour_node::metrics::Registry;
+use downpour_predict::channel;
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::{Metrics, ModelMetrics};
@@ -12,7 +13,7 @@ use crate::metrics::{Metrics, ModelMetrics};
 const EXAMPLES: &str = "\
 Examples:
   downpour-serve --model exports/ctr
-  downpour-serve --model exports/ctr --follow s3://bucket/checkpoints --admin 127.0.0.1:8081
+  downpour-serve --model exports/ctr --follow s3://bucket/checkpoints --channel canary
   downpour-serve --model exports/retriever --model exports/ranker --catalog items.parquet
   curl http://127.0.0.1:8080/v2/models/ctr";
 
@@ -56,21 +57,15 @@ pub(crate) struct Config {
     #[arg(long, value_name = "NAME")]
     #[serde(deserialize_with = "one_or_many")]
     pub(crate) job: Vec<String>,
-    /// Serve this checkpoint and no newer one, until the admin API unpins it. With several models,
-    /// give one for each, or an empty one
-    #[arg(long, value_name = "VERSION")]
-    #[serde(deserialize_with = "one_or_many")]
-    pub(crate) pin: Vec<String>,
+    /// With --follow, the channel that says which checkpoint to serve; see `psctl model`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) channel: String,
     /// Time between two checks for a new checkpoint or catalog, in milliseconds
     #[arg(long, value_name = "MS")]
     pub(crate) poll_ms: u64,
     /// Directory for the tables of followed checkpoints (default: the temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch_dir: Option<PathBuf>,
-    /// With --follow, the address of the API that pins and rolls back versions; port 0 picks a free
-    /// port
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) admin: String,
     /// Number of threads that score requests. As many again compute recommendations
     #[arg(long, value_name = "N")]
     pub(crate) threads: usize,
@@ -155,10 +150,9 @@ impl Default for Config {
             attribute: Vec::new(),
             follow: None,
             job: Vec::new(),
-            pin: Vec::new(),
+            channel: channel::LIVE.into(),
             poll_ms: 500,
             scratch_dir: None,
-            admin: "127.0.0.1:0".into(),
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             batch_rows: 256,
             batch_delay_ms: 0,
@@ -188,10 +182,11 @@ impl Options for Config {
     fn problems(&self) -> Vec<Problem> {
         const YEAR_MS: u64 = 365 * 86_400_000;
         let mut problems = self.common.problems();
-        problems.extend(check_host_port("admin", &self.admin));
+        let invalid = channel::parse_name(&self.channel).err();
+        problems.extend(invalid.map(|problem| Problem::new("channel", problem)));
         let model = !self.model.is_empty();
         let count = if model { self.model.len() } else { self.job.len() };
-        for (field, values) in [("name", &self.name), ("job", &self.job), ("pin", &self.pin)] {
+        for (field, values) in [("name", &self.name), ("job", &self.job)] {
             if count > 0 && ![0, count].contains(&values.len()) {
                 problems
                     .push(Problem::new(field, "must be given once for each model, or not at all"));
@@ -205,6 +200,7 @@ impl Options for Config {
             (!model && !follow, "model", "is required, unless --follow is set"),
             (follow && !model && self.job.is_empty(), "job", "is required without --model"),
             (!follow && !self.job.is_empty(), "job", "needs --follow"),
+            (!follow && self.channel != channel::LIVE, "channel", "needs --follow"),
             (self.catalog_id.is_some() && self.catalog.is_empty(), "catalog_id", "needs --catalog"),
             (self.tls_client_ca.is_some() && !cert, "tls_client_ca", "needs --tls-cert"),
             (self.name.iter().any(String::is_empty), "name", "must not be empty"),

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use downpour_predict::{Predictor, Report, Tally};
+use downpour_predict::{Report, Tally};
 use parking_lot::Mutex;
 
 use crate::metrics::ModelMetrics;
+use crate::model::Model;
 
 /// The window moves in this many steps per length.
 const SLICES: u32 = 10;
@@ -17,10 +18,24 @@ pub(crate) struct Window {
     state: Mutex<State>,
 }
 
+/// What a thread has counted, and for which [interface](Model::interface).
+#[derive(Default)]
+pub(crate) struct ThreadTally(Option<(u64, Tally)>);
+
+impl ThreadTally {
+    /// Returns the counts for `model`. They start over if it has other inputs than the last one.
+    pub(crate) fn of(&mut self, model: &Model) -> &mut Tally {
+        self.0.take_if(|(interface, _)| *interface != model.interface);
+        &mut self.0.get_or_insert_with(|| (model.interface, model.predictor.tally())).1
+    }
+}
+
 #[derive(Default)]
 struct State {
+    /// The interface that `slices` belong to.
+    interface: u64,
     /// What each thread has counted since the last report.
-    threads: Vec<Arc<Mutex<Option<Tally>>>>,
+    threads: Vec<Arc<Mutex<ThreadTally>>>,
     /// The start and the counts of each slice, oldest first.
     slices: VecDeque<(Instant, Tally)>,
 }
@@ -31,7 +46,7 @@ impl Window {
     }
 
     /// Returns the tally for a new scoring thread.
-    pub(crate) fn add_thread(&self) -> Arc<Mutex<Option<Tally>>> {
+    pub(crate) fn add_thread(&self) -> Arc<Mutex<ThreadTally>> {
         let tally = Arc::<Mutex<_>>::default();
         self.state.lock().threads.push(tally.clone());
         tally
@@ -39,15 +54,17 @@ impl Window {
 
     /// Moves the window to `now`, updates the metrics and returns the report. Blocks until the
     /// running batches are done.
-    pub(crate) fn report(
-        &self,
-        predictor: &Predictor,
-        metrics: &ModelMetrics,
-        now: Instant,
-    ) -> Report {
-        let State { threads, slices } = &mut *self.state.lock();
+    pub(crate) fn report(&self, model: &Model, metrics: &ModelMetrics, now: Instant) -> Report {
+        let predictor = &model.predictor;
+        let State { interface, threads, slices } = &mut *self.state.lock();
+        if std::mem::replace(interface, model.interface) != model.interface {
+            slices.clear();
+            // A feature that is gone must not keep its alert.
+            metrics.drifted.reset();
+        }
         slices.retain(|(start, _)| now.duration_since(*start) < self.length);
-        for tally in threads.iter().filter_map(|thread| thread.lock().take()) {
+        let counted = threads.iter().filter_map(|thread| thread.lock().0.take());
+        for (_, tally) in counted.filter(|(own, _)| own == interface) {
             match slices.back_mut() {
                 Some((start, slice)) if now.duration_since(*start) < self.length / SLICES => {
                     slice.merge(&tally);

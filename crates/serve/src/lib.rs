@@ -5,13 +5,12 @@
 //! scoring a row. `rest` and `grpc` decode a request into `inputs`, the batcher turns the inputs of
 //! all waiting requests into one Arrow batch, and `downpour_predict` scores it.
 //!
-//! The main runtime does everything else: `follow` swaps in new versions of the model, `admin` pins
-//! them, and `drift` keeps the statistics of recent requests. `catalog` keeps the items and their
-//! vectors up to date on a thread of its own, and `recommend` searches them on further threads.
+//! The main runtime does everything else: `follow` swaps in new versions of the model, and `drift`
+//! keeps the statistics of recent requests. `catalog` keeps the items and their vectors up to date
+//! on a thread of its own, and `recommend` searches them on further threads.
 
 #![forbid(unsafe_code)]
 
-mod admin;
 mod backlog;
 mod batcher;
 mod catalog;

@@ -31,6 +31,7 @@ pub(crate) struct ModelMetrics {
     pub(crate) vector_age: Gauge,
     pub(crate) following: IntGauge,
     pub(crate) updates: IntCounter,
+    pub(crate) polls: IntCounter,
     pub(crate) follow_errors: IntCounter,
     pub(crate) drift_rows: IntGauge,
     pub(crate) psi: GaugeVec,
@@ -138,6 +139,7 @@ impl ModelMetrics {
                 "downpour_serve_model_updates_total",
                 "Versions that were put in service",
             ),
+            polls: counter("downpour_serve_polls_total", "Completed checks for a new version"),
             follow_errors: counter(
                 "downpour_serve_follow_errors_total",
                 "Checkpoints that were refused, and failed attempts to read the location",

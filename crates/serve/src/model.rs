@@ -27,6 +27,8 @@ pub(crate) struct Model {
     /// The position among the server's models.
     pub(crate) position: usize,
     pub(crate) predictor: Arc<Predictor>,
+    /// The number of times that the served inputs or outputs had changed before this version.
+    pub(crate) interface: u64,
     /// The column and the role of each input.
     pub(crate) inputs: HashMap<String, (usize, Role)>,
     pub(crate) version_header: HeaderValue,
@@ -46,7 +48,7 @@ impl Model {
         }
         let version_header = HeaderValue::from_str(predictor.version())
             .unwrap_or_else(|_| HeaderValue::from_static(""));
-        Self { name: name.into(), position, predictor, inputs, version_header }
+        Self { name: name.into(), position, predictor, interface: 0, inputs, version_header }
     }
 
     pub(crate) fn version(&self) -> &str {

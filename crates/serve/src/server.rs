@@ -86,7 +86,10 @@ impl Server {
     /// Puts a version of the model at `position` in service.
     pub(crate) fn publish(&self, position: usize, predictor: Arc<Predictor>) {
         let served = &self.models[position];
-        let model = Arc::new(Model::new(&served.name, position, predictor));
+        let interface = served.current().map_or(0, |old| {
+            old.interface + u64::from(!predictor.has_interface_of(&old.predictor))
+        });
+        let model = Arc::new(Model { interface, ..Model::new(&served.name, position, predictor) });
         if let Some(old) = served.model.swap(Some(model.clone())) {
             _ = self.metrics.model.remove_label_values(&[&served.name, old.version()]);
         }
@@ -145,9 +148,9 @@ impl Server {
         }
         let server = self.clone();
         let report = |served: &Served| {
-            let predictor = served.current()?.predictor.clone();
-            served.metrics.model_age.set(age_seconds(predictor.created_ms()));
-            Some(served.drift.report(&predictor, &served.metrics, Instant::now()))
+            let model = served.current()?;
+            served.metrics.model_age.set(age_seconds(model.predictor.created_ms()));
+            Some(served.drift.report(&model, &served.metrics, Instant::now()))
         };
         let reports = move || server.models.iter().map(report).collect();
         tokio::task::spawn_blocking(reports).await.unwrap_or_default()

@@ -1,9 +1,12 @@
+use std::ops::Range;
+
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::quality::{
     BINS, Candidate, Finite, Limits, Quality, Scores, Times, WINDOWS_MAX, Window,
 };
 use downpour_core::protocol::task_queue::{
-    CURSOR_BYTES_MAX, Proposal, StreamRequest, StreamState, StreamTask, TaskReport,
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, Proposal, SKIPPED_RANGES_MAX,
+    StreamChange, StreamPosition, StreamRequest, StreamState, StreamTask, TaskReport,
 };
 
 use crate::{Invalid, v1};
@@ -18,9 +21,9 @@ impl TryFrom<v1::StreamRequest> for StreamRequest {
 
     fn try_from(request: v1::StreamRequest) -> Result<Self, Invalid> {
         let report = |report| {
-            let v1::TaskReport { position, written_ms, malformed, scores } = report;
+            let v1::TaskReport { position, written_ms, malformed, skipped, scores } = report;
             let scores = scores.unwrap_or_default().try_into()?;
-            Ok((position, TaskReport { written_ms, malformed, scores }))
+            Ok((position, TaskReport { written_ms, malformed, skipped, scores }))
         };
         check_range("breach", request.breach.as_ref().map_or(0, String::len) as u64, 0, 1024)?;
         Ok(Self {
@@ -53,7 +56,81 @@ impl TryFrom<v1::Proposal> for Proposal {
 impl From<(&u32, &StreamTask)> for v1::StreamTask {
     fn from((&position, task): (&u32, &StreamTask)) -> Self {
         let definition = task.definition.to_string();
-        Self { position, definition, records: task.records, is_replay: task.is_replay }
+        let StreamTask { records, is_replay, cut_ms, seed, .. } = *task;
+        Self { position, definition, records, is_replay, cut_ms, seed }
+    }
+}
+
+impl From<v1::StreamTask> for StreamTask {
+    fn from(task: v1::StreamTask) -> Self {
+        let v1::StreamTask { definition, records, is_replay, cut_ms, seed, .. } = task;
+        Self { definition: definition.into(), records, is_replay, cut_ms, seed }
+    }
+}
+
+impl From<&Range<u64>> for v1::TimeRange {
+    fn from(range: &Range<u64>) -> Self {
+        Self { from_ms: range.start, until_ms: range.end }
+    }
+}
+
+fn ranges(ranges: &[v1::TimeRange]) -> Result<Vec<Range<u64>>, Invalid> {
+    check_range("skipped_ranges", ranges.len() as u64, 0, SKIPPED_RANGES_MAX as u64)?;
+    Ok(ranges.iter().map(|range| range.from_ms..range.until_ms).collect())
+}
+
+impl From<String> for v1::StreamPosition {
+    fn from(cursor: String) -> Self {
+        Self { cursor, ..Self::default() }
+    }
+}
+
+impl From<(String, StreamPosition)> for v1::StreamPosition {
+    fn from((data, position): (String, StreamPosition)) -> Self {
+        Self {
+            data,
+            cursor: position.cursor.to_string(),
+            skip_until_ms: position.skip_until_ms,
+            skipped_ranges: position.skipped_ranges.iter().map(Into::into).collect(),
+            tasks: position.tasks.iter().map(|(task, _)| (&0, task).into()).collect(),
+            offsets: position.tasks.iter().map(|(_, offset)| *offset).collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::StreamPosition> for StreamPosition {
+    type Error = Invalid;
+
+    fn try_from(position: v1::StreamPosition) -> Result<Self, Invalid> {
+        let v1::StreamPosition { cursor, skip_until_ms, skipped_ranges, tasks, offsets, .. } =
+            position;
+        let count = tasks.len() as u64;
+        let bytes = tasks.iter().map(|task| task.definition.len() as u64).sum();
+        let bytes_max = DEFINITIONS_BYTES_MAX as u64 + PROPOSED_TASKS_MAX * DEFINITION_BYTES_MAX;
+        check_range("position.cursor", cursor.len() as u64, 0, CURSOR_BYTES_MAX as u64)?;
+        check_range("position.tasks", count, 0, OFFSETS_MAX as u64)?;
+        check_range("position.tasks.definition", bytes, 0, bytes_max)?;
+        check_range("position.offsets", offsets.len() as u64, count, count)?;
+        Ok(Self {
+            cursor: cursor.into(),
+            skip_until_ms,
+            skipped_ranges: ranges(&skipped_ranges)?,
+            tasks: tasks.into_iter().map(Into::into).zip(offsets).collect(),
+        })
+    }
+}
+
+impl TryFrom<v1::ChangeStreamRequest> for StreamChange {
+    type Error = Invalid;
+
+    fn try_from(request: v1::ChangeStreamRequest) -> Result<Self, Invalid> {
+        use v1::change_stream_request::Change;
+        Ok(match request.change.ok_or_else(|| Invalid::new("change", "is required"))? {
+            Change::Skip(range) => Self::Skip(range.from_ms..range.until_ms),
+            Change::SeekMs(time_ms) => Self::Seek(time_ms),
+            Change::RewindMs(time_ms) => Self::Rewind(time_ms),
+            Change::Leave(_) => Self::Leave,
+        })
     }
 }
 
@@ -68,6 +145,9 @@ impl From<&StreamState> for v1::StreamView {
             lag_records: stream.lag_records(),
             trained_ms: stream.trained_ms(),
             malformed: stream.malformed,
+            skipped_ranges: stream.skipped_ranges.iter().map(Into::into).collect(),
+            skipped: stream.skipped,
+            may_leave: stream.may_leave,
             windows: quality.windows.iter().map(Into::into).collect(),
             breach: quality.breach.clone(),
             approved: quality.approved.as_ref().map(|approved| approved.checkpoint.clone()),
@@ -96,6 +176,9 @@ impl From<StreamState> for v1::StreamRecord {
             written_ms: stream.written_ms,
             caught_up_ms: stream.caught_up_ms,
             malformed: stream.malformed,
+            skipped_ranges: stream.skipped_ranges.iter().map(Into::into).collect(),
+            skipped: stream.skipped,
+            may_leave: stream.may_leave,
             quality: Some(stream.quality.into()),
         }
     }
@@ -106,10 +189,7 @@ impl TryFrom<v1::StreamRecord> for StreamState {
 
     fn try_from(record: v1::StreamRecord) -> Result<Self, Invalid> {
         check_range("stream.revision", record.revision, 0, u64::MAX / 2)?;
-        let task = |task| {
-            let v1::StreamTask { position, definition, records, is_replay } = task;
-            (position, StreamTask { definition: definition.into(), records, is_replay })
-        };
+        let task = |task: v1::StreamTask| (task.position, task.into());
         Ok(Self {
             cursor: record.cursor.into(),
             revision: record.revision,
@@ -121,6 +201,9 @@ impl TryFrom<v1::StreamRecord> for StreamState {
             written_ms: record.written_ms,
             caught_up_ms: record.caught_up_ms,
             malformed: record.malformed,
+            skipped_ranges: ranges(&record.skipped_ranges)?,
+            skipped: record.skipped,
+            may_leave: record.may_leave,
             quality: record.quality.unwrap_or_default().try_into()?,
         })
     }

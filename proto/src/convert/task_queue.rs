@@ -111,6 +111,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             validation: validation::to_wire(task_queue.validation()),
             run: task_queue.run(),
             floor: task_queue.floor(),
+            workers: task_queue.worker_count() as u32,
             stream: task_queue.stream().map(|stream| Box::new(stream.into())),
         }
     }
@@ -161,12 +162,9 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             run,
             floor,
             stream,
-            earlier_cursors,
+            earlier_positions,
             runs,
         } = task_queue.to_parts();
-        let earlier_cursors = earlier_cursors
-            .into_iter()
-            .map(|(data, cursor)| v1::EarlierCursor { data, cursor: cursor.to_string() });
         let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
             session: session.0,
             sequence: holder.turn,
@@ -196,7 +194,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             run,
             floor,
             stream: stream.map(|stream| Box::new(stream.into())),
-            earlier_cursors: earlier_cursors.collect(),
+            earlier_cursors: earlier_positions.into_iter().map(Into::into).collect(),
             runs: Some(v1::Runs::from(&runs)).filter(|runs| !super::is_default(runs)),
         }
     }
@@ -248,9 +246,9 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             floor: record.floor,
             runs: record.runs.unwrap_or_default().try_into()?,
             stream: record.stream.map(|stream| (*stream).try_into()).transpose()?,
-            earlier_cursors: (record.earlier_cursors.into_iter())
-                .map(|earlier| (earlier.data, earlier.cursor.into()))
-                .collect(),
+            earlier_positions: (record.earlier_cursors.into_iter())
+                .map(|earlier| Ok((earlier.data.clone(), earlier.try_into()?)))
+                .collect::<Result<_, Invalid>>()?,
         })?)
     }
 }

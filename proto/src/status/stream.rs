@@ -8,14 +8,20 @@ use serde::Serialize;
 use crate::v1;
 
 /// A job's progress through its stream.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Stream {
     /// The estimated number of untrained records, as of a worker's last look at the source.
     pub lag_records: u64,
-    /// The time since the newest trained record was written, or the job last had nothing to do.
+    /// How far training is behind, which is at least the age of the oldest unfinished task.
     pub lag_seconds: Option<f64>,
-    /// The number of records that were skipped.
+    /// The number of records that could not be trained.
     pub malformed: u64,
+    /// The number of records that workers have found in the skipped ranges.
+    pub skipped: u64,
+    /// The ranges of time that an operator has left out.
+    pub skipped_ranges: Vec<v1::TimeRange>,
+    /// The estimated number of records in the tasks that are cut and not done.
+    pub unfinished_records: u64,
     /// The latest windows of progressive validation, oldest first.
     pub windows: Vec<v1::QualityWindow>,
     /// Why new checkpoints are withheld from model servers.
@@ -32,6 +38,9 @@ impl Stream {
             lag_records: view.lag_records,
             lag_seconds: view.lag_seconds(now.as_millis() as u64),
             malformed: view.malformed,
+            skipped: view.skipped,
+            skipped_ranges: view.skipped_ranges.clone(),
+            unfinished_records: view.lag_records.saturating_sub(view.backlog),
             windows: view.windows.clone(),
             breach: view.breach.clone(),
             approved: view.approved.clone(),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from tqdm.auto import tqdm
 
-from downpour import _check, _native, _signature
+from downpour import _check, _native, _network, _signature
 from downpour._export import _graph
 from downpour._worker import Worker
 from downpour.data._batch import Batch
@@ -75,6 +75,7 @@ def export(
             "location": location,
             "job": worker.session.native.name(),
             "checkpoint": options.checkpoint or job.save(location),
+            "is_named": options.checkpoint is not None,
         }
         target = {"path": directory or destination.uri(), "graph": graph}
         with closing(_Progress()) as progress:
@@ -99,6 +100,13 @@ def storing_network(worker: Worker, batches: Iterable[Batch]) -> Iterator[Batch]
 
     A stream has no end at which to export, and a server that follows the job needs the network.
     """
+    model = worker.require_model()
+    if _network.has_changed(model.native, model.fingerprint) and model.native.has_custom_graph():
+        raise UsageError(
+            "the model's layers or code differ from the network that an earlier job.export has "
+            "stored, which had arguments; export this model before it trains on the stream"
+        )
+    _network.withdraw_if_changed(model.native, model.fingerprint)
     remaining = iter(batches)
     if not _has_example(worker):
         yield from islice(remaining, 1)
@@ -196,7 +204,8 @@ def _convert(worker: Worker, given: tuple[Any, ...]) -> tuple[str, dict[str, str
     if is_requested:
         model.exported = (example, predict, outputs)
     automatic = isinstance(example, Batch) and predict is None and outputs is None
-    return json.dumps(network | {"automatic": automatic}), notes
+    origin = {"automatic": automatic, "fingerprint": model.fingerprint}
+    return json.dumps(network | origin), notes
 
 
 def _store(worker: Worker, network: str) -> None:

@@ -16,7 +16,7 @@ from downpour.data._dataset import Dataset
 from downpour.data._inputs import Inputs, Lists
 from downpour.data._keys import Keys
 from downpour.data._schema import Schema
-from downpour.data._source import Data, Source, is_frame
+from downpour.data._source import Data, is_frame
 from downpour.errors import DataError, UsageError
 
 _READ_ROWS = 1 << 14
@@ -61,7 +61,7 @@ class Columns:
         needed = [str(self.user_column), self.item_column] if with_users else [self.item_column]
         native = self.schema.native
         known = native.all_columns()
-        source = Source(
+        source = self.schema.open_columns(
             argument, _as_data(argument, data, needed), known, {*known} - {*needed[:-1]}
         )
         present = native.columns_in(source.paths)

@@ -22,6 +22,7 @@ from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream
+from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
@@ -196,6 +197,8 @@ class Loader:
         self._loop: Loop | None = None
         self._progressive: ProgressiveValidation | None = None
         self._report: dict[str, Any] = {}
+        #: Whether the job has gone on to other data, so that this one was not opened.
+        self.is_left_behind = False
         self.schema = schema
         self.best: dict[str, Any] | None = None
         self.stopped_early = False
@@ -245,6 +248,20 @@ class Loader:
             self._progressive.stop_watching()
             self._progressive.score(batch, logits)
 
+    def reject_batch(self) -> str:
+        """Counts the current batch of a `Stream` as malformed, and returns where its records are.
+
+        Call this in place of `optimizer.step()` if the model cannot train on the batch. The job
+        keeps the batch until a later step succeeds or the stream ends.
+
+        Raises:
+            UsageError: The loader is not iterating over a stream.
+        """
+        if self._loop is None or self._progressive is None:
+            raise UsageError("reject_batch applies only to the current batch of a Stream")
+        self._worker.require_model().step.abandon()
+        return self._loop.native.reject_batch()
+
     def __reduce__(self) -> Any:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
@@ -279,6 +296,10 @@ class Loader:
         if isinstance(source, Stream):
             paths = source.open(job)
         else:
+            seed = self.options.seed if self.options.shuffle else None
+            if self.train and (skipped := _native.Loop.skipping(job, source.paths, seed)):
+                self.is_left_behind = True
+                return skipped
             paths = _native.Paths(source.paths, self._versions)
             if self._worker.validation_data is not None and not source.is_frame:
                 paths = self._worker.validation_data.setdefault(source.paths, paths)
@@ -315,7 +336,9 @@ class Loader:
         # A quiet stream may have no larger batches, so that nothing would be trained.
         warns_of_skip = isinstance(self.source, Stream) and not self.options.drop_last
         if isinstance(self.source, Stream):
-            self._progressive = ProgressiveValidation(model, self.schema, loop)
+            self._progressive = ProgressiveValidation(
+                model, self.schema, loop, self.source.has_limit
+            )
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()
@@ -366,7 +389,7 @@ class Loader:
             bar.close()
             self._progressive = None
             loop.close()
-        if starts_over and not self._report.get("skipped"):
+        if self._report.get("stalled") or (starts_over and not self._report.get("skipped")):
             yield from self._events()
         elif trains:
             self._finish(loop, model)
@@ -397,7 +420,13 @@ class Loader:
         self.best = report.get("best")
         self.timing = None if report.get("already_done") else report.get("timing")
         self.stopped_early = report.get("stopped_early", False)
-        if report.get("skipped") or report["already_done"]:
+        if self.is_left_behind:
+            _log.warning(
+                "job %r has moved on from this data, so it is skipped; only if the path now has "
+                "other rows that must be trained, pass another `seed`",
+                self._session.name,
+            )
+        elif report.get("skipped") or report["already_done"]:
             if report.get("skipped"):
                 state = "has moved on from this data"
                 is_stream = isinstance(self.source, Stream)

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -16,8 +16,11 @@ from downpour.data._batch import Batch
 from downpour.data._inputs import chosen_rows
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
+from downpour.nn._rows import EmbeddingModule
 
 _log = logging.getLogger("downpour")
+
+_Result = TypeVar("_Result")
 
 #: The most batches that wait for their forward pass.
 _WAITING_MAX = 64
@@ -28,7 +31,8 @@ _RIVALS_MIN = 64
 class ProgressiveValidation:
     """Scores each batch of one iteration at most once."""
 
-    def __init__(self, model: AttachedModel, schema: Schema, loop: Loop) -> None:
+    def __init__(self, model: AttachedModel, schema: Schema, loop: Loop, has_limit: bool) -> None:
+        self._has_limit = has_limit
         self._model = model
         self._schema = schema
         self._loop = loop
@@ -57,7 +61,7 @@ class ProgressiveValidation:
             if module is model.module and isinstance(result, Tensor) and result.requires_grad:
                 self._after_forward(args, kwargs, result)
             elif module is model.root and _outputs.is_retrieval(result) and torch.is_grad_enabled():
-                self._score_vectors(args, result)
+                self._score_vectors(args, kwargs, result)
 
         self._hooks = ExitStack()
         # The methods of a compiled model call the module inside of it.
@@ -116,12 +120,13 @@ class ProgressiveValidation:
         return batch if batch is not None and batch.number in self._waiting else None
 
     @torch.no_grad()
-    def _score_vectors(self, args: Any, vectors: Mapping[str, Tensor]) -> None:
+    def _score_vectors(self, args: Any, kwargs: Any, vectors: Mapping[str, Tensor]) -> None:
         """Asks a retriever which of two items a user chose: the sample's, or another sample's."""
         batch = self._waiting_batch(args)
         if batch is None or len(vectors["user"]) != len(batch):
             return
         _, weights = self._waiting.pop(batch.number)
+        vectors = self._as_served(args, kwargs, vectors)
         size = len(batch)
         items = vectors["item"].float()
         rivals = items if self._rivals is None else torch.cat([items, self._rivals])
@@ -134,6 +139,20 @@ class ProgressiveValidation:
         weights = (chosen_rows(batch) * (weights if len(weights) else 1)).astype(np.float32)
         self._loop.native.score_stream(margins * (2 * labels - 1), labels, weights)
 
+    def _as_served(self, args: Any, kwargs: Any, result: _Result) -> _Result:
+        """Repeats a pass in evaluation mode if a quality limit depends on it."""
+        if not self._has_limit:
+            return result
+        root = self._model.root
+        with ExitStack() as undo, torch.no_grad():
+            for part in root.modules():
+                # The tables keep their mode, so that they use the rows that came with the batch.
+                if not isinstance(part, EmbeddingModule):
+                    undo.callback(setattr, part, "training", part.training)
+                    part.training = False
+            served: _Result = root.forward(*args, **kwargs)
+        return served
+
     def _after_forward(self, args: Any, kwargs: Any, result: Tensor) -> None:
         batch = self._waiting_batch(args)
         if batch is None or not self._has_binary_label:
@@ -141,7 +160,7 @@ class ProgressiveValidation:
         shape = (len(batch), len(self._schema.labels))
         if result.shape not in (shape, batch.labels.shape):
             return
-        first = _outputs.per_label(self._schema, result)[0]
+        first = _outputs.per_label(self._schema, self._as_served(args, kwargs, result))[0]
         try:
             logits = self._logits(batch, first, self._trials(args, kwargs, result))
         except UsageError as error:

@@ -3,7 +3,7 @@
 import copy
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from downpour import _check, _native
@@ -128,7 +128,17 @@ class Schema:
             optional.append(self.spec.get("user"))
         columns = self.native.columns()
         unread = [] if trains else sorted({*self.native.all_columns()} - {*columns})
-        return Source("data", data, columns + unread, optional + unread)
+        return self.open_columns("data", data, columns + unread, optional + unread)
+
+    def open_columns(
+        self, argument: str, data: Data, columns: list[str], optional: Collection[str | None]
+    ) -> Source:
+        """Opens some columns of `data`, and their aliases."""
+        for section in self.spec.get("column", ()):
+            if aliases := section.get("aliases"):
+                columns = list(dict.fromkeys([*columns, *aliases]))
+                optional = [*optional, section["name"], *aliases]
+        return Source(argument, data, columns, optional)
 
     def sharing_keys_with(self, feature: str) -> set[str]:
         """Returns the other features in which a value has the same row as in `feature`."""

@@ -33,8 +33,8 @@ class Stream:
 
     Args:
         path: "kafka://BROKERS/TOPIC", or a Delta table or folder (docs/reference/streams.md).
-        start: Where a job begins that has not read this stream before: "earliest", "latest" or a
-            `datetime`.
+        start: Where a model begins that has not read this stream before: "earliest", "latest" or
+            a `datetime`.
         follow: Whether to wait for new records. With `False`, an iteration trains those that have
             arrived since the last one, and ends.
         properties: librdkafka's properties, such as "security.protocol".
@@ -81,6 +81,8 @@ class Stream:
         min_auc: float | None = None,
     ) -> None:
         self.path = _check.path("path", path)
+        self.follow = bool(follow)
+        self.has_limit = max_log_loss is not None or min_auc is not None
         start_ms = None
         if isinstance(start, datetime):
             start_ms = max(0, round(start.timestamp() * 1000))

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check
+from downpour import _check, _network
 from downpour._environment import group_size
 from downpour._malloc import keep_freed_memory
 from downpour._mirror import Definition, Variable
@@ -249,6 +249,8 @@ class Optimizer(torch.optim.Optimizer):
                 scaled.div_(scale.to(scaled.device))
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model)
+        if not model.step.has_pushed:
+            _network.withdraw_if_changed(model.native, model.fingerprint)
         model.step.push(loss)
         return result
 

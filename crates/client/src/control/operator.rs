@@ -194,6 +194,14 @@ impl Coordinators {
         call!(self, "accept the checkpoints", accept_quality(request)).map(drop)
     }
 
+    /// Changes a job's position in its stream.
+    ///
+    /// # Errors
+    /// Fails if the job reads no stream, or its state does not allow the change.
+    pub async fn change_stream(&self, request: v1::ChangeStreamRequest) -> Result<(), Error> {
+        call!(self, "change the stream", change_stream(request)).map(drop)
+    }
+
     /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
     /// session was already closed.
     ///

@@ -8,7 +8,7 @@ use crate::{Coordinators, Error};
 
 impl Coordinators {
     /// Defines the data that this worker trains on together with the job's other workers. For a
-    /// stream, `limits` replace the job's, and `first_cursor` applies if the job has no cursor.
+    /// stream, `limits` replace the job's, and `start` applies if the job has no cursor.
     ///
     /// # Errors
     /// Fails with "already exists" if the job is partway through different data, and with a
@@ -20,15 +20,13 @@ impl Coordinators {
         plan: &Plan,
         visit: Option<u64>,
         limits: Option<v1::QualityLimits>,
-        first_cursor: Option<String>,
+        start: Option<v1::StreamPosition>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
         let plan = Some(plan.into());
         let visit = visit.unwrap_or(0);
-        let first_cursor = first_cursor.unwrap_or_default();
-        let request =
-            v1::DefineTaskQueueRequest { job, session, plan, limits, first_cursor, visit };
+        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, start, visit };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

@@ -57,11 +57,12 @@ pub struct Scores {
 }
 
 impl Scores {
-    /// Adds a sample, unless its label is missing, its logit is NaN or it has no weight.
+    /// Adds a sample, unless its label is missing or it has no weight. NaN is the worst prediction.
     pub fn add(&mut self, logit: f32, label: f32, weight: f32) {
-        if logit.is_nan() || !(0.0..=1.0).contains(&label) || weight <= 0.0 {
+        if !(0.0..=1.0).contains(&label) || weight <= 0.0 {
             return;
         }
+        let logit = if logit.is_nan() { f32::INFINITY.copysign(0.5 - label) } else { logit };
         let logit = f64::from(logit).clamp(-LOGIT_MAX, LOGIT_MAX);
         let label = f64::from(label);
         let odds = logit.exp();

@@ -17,6 +17,7 @@
 //! if its session ended before finishing it.
 
 mod hand_over;
+mod position;
 mod runs;
 mod stream;
 #[cfg(test)]
@@ -25,13 +26,13 @@ mod validation;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use crate::hash::{mix64, salt};
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
+pub use position::{SKIPPED_RANGES_MAX, StreamChange, StreamPosition};
 pub use runs::{RUNS_MAX, RunKey, Runs, order_id};
 pub use stream::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamSettings,
@@ -150,8 +151,8 @@ pub struct TaskQueue {
     run: u64,
     floor: u64,
     stream: Option<StreamState>,
-    /// The cursors of the streams that the job has left, by their [data ID](Plan::data).
-    earlier_cursors: BTreeMap<String, Arc<str>>,
+    /// The positions in the streams that the job has left, by their [data ID](Plan::data).
+    earlier_positions: BTreeMap<String, StreamPosition>,
     runs: Runs,
 }
 
@@ -172,7 +173,7 @@ pub struct TaskQueueParts {
     pub run: u64,
     pub floor: u64,
     pub stream: Option<StreamState>,
-    pub earlier_cursors: BTreeMap<String, Arc<str>>,
+    pub earlier_positions: BTreeMap<String, StreamPosition>,
     pub runs: Runs,
 }
 
@@ -300,7 +301,7 @@ impl TaskQueue {
             run: plan.run_after(0),
             floor: 0,
             stream: plan.is_stream().then(StreamState::default),
-            earlier_cursors: BTreeMap::new(),
+            earlier_positions: BTreeMap::new(),
             runs: Runs::default(),
             plan,
             generation,
@@ -321,7 +322,7 @@ impl TaskQueue {
     pub fn followed_by(&self, plan: Plan) -> Self {
         let mut queue = TaskQueue { run: plan.run_after(self.run), ..TaskQueue::new(plan, 0) };
         queue.totals.clock = self.totals.clock;
-        queue.inherit_cursors(self);
+        queue.inherit_positions(self);
         queue.runs = self.runs.clone();
         queue.runs.leave();
         queue
@@ -509,6 +510,7 @@ impl TaskQueue {
         for progress in &completed {
             self.complete(progress);
             self.record_report(progress.position, &request.stream);
+            self.end_wait(progress.position);
         }
         if request.leave {
             self.hand_over(session, request);
@@ -693,7 +695,7 @@ impl TaskQueue {
             run,
             floor,
             stream,
-            earlier_cursors,
+            earlier_positions,
             runs,
         } = self.clone();
         let workers = workers.iter().map(|(session, leases)| (session, leases.clone())).collect();
@@ -711,7 +713,7 @@ impl TaskQueue {
             run,
             floor,
             stream,
-            earlier_cursors,
+            earlier_positions,
             runs,
         }
     }
@@ -735,7 +737,7 @@ impl TaskQueue {
             run,
             floor,
             stream,
-            earlier_cursors,
+            earlier_positions,
             runs,
         } = parts;
         plan.validate()?;
@@ -782,7 +784,7 @@ impl TaskQueue {
             run,
             floor,
             stream,
-            earlier_cursors,
+            earlier_positions,
             runs,
         })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::inputs::InputTally;
 use crate::{Encoded, Part, Pooling, Schema, Source, Split, Transform};
 
 /// Values of at least this magnitude can explain a high loss.
@@ -74,8 +75,7 @@ pub(super) struct Tally {
     pub(super) has_all_texts: bool,
     /// The key columns whose text looks like a list, each with an example.
     pub(super) printed_lists: BTreeMap<String, String>,
-    /// For each sampled column that has a type, whether it holds lists, maps or vectors.
-    pub(super) is_nested: BTreeMap<String, bool>,
+    pub(super) inputs: InputTally,
     unseen: BTreeSet<Split>,
     /// The rows of the finished pieces of unseen splits, which a shuffle has divided.
     pieces: BTreeMap<Split, BTreeMap<Part, u64>>,
@@ -104,7 +104,7 @@ impl Tally {
             rows: 0,
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
-            is_nested: BTreeMap::new(),
+            inputs: InputTally::new(schema),
             pieces: BTreeMap::new(),
             unseen: splits.iter().cloned().collect(),
         }

@@ -23,6 +23,19 @@ pub(super) struct Bag<'a> {
 }
 
 impl Bag<'_> {
+    /// Fails for a row that has several values, or a map.
+    pub(super) fn require_single_values(&self, rows: usize) -> Result<(), RowFault> {
+        let odd = if let Some((range, _)) = self.values.list() {
+            (0..rows).find(|&row| range(row).len() > 1)
+        } else if self.values.is_vector() || self.values.map().is_some() {
+            (0..rows).find(|&row| !self.values.is_null(row))
+        } else {
+            None
+        };
+        let fault = "this is a list or an object, but the model was trained on single values";
+        odd.map_or(Ok(()), |row| Err((row, fault.into())))
+    }
+
     /// Appends all `rows` of the column.
     pub(super) fn append(&self, rows: usize, out: &mut Keys) -> Result<(), RowFault> {
         let salt = self.salt;

@@ -1,5 +1,6 @@
 //! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
+mod columns;
 mod label;
 mod sampling;
 mod selection;
@@ -15,11 +16,12 @@ pub use label::{Label, LabelRule, Objective};
 pub use sampling::{SamplingCheck, SamplingRate};
 use spec::Budget;
 pub use spec::{
-    BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
-    Pooling, Setting, Spec, StorageSpec, Transform,
+    BucketSpec, ColumnSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec,
+    NumberSpec, Pooling, Setting, Spec, StorageSpec, Transform,
 };
 pub(crate) use target::Target;
 
+use crate::filter::Filter;
 use crate::{Error, Result, Salt};
 
 /// The version of the rules that turn values into keys and numbers (docs/reference/schema.md).
@@ -38,6 +40,9 @@ pub struct Schema {
     label_columns: Vec<String>,
     storage: BTreeMap<String, Storage>,
     pub(crate) target: Option<Target>,
+    condition: Option<Filter>,
+    /// The features for which a list or a map is an invalid value.
+    pub(crate) single_valued: BTreeSet<String>,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -221,8 +226,23 @@ impl Schema {
         let label_columns = labels.iter().map(|label| label.column.clone()).collect();
         let storage = storage(&spec, &features, budget)?;
         let target = Target::find(&spec, &features)?;
-        let schema =
-            Self { spec, text_columns, features, numbers, labels, label_columns, storage, target };
+        spec.file.aliases = columns::aliases(&spec)?;
+        let condition = spec.condition.as_deref().map(Filter::parse).transpose();
+        let condition =
+            condition.map_err(|problem| Error::schema(format!("`where`: {problem}")))?;
+        let single_valued = BTreeSet::new();
+        let schema = Self {
+            spec,
+            text_columns,
+            features,
+            numbers,
+            labels,
+            label_columns,
+            storage,
+            target,
+            condition,
+            single_valued,
+        };
         if schema.columns().contains("") {
             return Err(Error::schema(
                 "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
@@ -249,17 +269,30 @@ impl Schema {
     /// substituting the [default](Number::default).
     #[must_use]
     pub fn for_prediction(&self) -> Self {
-        let mut spec = Spec { labels: Vec::new(), weight: None, user: None, ..self.spec.clone() };
+        let mut spec = Spec {
+            labels: Vec::new(),
+            weight: None,
+            user: None,
+            condition: None,
+            ..self.spec.clone()
+        };
         spec.keys.iter_mut().for_each(|key| key.last_of = None);
         let numbers =
             self.numbers.iter().map(|number| Number { default: f32::NAN, ..number.clone() });
-        Self { spec, numbers: numbers.collect(), labels: Vec::new(), target: None, ..self.clone() }
+        Self {
+            spec,
+            numbers: numbers.collect(),
+            labels: Vec::new(),
+            target: None,
+            condition: None,
+            ..self.clone()
+        }
     }
 
     /// Like [`Schema::for_prediction`], but for rows in the form of the training data.
     #[must_use]
     pub fn for_profile(&self) -> Self {
-        Self { target: self.target, ..self.for_prediction() }
+        Self { target: self.target, condition: self.condition.clone(), ..self.for_prediction() }
     }
 
     /// Returns true if the feature at `index` is the [last key](KeySpec::last_of) of a list.
@@ -358,6 +391,7 @@ impl Schema {
         columns.extend(self.labels.iter().map(|label| label.column.as_str()));
         columns.extend(self.spec.weight.as_deref());
         columns.extend(self.spec.user.as_deref());
+        columns.extend(self.condition.iter().flat_map(Filter::columns));
         columns
     }
 }

@@ -1,6 +1,6 @@
 //! Reduces a schema to the columns that some data has, such as a catalog of items.
 
-use super::{Columns, Feature, KeySpec, NumberSpec, Schema, Spec};
+use super::{Columns, Feature, Filter, KeySpec, NumberSpec, Schema, Spec};
 use crate::Result;
 
 impl Schema {
@@ -36,6 +36,8 @@ impl Schema {
         spec.buckets.retain(|bucket| has(&bucket.column));
         spec.labels.retain(|label| has(&label.column));
         spec.weight.take_if(|column| !has(column));
+        let tested = self.condition.iter().flat_map(Filter::columns);
+        spec.condition.take_if(|_| !tested.into_iter().all(has));
         spec.user.take_if(|column| !has(column));
         Self::new(spec)
     }

@@ -26,7 +26,12 @@ pub struct Spec {
     /// The column that holds the user ID, for per-user and ranking metrics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The rows to train and evaluate on, in the syntax of SQL's `WHERE`. Default: all.
+    #[serde(rename = "where", skip_serializing_if = "Option::is_none")]
+    pub condition: Option<String>,
     pub file: FileSpec,
+    #[serde(rename = "column", skip_serializing_if = "Vec::is_empty")]
+    pub columns: Vec<ColumnSpec>,
     #[serde(rename = "key", skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<KeySpec>,
     #[serde(rename = "bucket", skip_serializing_if = "Vec::is_empty")]
@@ -39,6 +44,22 @@ pub struct Spec {
     pub labels: Vec<LabelSpec>,
     #[serde(rename = "table", skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<StorageSpec>,
+}
+
+/// How one column of the data is read, whichever inputs use it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ColumnSpec {
+    pub name: String,
+    /// Other names of the column. A row takes the first one under which it has a value.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+    /// Replaces [`Spec::missing`] for this column.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<Vec<String>>,
+    /// Whether training stops if the column vanishes, collapses or changes its form. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<bool>,
 }
 
 /// The storage settings of embedding tables. A later section overrides single settings of an
@@ -91,6 +112,9 @@ pub struct FileSpec {
     /// Whether to strip whitespace around the fields of a text file. Default: false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub trim: bool,
+    /// The [aliases](ColumnSpec::aliases) by column, which [`crate::Schema::new`] fills in.
+    #[serde(skip)]
+    pub aliases: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,8 +18,8 @@ use object_store::prefix::PrefixStore;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
+use crate::filter::Partitions;
 use crate::source::bucket;
-use crate::source::filter::Partitions;
 use crate::source::nested::{self, Flat};
 use crate::source::storage::{Object, join};
 use crate::{Error, Result};

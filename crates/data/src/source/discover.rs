@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use crate::filter::{self, Partitions};
 use crate::source::delta::{Table, TableSchema};
-use crate::source::filter::{self, Partitions};
 use crate::source::format::{FileName, is_hidden, is_marker};
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};

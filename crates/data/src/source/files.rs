@@ -23,7 +23,7 @@ use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
-use crate::source::{csv, iceberg, libfm, split};
+use crate::source::{aliases, csv, iceberg, libfm, split};
 use crate::{
     BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Inventory, Listed, Part, Result,
     Schema, Split,
@@ -349,7 +349,10 @@ impl Files {
         let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
         let mut stored = Vec::new();
         let mut constant = Vec::new();
-        for name in wanted.chain(all.into_iter().flatten()) {
+        let mut spelled = Vec::from_iter(wanted.flat_map(|name| self.spellings(file, name)));
+        let mut seen = HashSet::new();
+        spelled.retain(|name| self.listing.spec.aliases.is_empty() || seen.insert(*name));
+        for name in spelled.into_iter().chain(all.into_iter().flatten()) {
             let is_stored = file.columns.iter().any(|column| column == name);
             match file.found.partitions.iter().find(|(partition, _)| partition == name) {
                 Some((_, value)) if !is_stored || file.found.table.is_some() => {
@@ -357,7 +360,9 @@ impl Files {
                 }
                 _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
                 // Writers omit null fields, so a single file does not show which columns exist.
-                _ if file.is_followed && matches!(file.content, Content::Records { .. }) => {
+                _ if (file.is_followed || self.is_renamed(file, name))
+                    && matches!(file.content, Content::Records { .. }) =>
+                {
                     stored.push(name);
                 }
                 _ if file.has_object(name) && self.structs.iter().all(|parent| parent != name) => {
@@ -373,6 +378,27 @@ impl Files {
             }
         }
         Ok((stored, constant))
+    }
+
+    /// Returns the names under which a file may have a column: its own one or its aliases.
+    fn spellings<'a>(&'a self, file: &DataFile, column: &'a str) -> Vec<&'a str> {
+        let Some(aliases) = self.listing.spec.aliases.get(column) else { return vec![column] };
+        let mut all =
+            Vec::from_iter([column].into_iter().chain(aliases.iter().map(String::as_str)));
+        // A producer may have renamed the field in the middle of a file of records.
+        if !matches!(file.content, Content::Records { .. }) {
+            let present = names(file);
+            all.retain(|name| present.contains(name));
+        }
+        if all.is_empty() { vec![column] } else { all }
+    }
+
+    /// Returns true if `name` is one of several names of a column that the file has.
+    fn is_renamed(&self, file: &DataFile, name: &str) -> bool {
+        self.listing.spec.aliases.iter().any(|(column, aliases)| {
+            let mut all = aliases.iter().chain([column]);
+            all.clone().any(|other| other == name) && all.any(|other| file.columns.contains(other))
+        })
     }
 
     fn missing(&self, file: &DataFile, column: &str) -> Error {
@@ -446,7 +472,12 @@ impl Files {
                 libfm::open(split, lines, &stored)?
             }
         };
-        Ok(with_constants(reader, split, &constant))
+        let listing = self.listing.clone();
+        Ok(Box::new(with_constants(reader, split, &constant).map(move |chunk| {
+            let Chunk { batch, rows } = chunk?;
+            let batch = aliases::merge(listing.files[index].path(), &listing.spec.aliases, batch)?;
+            Ok(Chunk { batch, rows })
+        })))
     }
 
     fn start_prefetch(&self, split: &Split) -> Result<()> {
@@ -549,6 +580,11 @@ impl Dataset for Files {
             _ => false,
         });
         present.extend(Vec::from_iter(unseen));
+        for name in self.listing.spec.aliases.keys() {
+            if !present.contains(&name.as_str()) && self.is_renamed(file, name) {
+                present.push(name);
+            }
+        }
         Ok(present.into_iter().map(String::from).collect())
     }
 

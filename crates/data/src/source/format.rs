@@ -1,7 +1,8 @@
 //! Recognizes the format and the compression of a file by its name and its first bytes.
 
 use crate::Format;
-use crate::source::{avro_file, filter, tfrecord};
+use crate::filter;
+use crate::source::{avro_file, tfrecord};
 
 /// The compression of a whole text or TFRecord file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -12,9 +12,9 @@ use arrow_schema::{DataType, Field, Fields, TimeUnit};
 use chrono::NaiveDate;
 use serde_json::Value;
 
+use crate::filter::Partitions;
 use crate::source::avro_file::AvroFile;
 use crate::source::delta::{COLUMN_ID, LiveFile, Table, TableSchema};
-use crate::source::filter::Partitions;
 use crate::source::storage::{Object, Storage, in_parallel};
 use crate::{Error, Result};
 

@@ -146,7 +146,9 @@ impl MessageDecoder {
             }
         }
         if let Some(schema) = schema {
-            names.extend(schema.columns().into_iter().map(String::from));
+            let mut columns = schema.columns();
+            columns.extend(schema.spec().file.aliases.values().flatten().map(String::as_str));
+            names.extend(columns.into_iter().map(String::from));
         } else {
             let mut outline = Outline::default();
             objects.iter().for_each(|(_, object)| outline.add(object));
@@ -168,6 +170,16 @@ impl MessageDecoder {
             out.malformed.extend(payloads.iter().map(|(index, _)| (*index, reason.clone())));
         }
         Projection::new(names, schema.is_some()).convert(&self.source, objects, &mut out)?;
+        if let Some(aliases) = schema.map(|schema| &schema.spec().file.aliases) {
+            for (batch, indices) in std::mem::take(&mut out.batches) {
+                match super::aliases::merge(&self.source, aliases, batch) {
+                    Ok(batch) => out.batches.push((batch, indices)),
+                    Err(error) => {
+                        out.malformed.extend(indices.into_iter().map(|at| (at, error.to_string())));
+                    }
+                }
+            }
+        }
         out.malformed.sort_unstable_by_key(|(index, _)| *index);
         Ok(out)
     }

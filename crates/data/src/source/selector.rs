@@ -4,7 +4,7 @@ use std::path::Path;
 
 use downpour_store::{BucketPath, strip_file_scheme};
 
-use crate::source::filter::{Filter, Partitions};
+use crate::filter::{Filter, Partitions};
 use crate::source::frame::is_frame;
 use crate::{Error, Result};
 

@@ -7,7 +7,7 @@ use arrow_array::RecordBatch;
 use arrow_schema::DataType;
 use parquet::arrow::ArrowWriter;
 
-use super::{Block, Blocks};
+use super::{Arrival, Block, Blocks};
 use crate::error::did_you_mean;
 use crate::source::discover::Found;
 use crate::source::nested;
@@ -27,6 +27,9 @@ pub(super) struct Records {
     pub(super) chunks: Vec<Chunk>,
     pub(super) malformed: Vec<String>,
     pub(super) written_ms: u64,
+    /// The number and the time of each row in ascending order, unless all have `written_ms`.
+    pub(super) times: Vec<(u64, u64)>,
+    pub(super) malformed_rows: Vec<u64>,
 }
 
 /// Returns the next records of a task, or `None` after the last.
@@ -36,6 +39,12 @@ impl Records {
     pub(super) fn reject(&mut self, row: u64, reason: &str) {
         let unit = if self.are_messages { "offset" } else { "row" };
         self.malformed.push(format!("{}, {unit} {row}: {reason}", self.source));
+        self.malformed_rows.push(row);
+    }
+
+    fn time_of(&self, row: u64) -> u64 {
+        let found = self.times.binary_search_by_key(&row, |(number, _)| *number);
+        found.map_or(self.written_ms, |at| self.times[at].1)
     }
 
     /// Passes each run of valid rows to `accept`, and rejects the other rows.
@@ -71,10 +80,14 @@ impl Records {
 /// Encodes the records of a task into blocks of `block_rows` rows.
 pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -> Blocks {
     let block_rows = block_rows.max(1);
-    let encoder = Encoder::new(schema.clone());
+    let encoder = Encoder::for_stream(schema);
     let mut reader = Some(reader);
     let mut surplus = Encoded::empty(schema);
     let mut written_ms = 0;
+    // The arrivals of the rows of the next block, and then those of `surplus`.
+    let mut pending = Vec::new();
+    let mut source = 0;
+    let mut source_name = String::new();
     let mut next = move || {
         let mut rows = Encoded::empty(encoder.schema());
         let carried = std::mem::replace(&mut surplus, rows.clone());
@@ -85,17 +98,34 @@ pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -
         };
         append(&mut rows, carried);
         let mut malformed = Vec::new();
+        let mut malformed_arrivals = Vec::new();
         while rows.rows() < block_rows
             && let Some(mut read) = reader.take()
             && let Some(mut records) = read()?
         {
-            records.encode(&encoder, &mut |_, more| append(&mut rows, more))?;
+            let mut numbers = Vec::new();
+            records.encode(&encoder, &mut |_, more| {
+                numbers.extend(more.origins.iter().map(|origin| origin.row));
+                append(&mut rows, more);
+            })?;
+            source += u32::from(source_name != records.source);
+            source_name.clone_from(&records.source);
+            let arrival = |&row: &u64| Arrival { source, row, written_ms: records.time_of(row) };
+            pending.extend(numbers.iter().map(arrival));
+            malformed_arrivals.extend(records.malformed_rows.iter().map(arrival));
             malformed.append(&mut records.malformed);
             written_ms = records.written_ms.max(written_ms);
             reader = Some(read);
         }
         let is_empty = rows.rows() == 0 && malformed.is_empty();
-        Ok((!is_empty).then_some(Block { rows, malformed, written_ms }))
+        let arrivals = pending.drain(..rows.rows()).collect();
+        Ok((!is_empty).then_some(Block {
+            rows,
+            malformed,
+            arrivals,
+            malformed_arrivals,
+            written_ms,
+        }))
     };
     let mut failed = false;
     Box::new(std::iter::from_fn(move || {
@@ -121,6 +151,7 @@ pub(super) fn check_columns(
     absent.retain(|&name| {
         let mut columns = chunks.clone().filter_map(|chunk| chunk.batch.column_by_name(name));
         columns.all(|column| column.data_type().is_null())
+            && schema.checks(&[name])
             && schema.text_columns().iter().all(|listed| listed != name)
     });
     let records: usize = chunks.map(|chunk| chunk.rows.len()).sum();
@@ -141,8 +172,8 @@ pub(super) fn check_columns(
             None => format!("did you mean one of {:?}?", &unused[..unused.len().min(20)]),
         };
         let reason = format!(
-            "none of {records} recent records has this field; {fix} If the field is only rare, \
-             list it in `columns` under [file] in the schema"
+            "none of {records} recent records has this field; {fix} If it was renamed, give its \
+             [[column]] `aliases` in the schema. If it is only rare, list it in `columns` under [file]"
         );
         return Err(Error::Column { file: path.into(), column: name.into(), reason });
     }

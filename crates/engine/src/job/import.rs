@@ -204,7 +204,7 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
         ))),
         Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
             salt: salt.clone(),
-            missing: schema.spec().missing.clone(),
+            missing: schema.missing_in(&id_columns[0]).to_vec(),
             id_columns,
             width: 0,
         }),

@@ -213,6 +213,12 @@ impl SavedModel {
         })
     }
 
+    /// Returns the checkpoint, if the model is one.
+    pub(super) fn checkpoint(&self) -> Option<(&Catalog, &Manifest)> {
+        let Storage::Checkpoint(catalog, chain) = &self.storage else { return None };
+        Some((catalog, chain.last()?))
+    }
+
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.
     ///
     /// Each row is passed once, in pieces of about 1 MiB. Only the dense variables, and the keys of

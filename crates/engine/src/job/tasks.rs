@@ -13,6 +13,7 @@ mod hold;
 mod leases;
 mod ledger;
 mod stream;
+mod watchdog;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -39,6 +40,7 @@ use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
 use stream::StreamLeases;
 pub(crate) use stream::StreamTask;
+use watchdog::Watchdog;
 
 /// Interval for reporting completed tasks when no other request is due.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -106,8 +108,10 @@ pub(crate) enum TaskSource<'a> {
     Stream {
         opened: Opened,
         options: &'a Streaming,
-        /// Whether the job's limits stay until [`Tasks::set_limits`].
+        /// Whether the job's limits stay until [`Tasks::settle`].
         defers_limits: bool,
+        /// Whether the start stays open until then, because a warm start may bring a position.
+        defers_start: bool,
     },
 }
 
@@ -129,6 +133,7 @@ struct State {
     leases: TaskLeases,
     ledger: Ledger,
     hold: Hold,
+    watchdog: Watchdog,
     stream: Option<StreamLeases>,
     /// See [`TaskStep`].
     run: u64,
@@ -216,11 +221,11 @@ impl Tasks {
             TaskSource::Dataset(dataset) => {
                 (with_known_data_id(plan(read_options, dataset)?, known), None)
             }
-            TaskSource::Stream { opened, options, defers_limits } => {
+            TaskSource::Stream { opened, options, defers_limits, defers_start } => {
                 let ReadOptions { batch_size, seed, shuffle: shuffled, .. } = *read_options;
                 let plan = Plan { seed, shuffled, ..Plan::stream(opened.id(), batch_size as u32) };
                 limits = (!defers_limits).then(|| options.limits());
-                first_cursor = opened.latest;
+                first_cursor = opened.latest.filter(|_| !defers_start).map(Into::into);
                 (plan, Some(options))
             }
         };
@@ -265,6 +270,7 @@ impl Tasks {
         };
         let state = State {
             leases,
+            watchdog: Watchdog::new(session.timeout(), plan.is_stream()),
             hold: Hold::new(validation, session.id().0, &view),
             stream: streaming
                 .map(|options| StreamLeases::new(options.clone(), job.tracker().clone())),
@@ -473,11 +479,13 @@ impl Tasks {
     ) -> Result<()> {
         let result = tokio::select! {
             result = self.lease_loop(&coordinators, session.job(), session.id()) => result,
+            never = self.watch(&session) => match never {},
             ended = self.suspend_for_barriers(&session) => ended.map_err(Into::into),
         };
         let result = with_session_error(&session, result).await;
         self.close();
-        result
+        result?;
+        self.state().watchdog.outcome()
     }
 
     async fn lease_loop(
@@ -600,6 +608,7 @@ impl Tasks {
         let applied = state.leases.apply_response(response);
         if let (Ok(()), Some(view)) = (applied, &response.task_queue) {
             state.hold.apply_response(view);
+            state.watchdog.apply_response(view);
             state.stream.iter_mut().for_each(|stream| stream.apply_response(response));
             state.run = view.run;
             state.floor = view.floor;

@@ -42,7 +42,7 @@ impl JobBuilder {
     /// when the last handle to it is dropped, or by the coordinators if this process is killed.
     ///
     /// `location` is a checkpoint location (a directory or `s3://bucket/prefix`), optionally
-    /// followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
+    /// followed by `/<job>`, `/<checkpoint>` or both. The default is the latest approved
     /// checkpoint, and `best` is the one with the best validation score. The builder's job name may
     /// be empty if the location identifies one job.
     ///

@@ -14,14 +14,16 @@ pub(crate) struct EpochProgress {
     session: Option<Session>,
     /// The number of rows in the data, once a schedule needs it.
     size: Option<f64>,
+    /// The share of the rows that meet the schema's condition.
+    selected: f64,
     epoch: u64,
     rows: u64,
     fraction: f64,
 }
 
 impl EpochProgress {
-    pub(crate) fn new(session: Option<Session>) -> Self {
-        Self { session, size: None, epoch: 0, rows: 0, fraction: 0.0 }
+    pub(crate) fn new(session: Option<Session>, selected: f64) -> Self {
+        Self { session, size: None, selected, epoch: 0, rows: 0, fraction: 0.0 }
     }
 
     /// Counts a batch of `rows` rows, and returns the progress of all workers before it, in epochs.
@@ -35,7 +37,7 @@ impl EpochProgress {
             (self.epoch, self.rows, self.fraction) = (epoch, 0, 0.0);
         }
         if self.size.is_none() && self.is_needed() {
-            self.size = Some(size(dataset)?);
+            self.size = Some(size(dataset)? * self.selected);
         }
         if let Some(all_rows) = self.size {
             let own = self.rows as f64 / all_rows;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::stream::Start;
+use downpour_model::labels::INHERITED_POSITIONS;
 
 use super::{TrainBuilder, Validation};
 use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
-use crate::spec::StreamSource;
+use crate::spec::{Layout, StreamSource};
 use crate::{Error, Result};
 
 /// Why a job is saved once a loop has joined its stream.
@@ -51,15 +52,6 @@ impl TrainBuilder {
         let status = self.job.status()?;
         let queue = status.task_queue.unwrap_or_default();
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
-        let is_warm = self.job.is_warm_started()?;
-        if is_warm && queue.clock == 0 && stream.options.source.start == Start::Earliest {
-            tracing::warn!(
-                "a warm start copies no position, so all of {} is trained; use {} to leave out \
-                 the records that the model has seen",
-                stream.path,
-                Setting::StreamStart
-            );
-        }
         let is_current = queue.plan.is_some_and(|plan| plan.data == opened.id());
         let restore = status.view.and_then(|view| view.restore);
         if let Some(restore) = restore.filter(|_| opened.latest.is_some() && !is_current) {
@@ -80,12 +72,34 @@ impl TrainBuilder {
         Ok(opened.latest.is_some().then_some(FirstSave::Cursor))
     }
 
-    /// Ensures that a checkpoint holds what `reason` names.
-    pub(super) fn save_start(&self, tasks: &Tasks, reason: FirstSave) -> Result<()> {
+    /// Stores what the job must know of the run before its first step. A warm start is finished.
+    pub(super) fn settle_run(
+        &self,
+        tasks: &Tasks,
+        layout: &Layout,
+        first_save: Option<FirstSave>,
+    ) -> Result<()> {
+        let Some(stream) = self.stream() else { return self.record_phase() };
+        if self.job.is_warm_started()? {
+            let opened = stream.open(&layout.schema)?;
+            let all = self.job.labels().get_attached(&INHERITED_POSITIONS)?;
+            let is_new = self.job.status()?.task_queue.is_none_or(|queue| queue.clock == 0);
+            if all.is_none() && is_new && stream.options.source.start == Start::Earliest {
+                tracing::warn!(
+                    "only a warm start from a checkpoint copies a position, so all of {} is \
+                     trained; use {} to leave out the records that the model has seen",
+                    stream.path,
+                    Setting::StreamStart
+                );
+            }
+            let inherited = all.into_iter().flatten().find(|position| position.data == opened.id());
+            tasks.settle(&self.job, None, inherited.or_else(|| opened.latest.map(Into::into)))?;
+        }
+        let Some(reason) = first_save else { return Ok(()) };
         let approves = reason == FirstSave::Approved;
         self.job.save_run(approves)?;
         if approves {
-            tasks.set_limits(&self.job)?;
+            tasks.settle(&self.job, Some(stream.options.limits()), None)?;
         }
         Ok(())
     }
@@ -121,6 +135,7 @@ impl TrainBuilder {
                 opened: stream.open(&layout.schema)?,
                 options: &stream.options,
                 defers_limits: first_save == Some(FirstSave::Approved),
+                defers_start: self.job.is_warm_started()?,
             },
             None => TaskSource::Dataset(dataset.as_ref()),
         };

@@ -3,13 +3,18 @@
 use std::collections::HashMap;
 
 use downpour_client::{Error as ClientError, RejectionKind};
+use downpour_core::hash::salt;
 use downpour_core::protocol::task_queue::RunKey;
+use downpour_model::labels::{PHASES, Phase};
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
 use crate::{Error, Result};
+
+/// The number of datasets that a job knows by their paths. Every manifest repeats them.
+const PHASES_MAX: usize = 64;
 
 /// The training loops that this process has run, each of which adds epochs to those before it.
 ///
@@ -32,7 +37,55 @@ pub struct Passes {
     is_confirmed: bool,
 }
 
+fn phase_name(paths: &[String], shuffle_seed: Option<u64>) -> u64 {
+    salt(&format!("{} {shuffle_seed:?}", paths.join("\n")))
+}
+
+impl TrainBuilder {
+    /// Records which data the paths of a loop of [`Passes`] stand for.
+    pub(super) fn record_phase(&self) -> Result<()> {
+        let Some(paths) = self.source.paths().filter(|_| self.visit.is_some()) else {
+            return Ok(());
+        };
+        let name = phase_name(paths.texts(), self.read_options.shuffle_seed());
+        let phase = Phase { name, plan: self.plan_id()?, is_inherited: false };
+        let updated = self.job.labels().update(PHASES, |phases| {
+            let phases = phases.get_or_insert_default();
+            if !phases.contains(&phase) {
+                phases.retain(|earlier| earlier.name != name);
+                phases.push(phase.clone());
+                phases.drain(..phases.len().saturating_sub(PHASES_MAX));
+            }
+            Ok(())
+        });
+        updated.map(drop)
+    }
+}
+
 impl Passes {
+    /// Skips a loop without opening its data, if the model has trained `paths` and is now on a
+    /// stream or in the middle of other data. Returns true if it did.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn skip(&mut self, job: &Job, paths: &[String], shuffle_seed: Option<u64>) -> Result<bool> {
+        let status = job.status()?;
+        let name = phase_name(paths, shuffle_seed);
+        let phase =
+            PHASES.get(&status.labels)?.into_iter().flatten().find(|phase| phase.name == name);
+        let Some(phase) = phase else { return Ok(false) };
+        let next = self.next(phase.plan, None);
+        let skips = match &status.task_queue {
+            None => phase.is_inherited,
+            Some(queue) if queue.stream.is_some() => phase.is_inherited || next.is_left_by(&status),
+            Some(queue) => !queue.is_finished() && queue.tasks_done > 0 && next.is_left_by(&status),
+        };
+        if skips {
+            *self = next;
+        }
+        Ok(skips)
+    }
+
     /// Starts a loop with dynamic sharding that trains `epochs` more epochs. Returns `None` if the
     /// job has moved on from its data.
     ///

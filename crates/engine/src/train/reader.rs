@@ -3,6 +3,7 @@
 //! With a task queue, each batch belongs to one task, so that a number of rows tells how far a task
 //! has been trained.
 
+mod known_inputs;
 mod stream;
 
 use std::cell::{Cell, RefCell};
@@ -22,6 +23,7 @@ use crate::batch::PreparedBatch;
 use crate::job::{NextTask, ReadOptions, TaskRows, Tasks, Warnings};
 use crate::spec::{Layout, StreamSource};
 use crate::{Error, Result};
+pub(crate) use known_inputs::KnownInputs;
 use stream::StreamReader;
 
 /// The reader and the threads that it starts work ahead, so the training thread goes first.
@@ -47,7 +49,7 @@ pub(crate) enum Assignment {
     /// The dataset's tasks that the job assigns to this worker.
     Shared(Arc<Tasks>),
     /// The stream's tasks that the job assigns to this worker.
-    Stream(Arc<Tasks>, Arc<StreamSource>),
+    Stream(Arc<Tasks>, Arc<StreamSource>, Box<KnownInputs>),
 }
 
 /// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
@@ -73,7 +75,9 @@ pub(crate) fn start(
         let ended = catch_panic(|| match assignment {
             Assignment::Splits(range) => reader.read_splits(&range),
             Assignment::Shared(tasks) => reader.read_shared(&tasks),
-            Assignment::Stream(tasks, source) => StreamReader::new(&reader, &tasks, &source).run(),
+            Assignment::Stream(tasks, source, known) => {
+                StreamReader::new(&reader, &tasks, &source, &known).run()
+            }
         });
         if let Err(ReaderExit::Failed(error)) = ended {
             // Ignore the failure if the receiver has been dropped.

@@ -215,6 +215,19 @@ impl StepState {
         }
     }
 
+    /// Counts the current batch of a stream as malformed, and says which records it has. It stays
+    /// with the job until a later step is pushed.
+    pub fn reject_batch(&mut self) -> String {
+        self.withhold_batch();
+        let Some(step) = &self.step else { return String::new() };
+        if let Some((consumer, place)) = self.consumer.as_ref().zip(step.task_step) {
+            consumer.tasks.report_block(place.task as u32, 0, step.batch().rows() as u64, 0);
+        }
+        let mut batch = step.batch().clone();
+        batch.origins.sort_by(|one, other| (&one.split, one.row).cmp(&(&other.split, other.row)));
+        batch.describe_rows()
+    }
+
     /// Records that a training lookup was served from the [`BatchRows`] of the latest batch.
     pub fn train_latest_batch(&mut self) {
         if let Some(consumer) = &mut self.consumer {

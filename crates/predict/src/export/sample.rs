@@ -147,7 +147,8 @@ impl Data {
                 let batch = filter_record_batch(&batch, &BooleanArray::from(chosen));
                 let batch = batch.map_err(|error| Error::model(&split.file, error))?;
                 if batch.num_rows() > 0 {
-                    sample.push(encoder.encode(&split, &Chunk { batch, rows })?);
+                    let encoded = encoder.encode(&split, &Chunk { batch, rows })?;
+                    sample.extend((encoded.rows() > 0).then_some(encoded));
                 }
                 if left == 0 {
                     break;

@@ -83,7 +83,9 @@ impl Index {
         let mut index =
             Self { model, catalog, towers, parts: Vec::new(), popular: None, survey, blank };
         index.check_columns()?;
-        if let Some(earlier) = earlier {
+        if let Some(earlier) =
+            earlier.filter(|earlier| earlier.model.has_interface_of(&index.model))
+        {
             index.check_sides(earlier)?;
         }
         let blocks = 0..index.len().div_ceil(BLOCK_ITEMS);

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Location, Store};
+use downpour_client::Coordinators;
+use downpour_core::id::JobId;
+use downpour_core::protocol::task_queue::StreamState;
 use serde::Serialize;
 
 use crate::cli::{Exit, TargetArgs};
@@ -111,6 +114,39 @@ pub(super) async fn find(
         print_status!("skipping damaged checkpoint {name}: {problem}");
     }
     Ok((catalog, found))
+}
+
+/// Like [`find`], but defaults to the latest checkpoint that no quality limit withholds.
+pub(super) async fn find_approved(
+    location: &Location,
+    job: &str,
+    name: Option<&str>,
+) -> anyhow::Result<(Catalog, Manifest)> {
+    let (catalog, Latest { mut manifest, .. }) = find(location, job, name).await?;
+    if name.is_none() && manifest.stream().is_some_and(StreamState::is_withheld) {
+        manifest = catalog.approved(job).await?.manifest;
+        let name = &manifest.checkpoint;
+        print_status!("using checkpoint {name}, because the quality limit withholds later ones");
+    }
+    Ok((catalog, manifest))
+}
+
+/// Saves an operator's change in the job's location, and returns the checkpoint's name.
+pub(super) async fn save_change(
+    coordinators: &Coordinators,
+    job: JobId,
+) -> anyhow::Result<Option<String>> {
+    const UNSAVED: &str = "the change applies, but is not saved; run `psctl checkpoint create`";
+    if coordinators.checkpoints(job).await?.0.schedule.is_none() {
+        print_status!("warning: the job has no checkpoint location, so the change is not saved");
+        return Ok(None);
+    }
+    let ended = coordinators
+        .take_checkpoint(job, "", true, create::CHECKPOINT_TIMEOUT)
+        .await
+        .context(UNSAVED)?;
+    ensure!(ended.error.is_empty(), "{UNSAVED}: {}", ended.error);
+    Ok(Some(ended.checkpoint))
 }
 
 async fn open(location: &Location) -> anyhow::Result<Catalog> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use downpour_checkpoint::catalog::{Catalog, Latest};
+use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
@@ -14,7 +14,7 @@ use downpour_predict::{RowType, Unseen};
 use futures::FutureExt as _;
 use indicatif::HumanBytes;
 
-use super::checkpoint::find;
+use super::checkpoint::find_approved;
 use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "LOCATION", required_unless_present_any = ["take", "assist"])]
     from: Option<Location>,
     /// Checkpoint to export, or `best` for the one with the best validation score [default: the
-    /// latest complete checkpoint]
+    /// latest one that no quality limit withholds]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
     /// Create a new checkpoint and export it. It is written to --from, or by default to the
@@ -164,7 +164,7 @@ async fn prepare(
         Some(from) if !args.take => (from.clone(), args.checkpoint.clone()),
         _ => take(args, bar).await?,
     };
-    let (catalog, Latest { manifest, .. }) = find(&from, &args.job, checkpoint.as_deref()).await?;
+    let (catalog, manifest) = find_approved(&from, &args.job, checkpoint.as_deref()).await?;
     Ok((exporter, catalog, manifest))
 }
 

@@ -3,7 +3,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use downpour_local::testing::wait_for;
 use downpour_predict::testing::{ROWS, TinyJob};
-use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::{Client, Response, Server, user};
@@ -14,10 +13,6 @@ fn score(server: &Server, version: &str, name: &str) -> Response {
         Some(server.infer(&user(name)))
             .filter(|response| response.json()["model_version"] == version)
     })
-}
-
-fn admin(server: &mut Server, method: &str, path: &str) -> Response {
-    Client::new(&server.logged_address("listening for admin requests")).call(method, path, "", b"")
 }
 
 #[tokio::test]
@@ -64,21 +59,20 @@ async fn versions_can_be_pinned_and_damage_is_refused() {
     job.export(&directory.path().join("model"), Default::default()).await.unwrap();
     let second = job.save(&[("user", "ada", 2.0)], 0.1, true).await;
     let third = job.save(&[("user", "ada", 3.0)], 0.1, true).await;
-    let flags = format!("--model=model --follow={} --pin={second} --poll-ms=10", job.uri());
-    let mut server = Server::start_in(directory, &flags);
-    server.infer(&user("ada")).assert_logits(&[2.]);
-    let state = json!({"serving": second, "pinned": true, "versions": [first, second, third]});
-    assert_eq!(admin(&mut server, "GET", "/versions").json(), state);
-    assert_eq!(admin(&mut server, "POST", "/rollback").json()["serving"], *first);
-    server.infer(&user("ada")).assert_logits(&[1.]);
-    admin(&mut server, "POST", "/rollback").assert_error(409, &["no checkpoint before"]);
-    admin(&mut server, "POST", "/pin/absent").assert_error(404, &[&third]);
-    admin(&mut server, "POST", "/pin?version=1").assert_error(400, &["/pin/VERSION"]);
-    let state = json!({"serving": third, "pinned": false});
-    assert_eq!(admin(&mut server, "POST", "/unpin").json(), state);
-    server.infer(&user("ada")).assert_logits(&[3.]);
+    job.pin(1, Some(&second)).await;
+    let flags = format!("--model=model --follow={} --poll-ms=10", job.uri());
+    let server = Server::start_in(directory, &flags);
+    score(&server, &second, "ada").assert_logits(&[2.]);
+    // The export was never in service.
+    assert!(!server.log().contains(&first));
+    job.pin(2, Some(&first)).await;
+    score(&server, &first, "ada").assert_logits(&[1.]);
+    job.pin(3, None).await;
+    score(&server, &third, "ada").assert_logits(&[3.]);
 
-    assert_eq!(admin(&mut server, "POST", "/pin").json()["pinned"], true);
+    server.wait_for("following", 1.0);
+    job.pin(4, Some(&third)).await;
+    server.wait_for("following", 0.0);
     let damaged = job.save(&[("user", "ada", 4.0)], 0.1, true).await;
     let files = server.path().join("checkpoints/tiny").join(&damaged).read_dir().unwrap();
     let file = files
@@ -88,8 +82,8 @@ async fn versions_can_be_pinned_and_damage_is_refused() {
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    admin(&mut server, "POST", &format!("/pin/{damaged}")).assert_error(409, &[&damaged]);
-    assert_eq!(admin(&mut server, "POST", "/unpin").json(), state);
+    job.pin(5, None).await;
+    server.wait_for("following", 1.0);
     assert_eq!(server.metric("follow_errors_total"), Some(1.0));
     assert!(server.log().contains(&damaged));
     server.infer(&user("ada")).assert_logits(&[3.]);

@@ -114,7 +114,7 @@ fn startup_errors_name_the_option() {
         ("--follow=file:///checkpoints", "job is required"),
         ("--model=absent", "--model: absent"),
         ("--model=model --threads=0", "threads must be"),
-        ("--model=model --pin=1", "add --follow"),
+        ("--model=model --channel=canary", "needs --follow"),
         ("--model=model --follow=ftp://host", "ftp://host"),
         ("--model=model --tls-cert=log", "tls_key is required"),
         ("--model=model --tls-cert=absent --tls-key=log", "cannot read absent (--tls-cert)"),

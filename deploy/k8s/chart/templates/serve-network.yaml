@@ -1,5 +1,5 @@
 {{- if .Values.serving.job }}
-# Allows requests and scraping from labeled namespaces. No policy opens the admin port.
+# Allows requests and scraping from labeled namespaces.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -35,6 +35,9 @@ pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()
     loop {
         match train(&options, &data, &mut lost, local) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
+            Err(error)
+                if matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Stalled(_)))) => {
+            }
             ended => {
                 let is_refused = ended.as_ref().is_err_and(|error| {
                     matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Usage(_))))

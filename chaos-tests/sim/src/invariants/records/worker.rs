@@ -130,7 +130,7 @@ impl<'a> Worker<'a> {
                 &data.plan,
                 Some(1),
                 None,
-                data.first_cursor(),
+                data.first_cursor().map(Into::into),
             )
             .await?;
         Ok(Self { coordinators, data, session, variable, salt, view, sequence: 0 })

@@ -5,10 +5,10 @@
 //! interprets a cursor or a definition.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Plan, TaskQueue};
-use crate::model::spec::InvalidSpec;
+use super::{Plan, StreamPosition, TaskQueue};
 use crate::protocol::quality::{Limits, Quality, Scores, Times};
 use crate::sim_bugs::{Bug, planted};
 
@@ -19,7 +19,7 @@ pub const CURSOR_BYTES_MAX: usize = 256 << 10;
 /// No task is cut while the unfinished ones of a queue or a checkpoint take this many bytes.
 pub const DEFINITIONS_BYTES_MAX: usize = 384 << 10;
 /// Upper bound on the stored size of a task without its definition, in bytes.
-pub const TASK_OVERHEAD_BYTES: usize = 16;
+pub const TASK_OVERHEAD_BYTES: usize = 32;
 
 /// A job's progress through a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -42,14 +42,20 @@ pub struct StreamState {
     pub written_ms: u64,
     /// When the job was last seen to have trained every record, or 0.
     pub caught_up_ms: u64,
-    /// The number of records that were skipped.
+    /// The number of records that could not be trained.
     pub malformed: u64,
+    /// Workers leave out the records that were written in these ranges of milliseconds.
+    pub skipped_ranges: Vec<Range<u64>>,
+    /// The number of records that they have left out.
+    pub skipped: u64,
+    /// Whether an operator lets the job go on to other data.
+    pub may_leave: bool,
     /// The results of progressive validation.
     pub quality: Quality,
 }
 
 /// One task of a stream.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StreamTask {
     /// Says which records the task has.
     pub definition: Arc<str>,
@@ -57,6 +63,11 @@ pub struct StreamTask {
     pub records: u64,
     /// Whether the model may have seen some of the records, so that their scores are too good.
     pub is_replay: bool,
+    /// When the task was cut, in milliseconds since the Unix epoch, or 0 once it is done.
+    pub cut_ms: u64,
+    /// The seed of the task's shuffle, if it comes from another queue. Otherwise that is the plan's
+    /// seed XOR the position.
+    pub seed: Option<u64>,
 }
 
 /// What a worker brings to a stream when it joins the queue.
@@ -64,8 +75,8 @@ pub struct StreamTask {
 pub struct StreamSettings {
     /// The limits that replace the job's, if any.
     pub limits: Option<Limits>,
-    /// Where to start if the job has no cursor. If empty, the first proposal decides.
-    pub first_cursor: String,
+    /// Where to start if the job has no cursor. If `None`, the first proposal decides.
+    pub start: Option<StreamPosition>,
 }
 
 /// The part of a worker's request that concerns a stream.
@@ -104,6 +115,7 @@ pub struct Proposal {
 pub struct TaskReport {
     pub written_ms: u64,
     pub malformed: u64,
+    pub skipped: u64,
     pub scores: Scores,
 }
 
@@ -141,7 +153,9 @@ impl StreamState {
     /// Returns the time up to which the stream is trained, in milliseconds, or 0 if it is unknown.
     #[must_use]
     pub fn trained_ms(&self) -> u64 {
-        self.written_ms.max(self.caught_up_ms)
+        let waiting =
+            self.definitions.values().map(|task| task.cut_ms).filter(|&cut_ms| cut_ms > 0);
+        waiting.fold(self.written_ms.max(self.caught_up_ms), u64::min)
     }
 
     /// Returns true if model servers must not use a checkpoint that has this state.
@@ -174,63 +188,14 @@ impl TaskQueue {
         self.stream.as_mut().map(|stream| &mut stream.quality)
     }
 
-    /// Returns the length of the cursors of the streams that the job has left, in bytes.
-    #[must_use]
-    pub fn earlier_cursor_bytes(&self) -> usize {
-        self.earlier_cursors.iter().map(|(data, cursor)| data.len() + cursor.len()).sum()
-    }
-
-    /// Takes over the cursors of `previous`, so that a job can return to a stream.
-    pub(super) fn inherit_cursors(&mut self, previous: &TaskQueue) {
-        self.earlier_cursors.clone_from(&previous.earlier_cursors);
-        if let Some(stream) = &previous.stream {
-            self.earlier_cursors.insert(previous.plan.data.clone(), stream.cursor.clone());
-        }
-        if let Some(stream) = &mut self.stream {
-            stream.cursor = self.earlier_cursors.remove(&self.plan.data).unwrap_or_default();
-        }
-    }
-
-    /// Sets the cursor of a stream, unless a worker or an operator has said where it goes on.
-    pub fn start_stream_at(&mut self, cursor: &str) {
-        let Some(stream) = &mut self.stream else { return };
-        if stream.cursor.is_empty() && stream.skip_until_ms.is_none() && !cursor.is_empty() {
-            stream.cursor = cursor.into();
-            stream.revision += 1;
-        }
-    }
-
     /// Lets a stream whose run is ending or has ended go on from its cursor.
     pub fn continue_stream(&mut self) {
         if let Some(stream) = &mut self.stream {
             stream.is_ending = false;
+            stream.may_leave = false;
             self.epoch = 0;
             self.finished_by = None;
         }
-    }
-
-    /// Returns a copy without its unfinished tasks, which goes on no earlier than at `until_ms`.
-    ///
-    /// # Errors
-    /// Fails if the data is not a stream, or if a later record has been trained.
-    pub fn skipping(&self, until_ms: u64) -> Result<TaskQueue, InvalidSpec> {
-        let mut queue = self.without_leases(0);
-        let Some(stream) = &mut queue.stream else {
-            return Err(InvalidSpec::new("skip_until", "the checkpoint has not read a stream"));
-        };
-        if until_ms <= stream.written_ms {
-            let problem = "the checkpoint has later records, which would be trained twice; choose \
-                           a later time or an earlier checkpoint";
-            return Err(InvalidSpec::new("skip_until", problem));
-        }
-        stream.skip_until_ms = Some(until_ms);
-        stream.definitions.clear();
-        queue.next = stream.tasks;
-        queue.floor = stream.tasks.into();
-        queue.returned.clear();
-        queue.offsets.clear();
-        queue.continue_stream();
-        Ok(queue.with_new_run(until_ms))
     }
 
     /// Returns the request's proposal if the queue would accept it.
@@ -256,7 +221,12 @@ impl TaskQueue {
         for definition in &proposal.tasks {
             let definition = definition.as_str().into();
             let records = proposal.records / proposal.tasks.len() as u64;
-            let task = StreamTask { definition, records, is_replay: false };
+            let task = StreamTask {
+                definition,
+                records,
+                cut_ms: request.clock_ms,
+                ..StreamTask::default()
+            };
             stream.definitions.insert(stream.tasks, task);
             stream.tasks += 1;
         }
@@ -275,8 +245,16 @@ impl TaskQueue {
             // One record from the future must not hide the lag of all later ones.
             stream.written_ms = stream.written_ms.max(report.written_ms.min(request.clock_ms));
             stream.malformed = stream.malformed.saturating_add(report.malformed);
+            stream.skipped = stream.skipped.saturating_add(report.skipped);
             let now = Times { clock_ms: request.clock_ms, written_ms: stream.written_ms };
             stream.quality.add(&report.scores, now);
+        }
+    }
+
+    /// Takes a completed task out of the lag.
+    pub(super) fn end_wait(&mut self, position: u32) {
+        if let Some(stream) = &mut self.stream {
+            stream.definitions.entry(position).and_modify(|task| task.cut_ms = 0);
         }
     }
 
@@ -352,7 +330,7 @@ mod tests {
     fn only_the_first_worker_chooses_the_start() {
         let mut queue = queue();
         for cursor in ["", "10", "20"] {
-            queue.start_stream_at(cursor);
+            queue.start_stream_at(StreamPosition { cursor: cursor.into(), ..Default::default() });
         }
         queue.advance(WORKER, &propose(1, 0, "5", false));
         assert_eq!(&*queue.stream().unwrap().cursor, "10");

@@ -146,7 +146,9 @@ impl Unlabeled {
         columns: &[&'a str],
     ) -> Result<Vec<&'a str>> {
         let files = examine(Listed::new(paths, file, &[])?, schema, columns, true)?.files;
+        let aliases = |name: &str| file.aliases.get(name).into_iter().flatten();
         let has = |file: &DataFile, name| match file.content {
+            _ if aliases(name).any(|alias| file.columns.contains(alias)) => true,
             Content::Libfm if libfm::is_column(name) => true,
             _ => names(file).contains(&name) || file.has_object(name),
         };
@@ -237,7 +239,8 @@ impl Files {
             _ => Fields::empty(),
         };
         let field = |&name: &&str| {
-            let Some(found) = nested::find(&declared, name) else {
+            let mut spellings = self.spellings(file, name).into_iter();
+            let Some(found) = spellings.find_map(|name| nested::find(&declared, name)) else {
                 let is_libfm = matches!(file.content, Content::Libfm) && stored.contains(&name);
                 let data_type = if is_libfm { libfm::data_type(name) } else { DataType::Utf8 };
                 return Ok(Field::new(name, data_type, true));

@@ -22,7 +22,7 @@ impl Cluster {
     ///
     /// - `LOCATION/JOB/CHECKPOINT`, where `LOCATION` is a directory or `s3://bucket/prefix`.
     ///   This process must be able to read it.
-    /// - `LOCATION/JOB`, or `LOCATION` if it holds one job, for the latest complete checkpoint.
+    /// - `LOCATION/JOB`, or `LOCATION` if it holds one job, for the latest approved checkpoint.
     /// - `LOCATION/JOB/best` for the checkpoint with the best validation score.
     /// - The location of an export.
     /// - `job:NAME`, or `NAME` if it is none of the above, for a job in this cluster.
@@ -82,7 +82,7 @@ impl Cluster {
         let catalog = Catalog::new(Store::open(location, Access::Read)?);
         let manifest = match CheckpointName::new(checkpoint) {
             Ok(name) => catalog.manifest(job, &name).await?,
-            Err(_) => catalog.latest(job).await?.manifest,
+            Err(_) => catalog.approved(job).await?.manifest,
         };
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
         require_finished(&name, &manifest.claims)?;

@@ -137,8 +137,9 @@ impl Tasks {
                 self.granted.wait_while(self.state(), |state| state.hold.blocks() && !state.closed);
             state = waiting.unwrap_or_else(PoisonError::into_inner);
         }
+        let has_stalled = state.watchdog.outcome().is_err();
         let hold = &mut state.hold;
-        if hold.blocks() {
+        if hold.blocks() || has_stalled {
             return false;
         }
         hold.admitted += 1;

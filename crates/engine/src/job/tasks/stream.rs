@@ -38,11 +38,13 @@ pub(crate) struct StreamTask {
     /// Says which records the task has, in the words of the source.
     pub(crate) records: String,
     pub(crate) is_replay: bool,
+    /// The seed of its shuffle, if it comes from another queue.
+    pub(crate) seed: Option<u64>,
 }
 
 impl StreamTask {
     fn parse(task: &v1::StreamTask) -> Result<Self> {
-        let v1::StreamTask { position, is_replay, .. } = *task;
+        let v1::StreamTask { position, is_replay, seed, .. } = *task;
         let (batch_size, records) = task.definition.split_once(' ').unwrap_or_default();
         let batch_size = batch_size.parse().map_err(|_| {
             Error::usage(format!(
@@ -50,7 +52,7 @@ impl StreamTask {
                  created it"
             ))
         })?;
-        Ok(Self { position, batch_size, records: records.into(), is_replay })
+        Ok(Self { position, batch_size, records: records.into(), is_replay, seed })
     }
 }
 
@@ -132,6 +134,7 @@ impl StreamLeases {
             self.complete(task.position);
             // The next worker reads the whole task again.
             self.report(task.position).malformed = 0;
+            self.report(task.position).skipped = 0;
         }
         let tasks = request.done.iter().chain(&request.unfinished);
         let reports = tasks.filter_map(|task| self.reports.get(&task.position));
@@ -199,8 +202,10 @@ impl StreamLeases {
     }
 
     /// Takes the result of a look at the source from `cursor`.
-    fn offer(&mut self, cursor: &str, cut: Cut) {
-        if self.wanted().is_none_or(|wanted| wanted != cursor) {
+    fn offer(&mut self, cursor: &str, skip_until_ms: Option<u64>, cut: Cut) {
+        if self.wanted().is_none_or(|wanted| wanted != cursor)
+            || skip_until_ms != self.view.skip_until_ms
+        {
             return;
         }
         self.next_look = Instant::now() + self.delay;
@@ -216,9 +221,13 @@ impl StreamLeases {
 }
 
 impl Tasks {
-    /// Gives the job this loop's limits. A first limit approves the job's latest checkpoint.
-    pub(crate) fn set_limits(&self, job: &Job) -> Result<()> {
-        let limits = self.with_stream(|stream| stream.options.limits());
+    /// Sends what was deferred at the join. A first limit approves the job's latest checkpoint.
+    pub(crate) fn settle(
+        &self,
+        job: &Job,
+        limits: Option<v1::QualityLimits>,
+        start: Option<v1::StreamPosition>,
+    ) -> Result<()> {
         let session = job.session();
         let coordinators = job.cluster().coordinators();
         let defined = coordinators.define_task_queue(
@@ -227,7 +236,7 @@ impl Tasks {
             &self.plan,
             None,
             limits,
-            None,
+            start,
         );
         job.cluster().block_on(defined)??;
         Ok(())
@@ -250,7 +259,7 @@ impl Tasks {
             for task in &mut cut.tasks {
                 *task = format!("{} {task}", self.plan.batch_size);
             }
-            self.with_stream(|stream| stream.offer(&cursor, cut));
+            self.with_stream(|stream| stream.offer(&cursor, skip_until_ms, cut));
             self.wake_lease_loop.notify_one();
         }
         Ok(())
@@ -285,12 +294,24 @@ impl Tasks {
         tasks.find(|task| task.position == position).map(StreamTask::parse).transpose()
     }
 
+    /// Returns the ranges of time that an operator has left out.
+    pub(crate) fn skipped_ranges(&self) -> Vec<v1::TimeRange> {
+        self.with_stream(|stream| stream.view.skipped_ranges.clone()).unwrap_or_default()
+    }
+
     /// Records what the reader has seen in a block of a task.
-    pub(crate) fn report_block(&self, position: u32, written_ms: u64, malformed: u64) {
+    pub(crate) fn report_block(
+        &self,
+        position: u32,
+        written_ms: u64,
+        malformed: u64,
+        skipped: u64,
+    ) {
         self.with_stream(|stream| {
             let report = stream.report(position);
             report.written_ms = report.written_ms.max(written_ms);
             report.malformed += malformed;
+            report.skipped += skipped;
         });
     }
 

@@ -1,14 +1,18 @@
 //! Reads the tasks of a stream. Each is fetched on a thread of its own while the previous one is
 //! trained.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
+use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
-use downpour_data::stream::Block;
-use downpour_data::{Encoded, LabelUse, Objective, RowOrder, Schema, permutation};
+use downpour_data::stream::{Arrival, Block};
+use downpour_data::{
+    Encoded, InputMonitor, LabelUse, Objective, Origin, RowOrder, Schema, permutation,
+};
 
-use super::{Reader, ReaderEvent, ReaderExit};
+use super::{KnownInputs, Reader, ReaderEvent, ReaderExit};
 use crate::batch::PreparedBatch;
 use crate::job::{NextTask, StreamTask, TaskRows, Tasks};
 use crate::spec::{StreamSource, wait_for_source};
@@ -21,13 +25,62 @@ const RECENT_RECORDS: (f64, f64) = (1e3, 1e5);
 /// The number of malformed records of a block that are logged one by one.
 const LOGGED_MAX: usize = 100;
 
-/// Rows, and the index that each had before the shuffle.
-type Shuffled<T> = (T, Vec<usize>);
+/// The square of a larger number is not a finite float, so one such record ruins any variance.
+const NUMBER_MAX: f32 = 1.8e19;
+
+/// A block in the order of training.
+///
+/// Steps, offsets and marks count slots. Malformed and skipped records have slots too, so that a
+/// repaired schema or a new range does not move the others in a task that is partly trained.
+struct Shuffled {
+    block: Block,
+    /// The slot of each row, in ascending order.
+    slots: Vec<usize>,
+    /// The index that each row had among the records before the shuffle.
+    indices: Vec<usize>,
+}
+
+impl Shuffled {
+    fn new(mut block: Block, seed: Option<u64>, number: u64) -> Self {
+        let all = block.arrivals.iter().chain(&block.malformed_arrivals);
+        let mut records = Vec::from_iter(all.zip(0_usize..));
+        records.sort_unstable();
+        let shuffle = match seed {
+            Some(seed) => permutation(records.len(), seed, number),
+            None => Vec::from_iter(0..records.len()),
+        };
+        let valid = shuffle
+            .into_iter()
+            .enumerate()
+            .filter(|&(_, index)| records[index].1 < block.rows.rows());
+        let (slots, indices): (_, Vec<_>) = valid.unzip();
+        let (arrivals, order): (Vec<Arrival>, Vec<usize>) =
+            indices.iter().map(|&index| records[index]).unzip();
+        block.rows.reorder(&order);
+        Self { block: Block { arrivals, ..block }, slots, indices }
+    }
+}
 
 /// The blocks of a task, followed by `None`.
 struct Fetch {
     task: StreamTask,
-    blocks: Receiver<Result<Option<Shuffled<Block>>>>,
+    blocks: Receiver<Result<Option<Shuffled>>>,
+    /// The number of slots in the blocks that have been received.
+    rows: u64,
+}
+
+/// A block that has rows to train.
+struct Checked {
+    rows: Encoded,
+    /// The number of slots.
+    records: usize,
+    /// See [`Shuffled`].
+    slots: Vec<usize>,
+    indices: Vec<usize>,
+    /// The rows that no operator has left out, in ascending order.
+    kept: Vec<usize>,
+    /// The number of the task's slots in earlier blocks.
+    rows_before: u64,
 }
 
 /// Counts the recent records, to tell a few bad ones from a broken producer.
@@ -53,6 +106,8 @@ pub(super) struct StreamReader<'a> {
     source: &'a Arc<StreamSource>,
     prefetched: Option<Fetch>,
     malformed: MalformedShare,
+    known: &'a KnownInputs,
+    monitor: InputMonitor<'a>,
 }
 
 impl<'a> StreamReader<'a> {
@@ -60,8 +115,18 @@ impl<'a> StreamReader<'a> {
         reader: &'a Reader,
         tasks: &'a Arc<Tasks>,
         source: &'a Arc<StreamSource>,
+        known: &'a KnownInputs,
     ) -> Self {
-        Self { reader, tasks, source, prefetched: None, malformed: MalformedShare::default() }
+        let monitor = InputMonitor::new(&known.schema, known.patterns.clone().unwrap_or_default());
+        Self {
+            reader,
+            tasks,
+            source,
+            known,
+            monitor,
+            prefetched: None,
+            malformed: MalformedShare::default(),
+        }
     }
 
     /// Reads the tasks that this worker gets, and proposes new ones meanwhile.
@@ -91,38 +156,45 @@ impl<'a> StreamReader<'a> {
 
     fn read_task(&mut self, task: NextTask) -> std::result::Result<(), ReaderExit> {
         let NextTask { epoch, position, offset, .. } = task;
-        let fetch = match self.prefetched.take().filter(|fetch| fetch.task.position == position) {
+        let mut fetch = match self.prefetched.take().filter(|fetch| fetch.task.position == position)
+        {
             Some(fetch) => fetch,
             None => self.fetch(position)?.ok_or(ReaderExit::LoopEnded)?,
         };
         let is_scored = self.tasks.definition(position)?.is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
-        let mut rows_before = 0;
-        let mut next = self.next_rows(&fetch)?;
-        while let Some((block, indices)) = next {
-            next = self.next_rows(&fetch)?;
+        let mut has_batches = false;
+        let mut next = self.next_rows(&mut fetch)?;
+        while let Some(Checked { rows: block, records, slots, indices, kept, rows_before }) = next {
+            next = self.next_rows(&mut fetch)?;
             let mut start = offset.saturating_sub(rows_before) as usize;
-            while start < block.rows() {
+            let mut unread = &kept[kept.partition_point(|&row| slots[row] < start)..];
+            while let Some(&first) = unread.first() {
                 if next.is_none()
                     && self.prefetched.is_none()
                     && let Some(upcoming) = self.tasks.upcoming(task)
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let end = batch_end(start, fetch.task.batch_size.get(), batch_size);
-                let end = end.min(block.rows());
+                let end = batch_end(slots[first], fetch.task.batch_size.get(), batch_size);
+                let end = end.min(records);
                 let mut encoded = Encoded::empty(&self.reader.layout.schema);
-                encoded.extend(&block, start..end);
+                let batch;
+                (batch, unread) = unread.split_at(unread.partition_point(|&row| slots[row] < end));
+                for run in batch.chunk_by(|row, next| row + 1 == *next) {
+                    encoded.extend(&block, run[0]..run[0] + run.len());
+                }
                 let rows = rows_before + start as u64..rows_before + end as u64;
-                let ends_task = end == block.rows() && next.is_none();
+                let ends_task = unread.is_empty() && next.is_none();
                 let step =
                     self.reader.admit(self.tasks, TaskRows { epoch, position, rows, ends_task })?;
                 if is_scored {
                     self.tasks.expect_scores()?;
                 }
-                let locate =
-                    |&row: &usize| RowOrder::position(position.into(), rows_before + row as u64);
-                let positions = indices[start..end].iter().map(locate).collect();
+                let locate = |&row: &usize| {
+                    RowOrder::position(position.into(), rows_before + indices[row] as u64)
+                };
+                let positions = batch.iter().map(locate).collect();
                 let order = RowOrder { data: step.map_or(0, |step| step.run), positions };
                 let prepared = self.reader.prepare(encoded);
                 self.reader.send(ReaderEvent::Batch(PreparedBatch {
@@ -132,55 +204,98 @@ impl<'a> StreamReader<'a> {
                     ..prepared
                 }))?;
                 start = end;
+                has_batches = true;
             }
-            rows_before += block.rows() as u64;
         }
-        if rows_before <= offset {
+        if !has_batches {
             self.tasks.skip_empty(task);
         }
         Ok(())
     }
 
-    /// Returns the next block that has rows. Fails if too many records are malformed.
-    fn next_rows(&mut self, fetch: &Fetch) -> Result<Option<Shuffled<Encoded>>> {
-        while let Some((block, indices)) = fetch.blocks.recv().map_err(|_| super::panicked())?? {
-            let Block { rows, malformed, written_ms } = block;
-            let share = self.malformed.add(rows.rows(), malformed.len());
-            if let Some(last) =
-                malformed.last().filter(|_| share > self.source.options.max_malformed)
-            {
-                let reason = format!(
-                    "{:.0} of the last {:.0} records are malformed, such as {last}; correct the \
-                     schema, or raise {} to skip them",
-                    self.malformed.malformed,
-                    self.malformed.records,
-                    Setting::MaxMalformed
-                );
-                let file = self.source.path.clone();
-                return Err(downpour_data::Error::File { file, reason }.into());
-            }
-            for problem in malformed.iter().take(LOGGED_MAX) {
-                tracing::warn!("skipped a malformed record: {problem}");
-            }
-            if malformed.len() > LOGGED_MAX {
-                tracing::warn!("skipped {} more malformed records", malformed.len() - LOGGED_MAX);
-            }
-            self.tasks.report_block(fetch.task.position, written_ms, malformed.len() as u64);
-            if rows.rows() > 0 {
-                return Ok(Some((rows, indices)));
+    /// Returns the next block that has rows to train. Fails if the input seems to be broken.
+    fn next_rows(&mut self, fetch: &mut Fetch) -> Result<Option<Checked>> {
+        while let Some(Shuffled { block, slots, indices }) =
+            self.tasks.watch_read(|| fetch.blocks.recv()).map_err(|_| super::panicked())??
+        {
+            let Block { rows, malformed, arrivals, malformed_arrivals, written_ms } = block;
+            let ranges = self.tasks.skipped_ranges();
+            let is_kept = |arrival: Arrival| {
+                !ranges
+                    .iter()
+                    .any(|range| (range.from_ms..range.until_ms).contains(&arrival.written_ms))
+            };
+            let records = rows.rows() + malformed.len();
+            let malformed = malformed.into_iter().zip(malformed_arrivals);
+            let malformed = Vec::from_iter(
+                malformed.filter_map(|(problem, arrival)| is_kept(arrival).then_some(problem)),
+            );
+            let kept = Vec::from_iter((0..rows.rows()).filter(|&row| is_kept(arrivals[row])));
+            let block = Checked { rows, records, slots, indices, kept, rows_before: fetch.rows };
+            fetch.rows += records as u64;
+            self.check_malformed(block.kept.len(), &malformed)?;
+            self.check_inputs(&fetch.task, &block)?;
+            let skipped = (records - block.kept.len() - malformed.len()) as u64;
+            self.tasks.report_block(
+                fetch.task.position,
+                written_ms,
+                malformed.len() as u64,
+                skipped,
+            );
+            if !block.kept.is_empty() {
+                return Ok(Some(block));
             }
         }
         Ok(None)
+    }
+
+    /// Logs the malformed records of a block, or fails if there are too many.
+    fn check_malformed(&mut self, good: usize, malformed: &[String]) -> Result<()> {
+        let share = self.malformed.add(good, malformed.len());
+        if let Some(last) = malformed.last().filter(|_| share > self.source.options.max_malformed) {
+            let reason = format!(
+                "{:.0} of the last {:.0} records are malformed, such as {last}; correct the \
+                 schema, or raise {} to skip them",
+                self.malformed.malformed,
+                self.malformed.records,
+                Setting::MaxMalformed
+            );
+            let file = self.source.path.clone();
+            return Err(downpour_data::Error::File { file, reason }.into());
+        }
+        for problem in malformed.iter().take(LOGGED_MAX) {
+            tracing::warn!("skipped a malformed record: {problem}");
+        }
+        if malformed.len() > LOGGED_MAX {
+            tracing::warn!("skipped {} more malformed records", malformed.len() - LOGGED_MAX);
+        }
+        Ok(())
+    }
+
+    fn check_inputs(&mut self, task: &StreamTask, block: &Checked) -> Result<()> {
+        let mut by_arrival = vec![None; block.records];
+        block.kept.iter().for_each(|&row| by_arrival[block.indices[row]] = Some(row));
+        let by_arrival = Vec::from_iter(by_arrival.into_iter().flatten());
+        let id = salt(&task.records) ^ block.rows_before;
+        let checked = self.monitor.check(&self.source.path, id, &block.rows, &by_arrival);
+        if let Some(patterns) = self.monitor.news() {
+            self.known.store(patterns);
+        }
+        Ok(checked?)
     }
 
     /// Starts to read the task at `position`, if this worker has started it.
     fn fetch(&self, position: u32) -> Result<Option<Fetch>> {
         let Some(task) = self.tasks.definition(position)? else { return Ok(None) };
         let definition = task.records.clone();
-        let schema = self.reader.layout.schema.clone();
+        let schema = self.known.schema.clone();
         let stream = self.source.open(&schema)?.stream;
         let tasks = self.tasks.clone();
-        let seed = self.reader.read_options.shuffle_seed().map(|seed| seed ^ u64::from(position));
+        let seed = self
+            .reader
+            .read_options
+            .shuffle_seed()
+            .map(|seed| task.seed.unwrap_or_else(|| seed ^ u64::from(position)));
         let label_use = self.reader.check.options().labels;
         let (sender, blocks) = sync_channel(1);
         spawn(move || {
@@ -191,15 +306,8 @@ impl<'a> StreamReader<'a> {
                     if index < delivered {
                         continue;
                     }
-                    reject_bad_labels(&mut block, &schema, label_use);
-                    let indices = if let Some(seed) = seed {
-                        let indices = permutation(block.rows.rows(), seed, index);
-                        block.rows.reorder(&indices);
-                        indices
-                    } else {
-                        Vec::from_iter(0..block.rows.rows())
-                    };
-                    if sender.send(Ok(Some((block, indices)))).is_err() {
+                    reject_bad_values(&mut block, &schema, label_use);
+                    if sender.send(Ok(Some(Shuffled::new(block, seed, index)))).is_err() {
                         break;
                     }
                     delivered += 1;
@@ -208,7 +316,7 @@ impl<'a> StreamReader<'a> {
             };
             _ = sender.send(wait_for_source(read, || tasks.is_closed()));
         })?;
-        Ok(Some(Fetch { task, blocks }))
+        Ok(Some(Fetch { task, blocks, rows: 0 }))
     }
 }
 
@@ -225,29 +333,42 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
     thread.spawn(work).map(drop).map_err(Error::Runtime)
 }
 
-/// Counts a record as malformed if a binary label is outside [0, 1]. The loss would fail on it at
-/// every restart.
-fn reject_bad_labels(block: &mut Block, schema: &Schema, label_use: LabelUse) {
-    let labels = schema.labels();
+/// Counts a record as malformed if a binary label is outside [0, 1], on which the loss would fail
+/// at every restart, or if a number is beyond [`NUMBER_MAX`].
+fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
     let default = (label_use == LabelUse::SchemaLoss).then_some(Objective::Binary);
     let rows = &block.rows;
-    let mut kept = Encoded::empty(schema);
-    let mut start = 0;
-    for (row, values) in rows.labels.chunks(labels.len().max(1)).enumerate() {
-        let bad = labels.iter().zip(values).find(|&(label, value)| {
-            let is_binary = label.objective.or(default) == Some(Objective::Binary);
-            is_binary && !value.is_nan() && !(0.0..=1.0).contains(value)
-        });
-        if let Some((label, &value)) = bad {
-            block.malformed.push(crate::loss::out_of_range(label, value, rows, row).to_string());
-            kept.extend(rows, start..row);
-            start = row + 1;
+    let mut bad = BTreeMap::new();
+    for (at, (label, &value)) in schema.labels().iter().cycle().zip(&rows.labels).enumerate() {
+        let is_binary = label.objective.or(default) == Some(Objective::Binary);
+        if is_binary && !value.is_nan() && !(0.0..=1.0).contains(&value) {
+            let row = at / schema.labels().len();
+            bad.insert(row, crate::loss::out_of_range(label, value, rows, row).to_string());
         }
     }
-    if start > 0 {
-        kept.extend(rows, start..rows.rows());
-        block.rows = kept;
+    for (at, value) in rows.numbers.iter().enumerate().filter(|(_, value)| value.abs() > NUMBER_MAX)
+    {
+        let row = at / schema.numbers().len();
+        let column = &schema.numbers()[at % schema.numbers().len()].column;
+        let Origin { split, row: number } = &rows.origins[row];
+        let place = format!("{}, record {number}, column {column:?}", split.file);
+        bad.insert(row, format!("{place}: {value:e} is too large to train on"));
     }
+    if bad.is_empty() {
+        return;
+    }
+    let mut kept = Encoded::empty(schema);
+    let mut arrivals = Vec::new();
+    let mut start = 0;
+    for end in bad.keys().copied().chain([rows.rows()]) {
+        kept.extend(rows, start..end);
+        arrivals.extend(&block.arrivals[start..end]);
+        start = end + 1;
+    }
+    block.malformed_arrivals.extend(bad.keys().map(|&row| block.arrivals[row]));
+    block.malformed.extend(bad.into_values());
+    block.rows = kept;
+    block.arrivals = arrivals;
 }
 
 #[cfg(test)]

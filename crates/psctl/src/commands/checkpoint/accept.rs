@@ -1,7 +1,6 @@
 //! `psctl checkpoint accept`
 
 use anyhow::Context as _;
-use downpour_client::{Error, RejectionKind};
 use downpour_core::id::JobId;
 
 use crate::cli::{Confirm, TargetArgs};
@@ -18,7 +17,8 @@ checkpoint. This command lets them use all training so far. The limit still appl
 windows.
 
 If the data was bad, return to the last good checkpoint and leave that data out instead:
-  psctl checkpoint restore LOCATION ctr --replace --skip-until now
+  psctl checkpoint restore LOCATION ctr --replace
+  psctl stream skip ctr --from 2h --until now
 
 Exit status: 0 success, 1 failure, 2 usage error.";
 
@@ -38,12 +38,7 @@ pub(crate) async fn run(args: TargetArgs, format: Format) -> anyhow::Result<()> 
         coordinators.accept_quality(id).await?;
         print_status!("the checkpoints of job {name} were accepted{although}");
         // Model servers learn of the decision from the next checkpoint.
-        if coordinators.checkpoints(id).await?.0.schedule.is_some() {
-            match coordinators.create_checkpoint(id, "", true).await {
-                Ok(_) | Err(Error::Rejected { code: RejectionKind::Conflict, .. }) => {}
-                Err(error) => return Err(error).context("cannot save a checkpoint to serve"),
-            }
-        }
+        super::save_change(&coordinators, id).await?;
     }
     let change = Change { noun: "checkpoint", name, verb: "accept", changed: true, dry_run };
     output::changed(format, &change)

@@ -1,12 +1,9 @@
 //! `psctl checkpoint restore`
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use downpour_checkpoint::catalog::{Catalog, Latest};
-use downpour_checkpoint::history::History;
-use downpour_checkpoint::manifest::Manifest;
 use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::JobId;
@@ -26,7 +23,8 @@ Examples:
   psctl checkpoint restore /var/lib/downpour/checkpoints ctr
   psctl checkpoint restore s3://models/ctr ctr --as ctr-old --checkpoint 20261121T201500-123-0badcafe
   psctl checkpoint restore s3://models/ctr ctr --replace
-  psctl checkpoint restore s3://models/ctr ctr --replace --skip-until 2026-12-01T14:00:00Z
+
+With a quality limit, the default is the last approved checkpoint.
 
 The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a directory must be shared by all servers.
 
@@ -44,10 +42,6 @@ pub(crate) struct Args {
     /// Replace an existing job with the same name
     #[arg(long)]
     replace: bool,
-    /// Leave out the records of the job's stream from the checkpoint until this UTC time, or `now`.
-    /// The default checkpoint is then the last one that no quality limit withholds
-    #[arg(long, value_name = "TIME", value_parser = past_ms)]
-    skip_until: Option<u64>,
     /// Do not prompt before replacing a job
     #[arg(long, short)]
     yes: bool,
@@ -65,22 +59,6 @@ pub(crate) struct Args {
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to retry version conflicts with a job that keeps changing.
 const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Parses a time that has passed, into milliseconds since the Unix epoch.
-fn past_ms(text: &str) -> anyhow::Result<u64> {
-    let now = SystemTime::now();
-    let time = if text == "now" { Ok(now) } else { humantime::parse_rfc3339_weak(text) };
-    let time = time.context("expected `now` or a time such as 2026-12-01T14:00:00Z")?;
-    ensure!(time <= now, "this time is in the future; note that it is in UTC");
-    Ok(time.duration_since(SystemTime::UNIX_EPOCH)?.as_millis() as u64)
-}
-
-/// Returns the newest checkpoint that model servers may use.
-async fn last_good(catalog: &Catalog, job: &str) -> anyhow::Result<Manifest> {
-    let mut history = History::new(catalog, job, catalog.newest_claim(job).await?).await?;
-    let none = "no checkpoint has passed the job's quality limit; choose one with --checkpoint";
-    Ok(history.next_servable().await?.context(none)?.1?)
-}
 
 /// Returns the job named `name`, or `None` if it does not exist.
 async fn view_of(coordinators: &Coordinators, name: &str) -> Result<Option<JobView>, Error> {
@@ -161,10 +139,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let started = Instant::now();
     let coordinators = args.connection.coordinators()?;
     // Read the checkpoint here too, to report problems before anything is replaced.
-    let (catalog, Latest { mut manifest, .. }) = args.selector.find().await?;
-    if args.skip_until.is_some() && args.selector.checkpoint.is_none() {
-        manifest = last_good(&catalog, &args.selector.job).await?;
-    }
+    let CheckpointSelector { from, job, checkpoint } = &args.selector;
+    let (catalog, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
     let checkpoint = manifest.checkpoint.to_string();
     let job_name = args.name.as_ref().unwrap_or(&args.selector.job);
     let existing = view_of(&coordinators, job_name).await?;
@@ -201,7 +177,6 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         name: args.name.clone().unwrap_or_default(),
         replace: replaced.is_some(),
         replicas: args.replicas.unwrap_or(0),
-        skip_until_ms: args.skip_until,
         ..v1::RestoreJobRequest::default()
     };
     // A signal takes effect after the request, because the job could otherwise appear later.

@@ -1,4 +1,6 @@
-//! Hive partitions (`day=2026-12-01/`) and the conditions that select them.
+//! Hive partitions (`day=2026-12-01/`) and the conditions that select them or rows.
+
+pub(crate) mod attribute;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;

@@ -1,20 +1,20 @@
-//! Evaluates conditions on one column of a catalog, once for each of its distinct values.
+//! Evaluates conditions on one column, once for each of its distinct values.
 
 use std::cmp::Ordering;
 
-use arrow_array::ArrayRef;
 use arrow_array::cast::AsArray as _;
+use arrow_array::{ArrayRef, RecordBatch};
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::{ArrowError, DataType};
 use foldhash::HashMap;
 
-use crate::source::filter::{Filter, Operand, is_equality};
+use crate::filter::{Filter, Operand, is_equality};
 
 type Truths = Result<Vec<Truth>, String>;
 
 /// A value of SQL's logic. In this order, `and` is the minimum and `or` is the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Truth {
+pub(crate) enum Truth {
     False,
     Unknown,
     True,
@@ -27,7 +27,7 @@ impl From<bool> for Truth {
 }
 
 /// Evaluates `and`, `or` or `not` on the results of its parts.
-pub(super) fn combine(filter: &Filter, evaluate: impl Fn(&Filter) -> Truths) -> Truths {
+pub(crate) fn combine(filter: &Filter, evaluate: impl Fn(&Filter) -> Truths) -> Truths {
     let mut parts = filter.parts().iter().map(evaluate);
     let mut truths = parts.next().transpose()?.unwrap_or_default();
     let is_any = matches!(filter, Filter::Any(_));
@@ -44,7 +44,18 @@ pub(super) fn combine(filter: &Filter, evaluate: impl Fn(&Filter) -> Truths) -> 
     Ok(truths)
 }
 
-pub(super) struct Attribute {
+/// Evaluates a condition once, for each row of a batch.
+pub(crate) fn evaluate_rows(filter: &Filter, batch: &RecordBatch) -> Truths {
+    let columns = filter.columns();
+    let Some(name) = columns.first().filter(|_| columns.len() == 1) else {
+        return combine(filter, |part| evaluate_rows(part, batch));
+    };
+    let column =
+        batch.column_by_name(name).ok_or_else(|| format!("there is no column {name:?}"))?;
+    Attribute::new(column).map_err(|error| error.to_string())?.evaluate(filter)
+}
+
+pub(crate) struct Attribute {
     /// The distinct values. `None` is a null, an empty text or NaN.
     values: Vec<Option<Operand>>,
     /// The index in `values` of each item's value, or of each element of the lists.
@@ -56,7 +67,7 @@ pub(super) struct Attribute {
 }
 
 impl Attribute {
-    pub(super) fn new(column: &ArrayRef) -> Result<Self, ArrowError> {
+    pub(crate) fn new(column: &ArrayRef) -> Result<Self, ArrowError> {
         let lists = column.as_list_opt::<i32>();
         let elements = lists.map_or(column, |lists| lists.values());
         let is_float = elements.data_type().is_floating();
@@ -78,7 +89,7 @@ impl Attribute {
     }
 
     /// Returns each item's value, with minus infinity for a missing one, if all are numbers.
-    pub(super) fn numbers(&self) -> Option<Vec<f64>> {
+    pub(crate) fn numbers(&self) -> Option<Vec<f64>> {
         let number = |&code: &u32| {
             self.values[code as usize].as_ref().map_or(Some(f64::NEG_INFINITY), Operand::number)
         };
@@ -86,7 +97,7 @@ impl Attribute {
     }
 
     /// Evaluates a condition on this column alone, for each item.
-    pub(super) fn evaluate(&self, filter: &Filter) -> Truths {
+    pub(crate) fn evaluate(&self, filter: &Filter) -> Truths {
         let Some(offsets) = &self.offsets else {
             let truths = self.evaluate_values(filter)?;
             return Ok(self.codes.iter().map(|&code| truths[code as usize]).collect());

@@ -1,0 +1,268 @@
+//! Notices when an input of a stream vanishes or collapses to one value.
+//!
+//! The first records show how often each input changes from one record to the next. A later run of
+//! equal values is an error once thousands of changes are overdue. An input that is rare, sorted or
+//! tied to the time of day changes seldom, so it can have long runs.
+
+use std::collections::{BTreeSet, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::inputs::{Input, PER_MILLE, VANISHED_VALUES};
+use crate::{Encoded, Result, Schema};
+
+/// The number of first records from which the patterns are learned.
+const LEARNED_ROWS: usize = 2048;
+/// The overdue changes that show a collapse. One busy user or item can fill a shorter run.
+const COLLAPSED_CHANGES: u64 = 10_000;
+/// An input with fewer values, such as a country, may well have only one of them for a while.
+const DISTINCT_MIN: usize = 16;
+/// In sorted data, a value hardly ever comes back after another one.
+const RETURNS_MIN: usize = 4;
+/// An ID of millions does not come back either, but changes at least at this rate.
+const WIDE_RATE: u64 = 990;
+/// The number of records between two looks at the runs.
+const PART_ROWS: usize = 256;
+
+/// What a job knows of the inputs of its stream. Its lists follow the order of the schema.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputPatterns {
+    /// The changes per thousand records, or 0 for an input whose values do not alternate. `None`
+    /// while an input has had too few records since its first value.
+    rates: Vec<Option<u16>>,
+    /// The inputs that have too few values to collapse.
+    narrow: BTreeSet<usize>,
+    /// The run that has stopped a worker. Each restart would otherwise train another one.
+    stop: Option<Stop>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Stop {
+    block: u64,
+    input: usize,
+    /// The input's run before that block.
+    run: Run,
+}
+
+/// The latest records in which an input has had one value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    value: Option<u64>,
+    rows: u64,
+    /// Whether it began with a new value of a column by which the records seem to be sorted.
+    is_group: bool,
+}
+
+/// Watches the records that one worker reads. It does no I/O.
+pub struct InputMonitor<'a> {
+    schema: &'a Schema,
+    inputs: Vec<Input<'a>>,
+    patterns: InputPatterns,
+    is_stored: bool,
+    /// The number of records that have been checked.
+    rows: u64,
+    /// The first values of each input, until it has a rate.
+    first: Vec<Vec<Option<u64>>>,
+    runs: Vec<Run>,
+}
+
+impl InputPatterns {
+    fn learn(&mut self, index: usize, is_number: bool, mut values: Vec<Option<u64>>) {
+        values.dedup();
+        let rate = (values.len() as u64 - 1) * PER_MILLE / LEARNED_ROWS as u64;
+        let distinct = values.iter().collect::<HashSet<_>>().len();
+        let alternates = if is_number {
+            // Unsorted numbers go up and down. In a flag or a count, the default is a real value.
+            let turns =
+                values.windows(3).filter(|three| (three[0] < three[1]) != (three[1] < three[2]));
+            turns.count() >= RETURNS_MIN && distinct >= DISTINCT_MIN
+        } else {
+            values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE
+        };
+        self.rates[index] = Some(if alternates { rate as u16 } else { 0 });
+        self.narrow.extend((distinct < DISTINCT_MIN).then_some(index));
+    }
+
+    /// Returns the length at which a run of an input is an error.
+    fn limit(&self, input: usize, value: Option<u64>) -> u64 {
+        let changes = match value {
+            None => VANISHED_VALUES,
+            Some(_) if self.narrow.contains(&input) => return u64::MAX,
+            Some(_) => COLLAPSED_CHANGES,
+        };
+        (changes * PER_MILLE).checked_div(self.rates[input].unwrap_or(0).into()).unwrap_or(u64::MAX)
+    }
+}
+
+impl<'a> InputMonitor<'a> {
+    /// Starts with the job's `patterns`, and learns what they lack.
+    #[must_use]
+    pub fn new(schema: &'a Schema, mut patterns: InputPatterns) -> Self {
+        let inputs = Input::all(schema);
+        let count = inputs.len();
+        patterns.rates.resize(count, None);
+        Self {
+            schema,
+            inputs,
+            patterns,
+            is_stored: true,
+            rows: 0,
+            first: vec![Vec::new(); count],
+            runs: vec![Run::default(); count],
+        }
+    }
+
+    /// Returns the patterns if they have changed since the last call. The job should store them.
+    pub fn news(&mut self) -> Option<&InputPatterns> {
+        (!std::mem::replace(&mut self.is_stored, true)).then_some(&self.patterns)
+    }
+
+    /// Checks the `rows` of a block in the order of their arrival. `id` identifies the block among
+    /// all workers, and `stream` names its source.
+    ///
+    /// # Errors
+    /// Fails if an input has vanished or collapsed.
+    pub fn check(&mut self, stream: &str, id: u64, block: &Encoded, rows: &[usize]) -> Result<()> {
+        if let Some(stop) = self.patterns.stop.filter(|stop| stop.block == id && !rows.is_empty())
+            && let Some(run) = self.runs.get_mut(stop.input)
+        {
+            *run = stop.run;
+        }
+        let before = self.runs.clone();
+        for part in rows.chunks(PART_ROWS) {
+            self.learn(block, part);
+            self.extend_runs(block, part);
+            for (index, (input, run)) in self.inputs.iter().zip(&self.runs).enumerate() {
+                let is_overdue = run.rows >= self.patterns.limit(index, run.value);
+                if is_overdue && !run.is_group && input.is_checked(self.schema) {
+                    self.patterns.stop = Some(Stop { block: id, input: index, run: before[index] });
+                    self.is_stored = false;
+                    let state =
+                        if run.value.is_some() { "had the same value" } else { "been missing" };
+                    let how = format!(
+                        "has {state} in the last {} records, unlike earlier in the stream; `psctl \
+                         stream skip` can leave them out",
+                        run.rows
+                    );
+                    return Err(input.changed(stream, &how));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
+        self.rows += part.len() as u64;
+        // Only the run at the end of the part matters, and most such runs are one row long.
+        for (input, run) in self.inputs.iter().zip(&mut self.runs) {
+            let value = input.value(block, part[part.len() - 1]);
+            let equal =
+                part.iter().rev().take_while(|&&row| input.value(block, row) == value).count();
+            if equal < part.len() || value != run.value {
+                *run = Run { value, ..Run::default() };
+            }
+            run.rows += equal as u64;
+        }
+        // One value of the column by which records are sorted can determine all others.
+        let steady = self.runs.iter().zip(&self.patterns.rates).filter(|(run, rate)| {
+            **rate == Some(0)
+                && run.value.is_some()
+                && (PART_ROWS as u64..self.rows).contains(&run.rows)
+        });
+        let groups = Vec::from_iter(steady.map(|(run, _)| run.rows));
+        for run in &mut self.runs {
+            run.is_group |=
+                groups.iter().any(|&rows| (rows..rows + PART_ROWS as u64).contains(&run.rows));
+        }
+    }
+
+    fn learn(&mut self, block: &Encoded, rows: &[usize]) {
+        for (index, (input, first)) in self.inputs.iter().zip(&mut self.first).enumerate() {
+            if self.patterns.rates[index].is_some() {
+                continue;
+            }
+            let known = first.len();
+            let values = rows.iter().map(|&row| input.value(block, row));
+            first.extend(
+                values.skip_while(|value| known == 0 && value.is_none()).take(LEARNED_ROWS - known),
+            );
+            if first.len() == LEARNED_ROWS {
+                self.patterns.learn(index, input.is_number(), std::mem::take(first));
+                self.is_stored = false;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use downpour_core::hash::mix64;
+
+    use super::*;
+
+    type Record = [Option<u64>; 2];
+
+    fn schema() -> Schema {
+        Schema::parse("dim = 2\n[[key]]\ncolumns = ['item', 'brand']").unwrap()
+    }
+
+    /// Checks blocks of 500 records, and returns the first record and the error of one that fails.
+    fn feed(
+        monitor: &mut InputMonitor,
+        records: Range<u64>,
+        record: impl Fn(u64) -> Record,
+    ) -> Option<(u64, String)> {
+        records.step_by(500).find_map(|start| {
+            let mut block = Encoded::empty(monitor.schema);
+            for number in start..start + 500 {
+                for (keys, key) in block.features.iter_mut().zip(record(number)) {
+                    keys.keys.extend(key);
+                    keys.end_row();
+                }
+            }
+            let checked = monitor.check("events", start, &block, &Vec::from_iter(0..500));
+            Some((start, checked.err()?.to_string()))
+        })
+    }
+
+    #[test]
+    fn a_changed_feature_stops_every_start_at_one_block() {
+        let schema = schema();
+        for (value, end, words) in [(None, 7000, "been missing"), (Some(1), 15_000, "had the same")]
+        {
+            let record = |at| {
+                [if at < 5000 { (at >= 2500).then(|| mix64(at) % 5_000_000) } else { value }, None]
+            };
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            let (start, message) = feed(&mut monitor, 0..50_000, record).unwrap();
+            assert!(
+                start == end && message.contains(&format!("\"item\" has {words}")),
+                "{message}"
+            );
+            let restarted = || InputMonitor::new(&schema, monitor.patterns.clone());
+            assert_eq!(feed(&mut restarted(), end..50_000, record), Some((start, message)));
+            assert_eq!(feed(&mut restarted(), end..50_000, |at| record(2500 + at % 2500)), None);
+        }
+    }
+
+    #[test]
+    fn sorted_rare_and_hourly_features_raise_no_alarm() {
+        let schema = schema();
+        let streams: [fn(u64) -> Record; 5] = [
+            |at| [Some(at / 5000), (at < 5000).then(|| mix64(at) % 50)],
+            // The most popular item comes last, and has one brand.
+            |at| [Some(at.min(5000) / 2), Some(mix64(at.min(5000) / 2) % 50)],
+            |at| [(at < 5000).then_some(at / 3), Some(mix64(at) % 50)],
+            |at| [mix64(at).is_multiple_of(100).then_some(at), None],
+            |at| [Some((at + mix64(at) % 3000 + 28_000) / 30_000), None],
+        ];
+        for record in streams {
+            assert_eq!(
+                feed(&mut InputMonitor::new(&schema, InputPatterns::default()), 0..100_000, record),
+                None
+            );
+        }
+    }
+}

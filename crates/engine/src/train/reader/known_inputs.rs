@@ -1,0 +1,45 @@
+//! What the reader of a stream checks its records against.
+
+use std::sync::Arc;
+
+use downpour_core::id::JobId;
+use downpour_data::{InputPatterns, Schema};
+use downpour_model::labels::{INPUT_PATTERNS, LIST_FEATURES};
+
+use crate::Result;
+use crate::job::{Cluster, Job};
+use crate::spec::Layout;
+
+/// The forms and patterns of the inputs that a job has stored.
+pub(crate) struct KnownInputs {
+    /// The loop's schema, in which features that have had only single values accept no others.
+    pub(super) schema: Arc<Schema>,
+    pub(super) patterns: Option<InputPatterns>,
+    /// Where the patterns are stored, if the schema is the job's.
+    owner: Option<(Cluster, JobId)>,
+}
+
+impl KnownInputs {
+    pub(crate) fn read(job: &Job, layout: &Layout) -> Result<Box<Self>> {
+        let mut known = Self { schema: layout.schema.clone(), patterns: None, owner: None };
+        if layout.checked && !job.stopping() {
+            let labels = job.status()?.labels;
+            let features = LIST_FEATURES.get(&labels)?.into_iter().flatten();
+            let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
+            known.schema = layout.schema.with_single_values(single.collect()).into();
+            known.patterns = INPUT_PATTERNS.get(&labels)?;
+            known.owner = Some((job.cluster().clone(), job.session().job()));
+        }
+        Ok(known.into())
+    }
+
+    /// Stores the patterns for later workers. A failure is only logged, because this one has them.
+    pub(super) fn store(&self, patterns: &InputPatterns) {
+        let Some((cluster, job)) = &self.owner else { return };
+        let text = INPUT_PATTERNS.print(Some(patterns));
+        let request = cluster.coordinators().label_job(*job, INPUT_PATTERNS.key(), &text, None);
+        if let Err(error) = cluster.block_on_interruptible(request) {
+            tracing::warn!("cannot store how the stream's inputs vary: {error}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+"""Notices that a model computes something else than the network that its job has stored."""
+
+import ast
+import hashlib
+import inspect
+import logging
+import re
+import textwrap
+from functools import cache
+from types import FunctionType
+
+from torch import nn
+
+from downpour import _native, _torch_private
+
+_log = logging.getLogger("downpour")
+
+#: The attributes that do not affect a result in evaluation mode.
+_TRAINING_ONLY = re.compile("training|dropout|momentum|inplace")
+
+
+def fingerprint(model: nn.Module) -> str:
+    """Returns a hash of the model's layers and code, which is far cheaper than a conversion."""
+    layers = (module for module in model.modules() if _torch_private.uncompiled(module) is module)
+    text = "\n".join(filter(None, map(_describe, layers)))
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def has_changed(job: _native.Job, own: str) -> bool:
+    stored = job.graph_fingerprint()
+    return stored is not None and stored != own
+
+
+def withdraw_if_changed(job: _native.Job, own: str) -> None:
+    """Keeps servers and exports from running new weights through an old network."""
+    if has_changed(job, own):
+        job.withdraw_graph()
+        _log.warning(
+            "the model's layers or code differ from the network that job %r has stored, so model "
+            "servers keep their version until job.export or job.fit on a stream stores the new one",
+            job.name(),
+        )
+
+
+def _describe(module: nn.Module) -> str:
+    kind: type = type(module)
+    if kind.__module__.startswith(("torch.nn.parallel", "torch.nn.modules.dropout")):
+        return ""
+    code, used = _code(kind)
+    settings = (
+        f"{name}={value.__name__ if inspect.isroutine(value) else value}"
+        for name, value in sorted(vars(module).items())
+        if name in used
+        and not _TRAINING_ONLY.search(name)
+        and (isinstance(value, int | float | str) or inspect.isroutine(value))
+    )
+    # The code of a library's layer changes with its version, and still computes the same.
+    is_library = kind.__module__.startswith(("torch.", "downpour.nn"))
+    return " ".join([kind.__name__ if is_library else code, *settings])
+
+
+@cache
+def _code(kind: type) -> tuple[str, set[str]]:
+    """Returns the source of `forward` and of the methods that it calls, and the names they use."""
+    sources = {}
+    used = ["forward"]
+    for name in used:
+        method = getattr(kind, name, None)
+        if (
+            name in sources
+            or not isinstance(method, FunctionType)
+            or method is getattr(nn.Module, name, None)
+        ):
+            continue
+        if isinstance(function := inspect.unwrap(method), FunctionType):
+            sources[name] = _source(function)
+            used += function.__code__.co_names
+    return "\n".join(sorted(sources.values())), {*used} - sources.keys()
+
+
+def _source(function: FunctionType) -> str:
+    try:
+        # This drops comments and formatting.
+        return ast.unparse(ast.parse(textwrap.dedent(inspect.getsource(function))))
+    except (OSError, SyntaxError):
+        return " ".join(function.__code__.co_names)

@@ -1,0 +1,270 @@
+"""What happens to a job on a stream in the long run: releases, bad input and hung workers."""
+
+import json
+import shutil
+from contextlib import ExitStack, closing
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    Follower,
+    counts,
+    export,
+    listed,
+    run_psctl,
+    wait_until,
+)
+from exactly_once import SCHEMA
+from test_streams import CLICKS, Clicks, Folder, count
+
+import downpour
+from downpour import _network
+from downpour.errors import DataError, UsageError
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path / "events")
+
+
+def stream_command(cluster, job, command, *flags):
+    flags = [*flags, "-o", "json", "--coordinators", cluster.address]
+    return json.loads(run_psctl("stream", command, job.name, *flags).stdout)
+
+
+def write_json(path, records):
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+def mixed_keys(rows):
+    return np.random.default_rng(rows).choice(KEYS, rows).tolist()
+
+
+def train(job, counter, data, schema=SCHEMA):
+    for batch in job.loader(data, schema):
+        counter.push(batch["key"])
+
+
+def test_replicas_obey_their_channel_whenever_they_start(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster, ExitStack() as stack:
+        for times in (1, 2):
+            cluster.leave()
+            job = cluster.job(location, fresh=True, keep_checkpoints=1)
+            counter = Counter(job)
+            counter.push(times=times)
+            name = export(job, tmp_path / f"model-{times}")
+        servers = [Follower(tmp_path, location, f"--channel={name}") for name in ("live", "canary")]
+        for server in servers:
+            stack.callback(server.kill)
+
+        def served(*command):
+            if command:
+                run_psctl("model", *command, location, JOB)
+            for server in servers:
+                wait_until(server.counts)
+                server.catch_up()
+            return [server.counts()[0] for server in servers]
+
+        assert served() == served("promote", "--dry-run") == [1, 1]
+        assert served("promote", "--channel=canary") == [1, 2]
+        assert served("promote") == served("pin") == [2, 2]
+        counter.push()
+        for _ in range(2):
+            cluster.psctl("checkpoint", "create", JOB)
+        wait_until(lambda: len(listed(location)) == 3)
+        servers[0].kill()
+        servers[0].start()
+        assert served() == [2, 3]
+        status = json.loads(run_psctl("model", "status", location, JOB, "-o", "json").stdout)
+        assert [row["version"] for row in status if row["pinned"]] == [name]
+        assert served("rollback", "--release") == [1, 3]
+
+
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+def test_a_warm_start_goes_on_in_the_middle_of_a_task(cluster, job, folder, tmp_path, start):
+    history = Folder(tmp_path / "history")
+    history.add(key=KEYS)
+    folder.add(key=np.resize(KEYS, 32))
+    counter = Counter(job)
+    count(job, counter, history.path, batch_size=16)
+    count(job, counter, folder.new(), steps=3)
+    job.save(tmp_path / "saved")
+    shutil.rmtree(history.path)
+    folder.add(key=KEYS)
+    with cluster.job(job.name, worker=1) as restarted:
+        count(restarted, Counter(restarted), history.path)
+    with cluster.job(f"{job.name}-next", shards=1, warm_start=tmp_path / "saved") as warm:
+        counter = Counter(warm)
+        count(warm, counter, history.path)
+        count(warm, counter, folder.new(start=start))
+        assert counts(warm) == [4] * 16
+    cluster.delete_job(warm.name)
+
+
+def test_an_operator_skips_leaves_and_repeats(cluster, job, folder):
+    counter = Counter(job)
+    for hours, keys in enumerate((KEYS[:4], KEYS[4:12], KEYS[12:])):
+        folder.add(key=keys, age_s=3600 * hours)
+    count(job, counter, folder.new(), steps=1, batch_size=2)
+    before = counts(job)
+    assert stream_command(cluster, job, "seek", "now", "--dry-run")["dry_run"]
+    stream_command(cluster, job, "skip", "--from=90m", "--until=30m")
+    with pytest.raises(UsageError, match="psctl stream leave"):
+        count(job, counter, {"key": [99]})
+    stream_command(cluster, job, "leave")
+    count(job, counter, {"key": [99]})
+    count(job, counter, folder.new(), batch_size=2)
+    assert counts(job) == [1] * 4 + before[4:12] + [1] * 4
+    assert stream_command(cluster, job, "show")["skipped"] == 8
+    stream_command(cluster, job, "seek", "30m", "--repeat")
+    count(job, counter, folder.new())
+    assert counts(job) == [2] * 4 + before[4:12] + [1] * 4
+
+
+def test_a_hung_worker_loses_its_task_and_goes_on_later(tmp_path, folder, caplog):
+    folder.add(key=KEYS)
+    with Cluster(tmp_path, coordinator_flags=["--session-timeout-ms=4000"]) as cluster:
+        job, other = (cluster.job(worker=index) for index in range(2))
+        counter = Counter(job)
+        with closing(iter(job.loader(folder.new(), SCHEMA, 4))) as batches:
+            counter.push(next(batches)["key"])
+            late = next(batches)
+            count(other, Counter(other), folder.new())
+            assert counts(other) == [1] * 16
+            folder.add(key=KEYS)
+            counter.push(late["key"])
+            for batch in batches:
+                counter.push(batch["key"])
+        assert counts(job) == [2] * 16
+    assert "have taken its tasks" in caplog.text
+
+
+def test_a_renamed_field_stops_the_run_until_it_has_an_alias(cluster, job, folder):
+    counter = Counter(job)
+    keys = mixed_keys(3000)
+    write_json(folder.path / "0.jsonl", [{"key": {"long": 1}}, *({"key": key} for key in keys)])
+    train(job, counter, folder.new())
+    assert stream_command(cluster, job, "show")["malformed"] == 1
+    write_json(folder.path / "1.jsonl", [{"key": 99}, *({"sku": str(key)} for key in keys)])
+    for _ in range(2):
+        with pytest.raises(DataError, match=r'"key" has been missing .* `aliases`'):
+            train(job, counter, folder.new())
+    train(job, counter, folder.new(), SCHEMA | {"column": [{"name": "key", "aliases": ["sku"]}]})
+    assert counts(job, [*KEYS, 99]) == [2 * keys.count(key) for key in KEYS] + [1]
+
+
+@pytest.mark.parametrize(("values", "words"), [([None], "is missing in"), ([[1]], "has lists")])
+def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
+    counter = Counter(job)
+    schema = SCHEMA | {"key": [{"columns": ["key", "tag"], "table": "t", "raw": True}]}
+    keys = mixed_keys(2100)
+    train(job, counter, {"key": keys, "tag": keys}, schema)
+    later = {"key": keys, "tag": values * len(keys)}
+    with pytest.raises(DataError, match=f'"tag" {words}'):
+        train(job, counter, later, schema)
+    train(job, counter, later, schema | {"column": [{"name": "tag", "check": False}]})
+    assert sum(counts(job)) == 2 * len(keys)
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet", "jsonl", "frame"])
+def test_the_schema_renames_blanks_and_selects(tmp_path, kind):
+    data = pd.DataFrame({"sku": [0, 1, 2, 3], "click": [0, 0, 1, None], "kind": [*"aabc"]})
+    writers = {"csv": data.to_csv, "parquet": data.to_parquet}
+    path = tmp_path / f"rows.{kind}"
+    writers.get(kind, lambda path: data.to_json(path, orient="records", lines=True))(path)
+    column = {"name": "key", "aliases": ["id", "sku"], "missing": ["0"]}
+    schema = CLICKS | {"column": [column], "where": "kind != 'b' and click is not null"}
+    [batch] = downpour.Dataset(data if kind == "frame" else path, schema)
+    assert (batch["key"].tolist(), batch.labels.tolist()) == ([downpour.PADDING, 1], [0, 0])
+
+
+def test_an_export_scores_all_rows_and_notices_another_network(job, tmp_path, caplog):
+    column = {"name": "key", "aliases": ["sku"], "missing": ["2"]}
+    schema = CLICKS | {"column": [column], "where": "day > 1"}
+    rows = pd.DataFrame({"sku": [1, 2, 3, 4], "click": [1, 1, 0, 0], "day": [2, 2, 2, 1]})
+    rows.to_parquet(tmp_path / "rows.parquet")
+    [epoch] = job.fit(Clicks(job), tmp_path / "rows.parquet", schema, outputs="logits")["train"]
+    assert epoch["samples"] == job.evaluate(rows)["samples"] == 3
+    job.table("t").write([2], [[5.0, 5.0]])
+    job.export(tmp_path / "model")
+    scores = downpour.load(tmp_path / "model").predict(
+        {"key": ["", "2", "3", "4"], "sku": [1, 1, 1, 1]}
+    )["click"]
+    assert np.sign(np.asarray(scores) - 0.5).tolist() == [1, 0, -1, 0]
+    for finish in (torch.clone, torch.neg):
+        job.fit(Clicks(job, finish), rows, schema, outputs="logits")
+        assert ("layers or code differ" in caplog.text) == (finish is torch.neg)
+    with pytest.raises(DataError, match="meets the schema's `where`"):
+        list(job.loader(rows, schema | {"where": "day > 2"}))
+    with pytest.raises(UsageError, match=r"`key\.missing` was"):
+        list(job.loader(rows, schema | {"column": [column | {"missing": []}]}))
+
+
+def test_a_fingerprint_ignores_dropout_and_compilation():
+    def fingerprint(activation, rate, wrap=lambda model: model):
+        return _network.fingerprint(wrap(torch.nn.Sequential(activation, torch.nn.Dropout(rate))))
+
+    assert fingerprint(torch.nn.ReLU(), 0.1) == fingerprint(torch.nn.ReLU(), 0.2, torch.compile)
+    assert fingerprint(torch.nn.ReLU(), 0.1) != fingerprint(torch.nn.Tanh(), 0.1)
+    assert fingerprint(torch.nn.ELU(1.0), 0.1) != fingerprint(torch.nn.ELU(2.0), 0.1)
+
+
+def test_the_limit_judges_evaluation_mode(cluster, job, folder):
+    model = Clicks(job, lambda logits: logits.clone() if model.training else -logits)
+    folder.add_clicks(rows=2048)
+    for batch in job.loader(folder.new(min_auc=0.7), CLICKS, 256):
+        model.step(batch)
+    assert "the AUC was" in stream_command(cluster, job, "show")["breach"]
+
+
+def test_fit_skips_a_failing_batch_but_not_a_failing_model(cluster, job, folder, caplog):
+    counter = Counter(job)
+
+    def fit(poison):
+        def loss(batch):
+            rows = counter.table(batch["key"])
+            assert batch["key"].item() not in poison
+            return -rows.sum()
+
+        job.fit(counter, folder.new(), SCHEMA, loss=loss, batch_size=1, shuffle=False)
+
+    folder.add(key=KEYS)
+    with pytest.raises(AssertionError):
+        fit(poison=KEYS[4:])
+    fit(poison=[9])
+    assert counts(job) == [int(key != 9) for key in KEYS]
+    assert "0.parquet row 9" in caplog.text
+    assert stream_command(cluster, job, "show")["malformed"] == 1
+
+
+def test_a_repaired_record_does_not_move_the_others_in_their_task(job, folder):
+    counter = Counter(job)
+    write_json(
+        folder.path / "0.jsonl",
+        [{"key": 99, "price": "none"}, *({"key": key, "price": 1} for key in KEYS)],
+    )
+    schema = SCHEMA | {"number": [{"column": "price"}]}
+    with closing(iter(job.loader(folder.new(), schema, 8, check_schema=False))) as batches:
+        counter.push(next(batches)["key"])
+    count(job, counter, folder.new())
+    assert counts(job) == [1] * 16
+
+
+def test_a_condition_on_a_vanished_field_stops_the_stream(job, folder):
+    counter = Counter(job)
+    write_json(
+        folder.path / "0.jsonl",
+        [{"key": 99, "kind": "view"}, *({"key": key, "type": "view"} for key in KEYS)],
+    )
+    schema = SCHEMA | {"where": "kind = 'view'"}
+    with pytest.raises(DataError, match='"kind": `where` needs a value'):
+        train(job, counter, folder.new(), schema)
+    train(job, counter, folder.new(), schema | {"column": [{"name": "kind", "aliases": ["type"]}]})
+    assert counts(job) == [1] * 16
