@@ -54,7 +54,7 @@ def run(programs: Path, *command: str) -> str:
 
 
 def test_one_wheel_serves_python_3_10_and_later(wheel: Path) -> None:
-    assert wheel.name.startswith(f"downpour-{downpour.__version__}-cp310-abi3-")
+    assert wheel.name.startswith(f"downpour_ml-{downpour.__version__}-cp310-abi3-")
 
 
 def test_wheel_contains_the_package_and_nothing_else(wheel: Path) -> None:
@@ -67,7 +67,7 @@ def test_wheel_contains_the_package_and_nothing_else(wheel: Path) -> None:
 
 def test_wheel_neither_pins_torch_nor_links_it(wheel: Path, tmp_path: Path) -> None:
     with ZipFile(wheel) as archive:
-        metadata = archive.read(f"downpour-{downpour.__version__}.dist-info/METADATA")
+        metadata = archive.read(f"downpour_ml-{downpour.__version__}.dist-info/METADATA")
         module = archive.extract("downpour/_native.abi3.so", tmp_path)
     requirements = message_from_bytes(metadata).get_all("Requires-Dist", [])
     needs_torch = [

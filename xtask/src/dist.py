@@ -34,7 +34,7 @@ def build(out):
 
 def check_installed(wheel):
     """Compares the stubs with the installed module, and runs the README's example."""
-    run("uv", "pip", "install", "--reinstall-package=downpour", wheel)
+    run("uv", "pip", "install", "--reinstall-package=downpour-ml", wheel)
     with tempfile.TemporaryDirectory() as elsewhere:
         # PyO3 lists every name in `__all__`, which the stub need not repeat.
         Path(elsewhere, "allowed").write_text("downpour._native.__all__\n")

@@ -154,7 +154,7 @@ impl<'a> Environment<'a> {
         let wheel = fs::read_dir(&out).ok().and_then(|mut files| files.next()?.ok());
         let wheel = wheel.ok_or_else(|| format!("maturin wrote no wheel to {}", out.display()))?;
         let mut install = environment.command("uv");
-        install.args(["pip", "install", "--reinstall-package=downpour"]).arg(wheel.path());
+        install.args(["pip", "install", "--reinstall-package=downpour-ml"]).arg(wheel.path());
         process::run_to_stderr(&mut install)?;
         Ok(environment)
     }

@@ -343,8 +343,7 @@ fn model_files(model: &Model, id: &str, run: Option<&str>) -> [(&'static str, St
         "model_id": id, "model_uuid": id, "run_id": run,
         "utc_time_created": created.replace('T', " ").trim_end_matches('Z'),
     });
-    // With `==`, pip would accept version 0.1 of an unrelated project of the same name on PyPI.
-    let packages = [format!("downpour[mlflow]==={version}")];
+    let packages = [format!("downpour-ml[mlflow]=={version}")];
     let python = json!({
         "python": PYTHON, "build_dependencies": ["pip"], "dependencies": ["-r requirements.txt"],
     });
