@@ -32,7 +32,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [../../python]
+          paths: [python]
           options:
             # Read the source, so that the build needs neither the native module nor PyTorch.
             allow_inspection: false
@@ -51,6 +51,7 @@ nav:
   - Getting started:
       - Installation: getting-started/installation.md
       - Your first model: getting-started/first-model.md
+      - Tutorial notebook: getting-started/tutorial.md
       - A training script: getting-started/training-script.md
       - Your own data: getting-started/your-own-data.md
   - Concepts:
@@ -59,36 +60,40 @@ nav:
       - Consistency: concepts/consistency.md
       - Checkpoints: concepts/checkpoints.md
       - Glossary: concepts/glossary.md
-  - Guides:
+  - Data:
       - Read data: guides/data.md
+      - Start from an interaction log: guides/interaction-logs.md
       - Train on sampled negatives: guides/negative-sampling.md
+  - Training:
       - Train a PyTorch model: guides/python-sdk.md
       - Ready models: guides/models.md
+      - Early stopping: guides/early-stopping.md
+      - Change hyperparameters: guides/hyperparameters.md
+      - Resume training: guides/resume.md
+      - Warm start: guides/warm-start.md
+      - Learn online: guides/online-learning.md
+      - GPUs: guides/gpus.md
+      - MLflow: guides/mlflow.md
+  - Several machines:
+      - Launchers: guides/launchers.md
+      - Elastic workers: guides/elastic-workers.md
+      - Train over a network: guides/network.md
+      - Big models: guides/big-models.md
+      - Tuning: guides/tuning.md
+      - Tracing: guides/tracing.md
+  - Migration:
       - From plain PyTorch: guides/from-pytorch.md
       - State dicts: guides/state-dicts.md
       - Lightning, Accelerate and Transformers: guides/trainers.md
       - DeepCTR-Torch, torch-rechub and FuxiCTR: guides/model-libraries.md
       - From TorchRec: guides/from-torchrec.md
-      - Launchers: guides/launchers.md
-      - Elastic workers: guides/elastic-workers.md
-      - Change hyperparameters: guides/hyperparameters.md
-      - Resume training: guides/resume.md
-      - Early stopping: guides/early-stopping.md
-      - Warm start: guides/warm-start.md
+  - Serving:
       - Export a model: guides/export.md
       - Predict: guides/predict.md
       - Serve a model: guides/serving.md
-      - Start from an interaction log: guides/interaction-logs.md
       - Recommend items: guides/recommend.md
-      - Learn online: guides/online-learning.md
       - Detect drift: guides/drift.md
-      - MLflow: guides/mlflow.md
       - From Spark to serving: guides/end-to-end.md
-      - GPUs: guides/gpus.md
-      - Tracing: guides/tracing.md
-      - Big models: guides/big-models.md
-      - Tuning: guides/tuning.md
-      - Train over a network: guides/network.md
   - Operations:
       - Run a cluster: operations/cluster.md
       - Kubernetes: operations/kubernetes.md
@@ -99,6 +104,7 @@ nav:
       - Backup and restore: operations/backup-and-restore.md
       - Monitoring: operations/monitoring.md
       - Troubleshooting: operations/troubleshooting.md
+      - Runbook for an online model: operations/runbook.md
   - Rust:
       - Build the Rust programs: rust/installation.md
       - Train a built-in model: rust/worker.md
@@ -107,7 +113,7 @@ nav:
       - Score rows: rust/predict.md
   - Reference:
       - Python API: reference/api.md
-      - Python reference: reference/python.md
+      - Rules of the Python package: reference/python.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md

@@ -6,13 +6,15 @@ import sys
 from pathlib import Path
 
 import pyarrow.parquet as pq
+import pytest
 
 ROOT = Path(__file__).parents[2]
 QUICKSTART = ROOT / "python" / "examples" / "quickstart.py"
 
 
-def test_first_example_is_the_quickstart() -> None:
-    example = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
+def test_first_example_is_the_quickstart(page: str) -> None:
+    example = re.search(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert example and example[1] == QUICKSTART.read_text()
 
 

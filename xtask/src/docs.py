@@ -4,6 +4,7 @@ Pages link to files all over the repository, and a site can link only to its own
 file becomes a page under `repository/`. A link to a file that does not exist is an error.
 """
 
+import json
 import os
 import re
 import shutil
@@ -14,11 +15,16 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 #: A fenced block, in which nothing is a link, or the path of a relative link.
 LINK = re.compile(r"^ *```.*?^ *```$|(?<=\]\()(?!\w+:)(?P<path>[^)#\s]+)", re.MULTILINE | re.DOTALL)
+#: The path of a page in a docstring, where a Markdown link would clutter `help()`.
+PAGE = re.compile(r"\bdocs/(?P<page>[\w/-]+)\.md(?P<anchor>#[\w-]+)?")
+TUTORIAL = ROOT / "python/examples/tutorial.ipynb"
 IMAGES = {".png", ".svg"}
 
 
 def place(source: Path) -> Path:
     """Returns the path in the site of a file or directory of the repository."""
+    if source == TUTORIAL:
+        return Path("getting-started/tutorial.md")
     if source.is_relative_to(DOCS):
         return source.relative_to(DOCS)
     # The site generator skips hidden files.
@@ -26,10 +32,29 @@ def place(source: Path) -> Path:
     return path if source.suffix in {".md", *IMAGES} else path.with_name(f"{path.name}.md")
 
 
+def cell_text(cell: dict) -> str:
+    text = "".join(cell["source"])
+    return text if cell["cell_type"] == "markdown" else f"```python\n{text}\n```"
+
+
+def copy_package(directory: Path) -> None:
+    """Copies the package for the API reference, with links in place of the paths of pages."""
+
+    def link(path: re.Match[str]) -> str:
+        title = (DOCS / f"{path['page']}.md").read_text().partition("\n")[0].removeprefix("# ")
+        return f"[{title}](../{path['page']}.md{path['anchor'] or ''})"
+
+    shutil.copytree(ROOT / "python/downpour", directory, ignore=shutil.ignore_patterns("*.so"))
+    for module in directory.rglob("*.py"):
+        module.write_text(PAGE.sub(link, module.read_text()))
+
+
 def markdown(source: Path) -> str:
     """Returns a page as it is, a source file as a code block, and a directory as a list."""
     if source.suffix == ".md":
         return source.read_text()
+    if source == TUTORIAL:
+        return "\n\n".join(map(cell_text, json.loads(source.read_text())["cells"])) + "\n"
     title = f"# {source.relative_to(ROOT)}\n\n"
     if source.is_dir():
         return title + "".join(f"- `{entry.name}`\n" for entry in sorted(source.iterdir()))
@@ -51,7 +76,7 @@ class Site:
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.suffix in IMAGES:
             shutil.copy(source, copy)
-        elif source.suffix == ".md":
+        elif source.suffix == ".md" or source == TUTORIAL:
             copy.write_text(LINK.sub(lambda link: self._follow(source, link), markdown(source)))
         else:
             copy.write_text(markdown(source))
@@ -74,10 +99,11 @@ def main(directory: Path) -> None:
     site = Site(directory / "docs")
     directory.mkdir(parents=True, exist_ok=True)
     shutil.copy(ROOT / "mkdocs.yml", directory)
+    copy_package(directory / "python/downpour")
     settings = (ROOT / "mkdocs.yml").read_text()
     listed = {DOCS / page for page in re.findall(r": (\S+\.md)$", settings, re.MULTILINE)}
     pages = set(DOCS.rglob("*.md"))
-    for page in sorted(listed ^ pages):
+    for page in sorted(listed ^ {*pages, DOCS / place(TUTORIAL)}):
         problem = "add it to" if page in pages else "it does not exist; remove it from"
         site.problems.append(f"{page.relative_to(ROOT)}: {problem} `nav` in mkdocs.yml")
     # The README and the changelog are included so that their links are checked too.
