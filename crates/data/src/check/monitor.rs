@@ -64,6 +64,8 @@ pub struct InputMonitor<'a> {
     /// The first values of each input, until it has a rate.
     first: Vec<Vec<Option<u64>>>,
     runs: Vec<Run>,
+    /// For each input, the first record of the latest group that began together with a run of it.
+    group_starts: Vec<Option<u64>>,
 }
 
 impl InputPatterns {
@@ -109,6 +111,7 @@ impl<'a> InputMonitor<'a> {
             rows: 0,
             first: vec![Vec::new(); count],
             runs: vec![Run::default(); count],
+            group_starts: vec![None; count],
         }
     }
 
@@ -170,9 +173,15 @@ impl<'a> InputMonitor<'a> {
                 && (PART_ROWS as u64..self.rows).contains(&run.rows)
         });
         let groups = Vec::from_iter(steady.map(|(run, _)| run.rows));
-        for run in &mut self.runs {
-            run.is_group |=
-                groups.iter().any(|&rows| (rows..rows + PART_ROWS as u64).contains(&run.rows));
+        for (run, known) in self.runs.iter_mut().zip(&mut self.group_starts) {
+            for &rows in &groups {
+                let start = Some(self.rows - rows);
+                // A group may have a few exceptions, each of which starts another run.
+                if *known == start || (rows..rows + PART_ROWS as u64).contains(&run.rows) {
+                    run.is_group = true;
+                    *known = start;
+                }
+            }
         }
     }
 
@@ -250,7 +259,8 @@ mod tests {
     #[test]
     fn sorted_rare_and_hourly_features_raise_no_alarm() {
         let schema = schema();
-        let streams: [fn(u64) -> Record; 5] = [
+        let streams: [fn(u64) -> Record; 6] = [
+            |at| [Some((at >= 5000).into()), (at < 5000 || at == 9000).then(|| mix64(at) % 50)],
             |at| [Some(at / 5000), (at < 5000).then(|| mix64(at) % 50)],
             // The most popular item comes last, and has one brand.
             |at| [Some(at.min(5000) / 2), Some(mix64(at.min(5000) / 2) % 50)],
