@@ -9,6 +9,7 @@ mod formats;
 mod generate;
 mod hash;
 mod malformed_input;
+mod monitor;
 mod parquet;
 mod profile;
 mod samples;
