@@ -33,8 +33,10 @@ const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_
 const SEGMENTS_MAX: usize = 1 << 16;
 /// Simulated time after which a phase is considered stuck.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(240);
-/// Real time, in seconds, after which the OS kills a stuck process.
-const REAL_SECONDS_MAX: u32 = 240;
+/// CPU time, in seconds, after which the OS kills a stuck process.
+const CPU_SECONDS_MAX: u64 = 240;
+/// The same in real time, most of which a run at a low priority spends waiting for a core.
+const REAL_SECONDS_MAX: u32 = 3600;
 const ACKNOWLEDGED_MIN: u64 = 200;
 /// How long all clients must be idle before verification starts.
 const IDLE_TIME: Duration = Duration::from_millis(1500);
@@ -51,6 +53,9 @@ pub(crate) fn one(run: Run, format: Format) -> ExitCode {
         sim_bugs::plant(bug);
     }
     system::seed(seed);
+    let limit = libc::rlimit { rlim_cur: CPU_SECONDS_MAX, rlim_max: CPU_SECONDS_MAX };
+    // SAFETY: `limit` is a valid value that outlives the call.
+    unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) };
     // SAFETY: `alarm` has no preconditions.
     unsafe { libc::alarm(REAL_SECONDS_MAX) };
     let filter = EnvFilter::from_default_env();
