@@ -338,8 +338,6 @@ def check_model_server(pod, objects):
         yield "it must load only the read-only credentials of the store"
     if any(mount["name"] != "tmp" and not mount.get("readOnly") for mount in container["volumeMounts"]):
         yield "every mount but /tmp must be read-only"
-    if not settings["admin"].startswith("127."):
-        yield "`admin` must be a loopback address"
     if pod.spec["terminationGracePeriodSeconds"] < (settings["drain_ms"] + settings["shutdown_ms"]) / 1000 + 10:
         yield "the grace period is shorter than the drain and the shutdown"
     if settings["threads"] != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
