@@ -201,8 +201,8 @@ class Cluster:
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job
                 on a stream also keeps up to nine from earlier minutes, hours and days.
-            fresh: Whether to delete an existing job of this name and ignore its checkpoints. Do not
-                use it for workers that are restarted after a failure.
+            fresh: Whether to delete an existing job of this name and ignore its checkpoints. It is
+                an error in a chief that its launcher has restarted.
             warm_start: A job, checkpoint location or export whose matching variables initialize a
                 new job (docs/guides/warm-start.md).
             warm_start_variables: Patterns of the variables to take. Tables have their own names,

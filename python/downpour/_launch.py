@@ -30,6 +30,8 @@ _log = logging.getLogger("downpour")
 _WORKER_STOP_S = 15
 #: The same for a node, whose server then saves the job.
 NODE_STOP_S = 120
+#: The variable that keeps a restarted worker from starting its job fresh again.
+RESTARTED = {"DOWNPOUR_RESTARTED": "1"}
 
 
 class Call:
@@ -162,6 +164,7 @@ class Supervisor:
             if restarts:
                 worker = environment["DOWNPOUR_WORKER"]
                 _log.warning("restarting worker %s, which was killed by a signal", worker)
+                environment = {**environment, **RESTARTED}
             command = _command(f"main{files}")
             status = subprocess.call(
                 command, stdin=subprocess.DEVNULL, env=environment, pass_fds=files

@@ -1,5 +1,6 @@
 """Runs workers under Ray actors (docs/guides/launchers.md)."""
 
+import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -69,7 +70,7 @@ def run(
             max_concurrency=2,
             max_restarts=call.restarts,
             max_task_retries=call.restarts,
-        )(_launch.Supervisor)
+        )(_Actor)
         running: dict[Any, Any] = {}
         cleanup.callback(_stop, running)
         places = _places(group)
@@ -88,6 +89,17 @@ def run(
                 outcome.raise_failure()
             outcomes.append(outcome)
     return _launch.results(sorted(outcomes))
+
+
+class _Actor(_launch.Supervisor):
+    """A supervisor that Ray may restart, in a process of its own."""
+
+    def __init__(self) -> None:
+        import ray
+
+        super().__init__()
+        if ray.get_runtime_context().was_current_actor_reconstructed:
+            os.environ.update(_launch.RESTARTED)
 
 
 def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:

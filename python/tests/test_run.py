@@ -171,6 +171,23 @@ def test_a_run_that_resumes_refuses_a_fresh_start(node, cluster, monkeypatch):
         cluster.job("resumed", fresh=True)
 
 
+def test_a_restarted_worker_knows_it(node):
+    assert statuses([node(0, 1, "[ $DOWNPOUR_RESTARTED ] || kill -KILL $$")]) == [0]
+
+
+@pytest.mark.parametrize(
+    "variable", ["DOWNPOUR_RESTARTED", "TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"]
+)
+def test_a_restarted_chief_does_not_delete_its_job(cluster, monkeypatch, variable):
+    for restarts in "10":
+        monkeypatch.setenv(variable, restarts)
+        cluster.job("restarted", shards=1, fresh=True).close()
+    monkeypatch.setenv(variable, "1")
+    with pytest.raises(downpour.UsageError, match="its worker has been restarted"):
+        cluster.job("restarted", fresh=True)
+    cluster.delete_job("restarted")
+
+
 def test_a_node_of_another_run_does_not_count_as_arrived(node, capfd):
     options = ["--timeout=5s", "--port=61000"]
     assert statuses([node(rank, 2, "true", *options, f"--name={rank}") for rank in range(2)]) == [

@@ -178,6 +178,7 @@ impl Process {
         command.envs(tls_dir.iter().map(|dir| (DIR_VARIABLE, dir)));
         if let Some(env) = user_env {
             command.envs(env.iter().cloned());
+            command.envs(self.status.map(|_| ("DOWNPOUR_RESTARTED", "1")));
         } else {
             let open = OpenOptions::new().create(true).append(true).open(log);
             let both = open.and_then(|file| Ok((file.try_clone()?, file)));

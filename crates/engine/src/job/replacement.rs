@@ -10,6 +10,16 @@ use downpour_proto::v1::{self, Obstacle, replace_job_request::Goal};
 
 use super::{Job, JobBuilder, resume};
 
+/// Set by launchers whose workers cannot tell a restart from their first start.
+const RESUMES_VARIABLE: &str = "DOWNPOUR_RESUMES";
+/// Above 0 in a worker that Downpour's launchers, torchrun or Slurm have restarted.
+const RESTART_VARIABLES: [&str; 3] =
+    ["DOWNPOUR_RESTARTED", "TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"];
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
+}
+
 /// Returns the request of a process that has no session in the job.
 pub(super) fn request(name: &str, goal: Goal) -> v1::ReplaceJobRequest {
     v1::ReplaceJobRequest { name: name.into(), goal: Some(goal), ..Default::default() }
@@ -66,17 +76,30 @@ impl JobBuilder {
         })
     }
 
-    /// Refuses a fresh start under a launcher that would repeat it after every failure.
+    /// Refuses a fresh start that would discard what an earlier start of this worker has trained.
     pub(super) fn check_start_over(&self) -> crate::Result<()> {
-        if !self.start_over || std::env::var_os("DOWNPOUR_RESUMES").is_none() {
+        // The other workers only join the job of their chief.
+        if !self.start_over || self.worker > 0 {
             return Ok(());
         }
+        let cause = if is_set(RESUMES_VARIABLE) {
+            "whenever this run restarts a worker"
+        } else if RESTART_VARIABLES.into_iter().any(is_set) && self.may_have_progress()? {
+            "now that its worker has been restarted"
+        } else {
+            return Ok(());
+        };
         Err(crate::Error::usage(format!(
-            "{} would delete job {:?} again whenever this run restarts a worker; omit it and choose \
-             a new job name, or allow the run no restarts",
+            "{} would delete job {:?} again {cause}; omit it to resume the job, and choose a new \
+             job name to start over",
             Setting::Fresh,
             self.name
         )))
+    }
+
+    fn may_have_progress(&self) -> crate::Result<bool> {
+        let status = resume::status(self.cluster.coordinators(), &self.name);
+        Ok(self.checkpoints.is_some() || self.cluster.block_on_interruptible(status)?.is_some())
     }
 
     /// Replaces the job by an empty one if this worker is the chief, and otherwise waits for that.

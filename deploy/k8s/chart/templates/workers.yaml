@@ -36,6 +36,9 @@ spec:
           env:
             - name: DOWNPOUR_WORKERS
               value: {{ quote .Values.workers.count }}
+            # Makes fresh=True an error, because every replaced pod would repeat it.
+            - name: DOWNPOUR_RESUMES
+              value: "1"
             - name: DOWNPOUR_REPLICAS
               value: {{ min 2 .Values.server.initialCount | quote }}
             # PyTorch would otherwise use every core of the node.

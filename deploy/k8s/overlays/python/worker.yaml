@@ -36,6 +36,9 @@ spec:
             # those of downpour.Dataset.
             - name: DOWNPOUR_WORKERS
               value: "2"
+            # Makes fresh=True an error, because every replaced pod would repeat it.
+            - name: DOWNPOUR_RESUMES
+              value: "1"
             - name: DOWNPOUR_REPLICAS
               value: "2"
             # Keep it equal to the CPU request. PyTorch would otherwise use every core of the node.
