@@ -1,5 +1,6 @@
 """What happens to a job on a stream in the long run: releases, bad input and hung workers."""
 
+import itertools
 import json
 import shutil
 from contextlib import ExitStack, closing
@@ -15,6 +16,7 @@ from clusters import (
     Counter,
     Follower,
     counts,
+    doomed,
     export,
     listed,
     run_psctl,
@@ -106,6 +108,38 @@ def test_a_warm_start_goes_on_in_the_middle_of_a_task(cluster, job, folder, tmp_
         count(warm, counter, folder.new(start=start))
         assert counts(warm) == [4] * 16
     cluster.delete_job(warm.name)
+
+
+def train_until_evicted(cluster, job, stream, schema=SCHEMA):
+    """Trains three steps of a task, of which only the shards know."""
+    counter = Counter(job)
+    with doomed(job.loader(stream, schema, 2, pipeline_depth=1)) as batches:
+        for batch in itertools.islice(batches, 3):
+            counter.push(batch["key"])
+        job.save()
+        cluster.evict_workers()
+    cluster.leave()
+
+
+@pytest.mark.parametrize("way", ["leave", "warm start"])
+def test_the_steps_of_a_killed_worker_count_in_the_next_run(tmp_path, folder, way):
+    folder.add(key=KEYS)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        train_until_evicted(cluster, cluster.job(location), folder.new())
+        if way == "leave":
+            cluster.psctl("stream", "leave", JOB)
+        # Each of these runs passes the unfinished task on.
+        for seed in range(5 if way == "leave" else 2):
+            cluster.leave()
+            warm = {} if way == "leave" else {"fresh": True, "warm_start": location / JOB}
+            job = cluster.job(location, **warm)
+            counter = Counter(job)
+            count(job, counter, {"key": range(100 + seed, 132)}, batch_size=32)
+            job.save()
+        folder.add(key=KEYS)
+        count(job, counter, folder.new(), batch_size=2)
+        assert counts(job) == [2] * 16
 
 
 def test_an_operator_skips_leaves_and_repeats(cluster, job, folder):

@@ -270,13 +270,17 @@ class Lifecycle(RuleBasedStateMachine):
         times = ["now"] if command == "seek" else ["--from=1d", "--until=now"]
         self.cluster.psctl("stream", command, JOB, *times)
 
-    @rule(keys=some_keys, way=st.sampled_from(["leave", "warm start"]))
-    def carry_the_position_over(self, keys, way):
+    @rule(keys=some_keys, way=st.sampled_from(["leave", "warm start"]), is_killed=st.booleans())
+    def carry_the_position_over(self, keys, way, is_killed):
         self.join()
         stream = self.arrive(keys)
-        with closing(iter(self.job.loader(stream, SCHEMA, 2))) as batches:
-            self.counter.learn(next(batches))
-        self.job.save()
+        with doomed(self.job.loader(stream, SCHEMA, 2, pipeline_depth=1)) as batches:
+            if is_killed:
+                self.interrupt(batches, "evict")
+            else:
+                self.counter.learn(next(batches))
+                batches.close()
+                self.job.save()
         self.cluster.leave()
         self.forget_checkpoints_of_this_life()
         if way == "leave":

@@ -230,7 +230,8 @@ def test_restore_within_a_task_repeats_nothing(tmp_path, folder):
             restore = ["checkpoint", "restore", location, JOB, f"--checkpoint={name}"]
             cluster.psctl(*restore, "--replace", "-y")
             if time:
-                cluster.psctl("stream", "seek", JOB, time)
+                assert "--repeat" in cluster.psctl("stream", "seek", JOB, time, check=False).stderr
+                cluster.psctl("stream", "seek", JOB, time, "--repeat")
             job = cluster.job(location, keep_checkpoints=100)
             count(job, Counter(job), folder.new(), batch_size=batch_size)
             return sorted(counts(job))

@@ -82,6 +82,8 @@ pub struct PushBatch<'a> {
     /// The step of a task that the gradients come from. If set, shards that have applied it ignore
     /// the push. A session must push the steps of a task in order.
     pub step: Option<TaskStep>,
+    /// Shards that record `step` even if the push has nothing for them.
+    pub marked_shards: &'a [ShardId],
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,
     /// Whether the gradients of large, trained variables are compressed. Those of a round never

@@ -6,7 +6,7 @@ use downpour_core::protocol::quality::{
 };
 use downpour_core::protocol::task_queue::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, Proposal, SKIPPED_RANGES_MAX,
-    StreamChange, StreamPosition, StreamRequest, StreamState, StreamTask, TaskReport,
+    StreamChange, StreamPosition, StreamRequest, StreamState, StreamTask, TaskOrigin, TaskReport,
 };
 
 use crate::{Invalid, v1};
@@ -56,15 +56,19 @@ impl TryFrom<v1::Proposal> for Proposal {
 impl From<(&u32, &StreamTask)> for v1::StreamTask {
     fn from((&position, task): (&u32, &StreamTask)) -> Self {
         let definition = task.definition.to_string();
-        let StreamTask { records, is_replay, cut_ms, seed, .. } = *task;
-        Self { position, definition, records, is_replay, cut_ms, seed }
+        let StreamTask { records, is_replay, cut_ms, origin, .. } = *task;
+        let origin =
+            origin.map(|TaskOrigin { run, task, seed }| v1::TaskOrigin { run, task, seed });
+        Self { position, definition, records, is_replay, cut_ms, origin }
     }
 }
 
 impl From<v1::StreamTask> for StreamTask {
     fn from(task: v1::StreamTask) -> Self {
-        let v1::StreamTask { definition, records, is_replay, cut_ms, seed, .. } = task;
-        Self { definition: definition.into(), records, is_replay, cut_ms, seed }
+        let v1::StreamTask { definition, records, is_replay, cut_ms, origin, .. } = task;
+        let origin =
+            origin.map(|v1::TaskOrigin { run, task, seed }| TaskOrigin { run, task, seed });
+        Self { definition: definition.into(), records, is_replay, cut_ms, origin }
     }
 }
 

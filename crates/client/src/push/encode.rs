@@ -204,7 +204,9 @@ impl<'a> Encoder<'a> {
                 size.total += if bytes > 0 { bytes + PART_BYTES } else { 0 };
                 size.copied += if source.is_copied() { bytes } else { 0 };
             }
-            size.total += if size.total > 0 { PART_BYTES } else { 0 };
+            if size.total > 0 || batch.marked_shards.contains(&shard) {
+                size.total += PART_BYTES;
+            }
             check_part(shard, size.total)?;
         }
         Ok(Encoder { sources, sizes })

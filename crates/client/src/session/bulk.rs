@@ -7,6 +7,7 @@ use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
+use downpour_core::protocol::marks::TaskStep;
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
@@ -51,6 +52,16 @@ impl Session {
             assigned(ticket).await?;
         }
         Ok(())
+    }
+
+    /// Makes `shards` ignore `step` and the earlier steps of its task, because the values that they
+    /// were [assigned](Session::assign) include those.
+    ///
+    /// # Errors
+    /// Fails as [`Session::push`] does.
+    pub async fn mark(&self, step: TaskStep, shards: &[ShardId]) -> Result<(), Error> {
+        let batch = PushBatch { step: Some(step), marked_shards: shards, ..PushBatch::default() };
+        assigned(self.push(&batch).await?).await
     }
 
     /// Checks that a table and the servers have room to import the unique `keys`. Trained rows make

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 
 use crate::sim_bugs::{Bug, planted};
 
-/// The number of runs whose marks are kept. A checkpoint may span the start of the next few.
-pub const RUNS_MAX: usize = 4;
+/// The number of runs whose marks are kept. A job may return to the tasks of a stream much later.
+pub const RUNS_MAX: usize = 64;
 /// Maximum number of marks of a run. They pile up only while an old task stays unfinished.
 pub const MARKS_MAX: usize = 16_384;
+/// Maximum number of marks when a run begins. A checkpoint may span the start of the next few.
+const EARLIER_MARKS_MAX: usize = 3 * MARKS_MAX;
 
 /// The place of a push in the job's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,17 +47,26 @@ impl Marks {
     /// Returns true if all rows of `step` have been applied.
     #[must_use]
     pub fn contains(&self, step: &TaskStep) -> bool {
-        let marks = self.0.iter().find(|marks| marks.run == step.run);
-        marks.filter(|_| !planted(Bug::IgnoreMarks)).is_some_and(|marks| {
-            step.task < marks.floor || marks.rows.get(&step.task) >= Some(&step.rows)
-        })
+        let applied = self.applied_rows(step.run, step.task);
+        applied >= Some(step.rows) && !planted(Bug::IgnoreMarks)
+    }
+
+    /// Returns the mark of a task, which is `u64::MAX` below the floor.
+    #[must_use]
+    pub fn applied_rows(&self, run: u64, task: u64) -> Option<u64> {
+        let marks = self.0.iter().rfind(|marks| marks.run == run)?;
+        if task < marks.floor { Some(u64::MAX) } else { marks.rows.get(&task).copied() }
+    }
+
+    fn count(&self) -> usize {
+        self.0.iter().map(|marks| marks.rows.len()).sum()
     }
 
     /// Records that `step` has been applied.
     pub fn record(&mut self, step: &TaskStep) {
-        let known = self.0.iter().position(|marks| marks.run == step.run);
+        let known = self.0.iter().rposition(|marks| marks.run == step.run);
         let index = known.unwrap_or_else(|| {
-            if self.0.len() >= RUNS_MAX {
+            while self.0.len() >= RUNS_MAX || self.count() > EARLIER_MARKS_MAX {
                 self.0.remove(0);
             }
             self.0.push(RunMarks { run: step.run, ..RunMarks::default() });
@@ -107,10 +118,10 @@ mod tests {
     #[test]
     fn marks_stay_bounded_and_keep_the_unfinished_tasks() {
         let mut marks = Marks::default();
-        (0..10).for_each(|run| marks.record(&step(run, 0, 1)));
+        (0..100).for_each(|run| marks.record(&step(run, 0, 1)));
         let last = MARKS_MAX as u64 + 10;
-        (1..=last).for_each(|task| marks.record(&step(9, task, 1)));
+        (1..=last).for_each(|task| marks.record(&step(99, task, 1)));
         assert_eq!((marks.0.len(), marks.0[RUNS_MAX - 1].rows.len()), (RUNS_MAX, MARKS_MAX));
-        assert!(marks.contains(&step(9, 0, 1)) && marks.contains(&step(9, last, 1)));
+        assert!(marks.contains(&step(99, 0, 1)) && marks.contains(&step(99, last, 1)));
     }
 }

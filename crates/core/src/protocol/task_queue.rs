@@ -36,7 +36,7 @@ pub use position::{SKIPPED_RANGES_MAX, StreamChange, StreamPosition};
 pub use runs::{RUNS_MAX, RunKey, Runs, order_id};
 pub use stream::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamSettings,
-    StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskReport,
+    StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskReport,
 };
 pub use validation::{
     BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,

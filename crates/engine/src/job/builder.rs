@@ -29,6 +29,7 @@ pub struct JobBuilder {
     pub(super) min_in_sync: Option<u32>,
     pub(super) seed: Option<u64>,
     pub(super) seed_if_new: u64,
+    pub(super) shards_if_new: u32,
     pub(super) consistency: Option<Consistency>,
     pub(super) compression: Option<bool>,
     pub(super) staleness_correction: bool,
@@ -55,6 +56,7 @@ impl JobBuilder {
             min_in_sync: None,
             seed: None,
             seed_if_new: 0,
+            shards_if_new: SHARDS_DEFAULT,
             consistency: None,
             compression: None,
             staleness_correction: true,
@@ -277,7 +279,7 @@ impl JobBuilder {
     pub(super) fn spec(&self, known: Option<JobSpec>) -> JobSpec {
         let known = known.unwrap_or_else(|| JobSpec {
             name: self.name.clone(),
-            shards: SHARDS_DEFAULT,
+            shards: self.shards_if_new,
             replicas: 1,
             min_in_sync: 1,
             seed: self.seed_if_new,

@@ -19,6 +19,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_core::protocol::marks::{Marks, RunMarks};
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{Export, FrozenBy};
 
@@ -217,6 +218,20 @@ impl SavedModel {
     pub(super) fn checkpoint(&self) -> Option<(&Catalog, &Manifest)> {
         let Storage::Checkpoint(catalog, chain) = &self.storage else { return None };
         Some((catalog, chain.last()?))
+    }
+
+    /// Returns the marks of each shard of a checkpoint. Other models have none.
+    pub(super) fn marks(&self) -> Result<Vec<Marks>> {
+        let Storage::Checkpoint(catalog, chain) = &self.storage else { return Ok(Vec::new()) };
+        self.protect()?;
+        let read = |shard| {
+            let mut reader = ChainReader::new(catalog, chain, ShardId(shard), Scope::Weights)?;
+            self.cluster.block_on_interruptible(reader.open_next())?;
+            let stored = reader.file().into_iter().flat_map(|file| &file.header().metadata.marks);
+            let runs: std::result::Result<_, _> = stored.cloned().map(RunMarks::try_from).collect();
+            Ok(Marks(runs.map_err(downpour_client::Error::from)?))
+        };
+        (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(read).collect()
     }
 
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.

@@ -7,6 +7,7 @@
 mod copier;
 mod overlap;
 mod plan;
+mod positions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,6 +133,10 @@ impl JobBuilder {
             Plan::new(warm_start, &source, model, variables)?;
         }
         self.seed_if_new = source.seed();
+        // The marks of a shard are valid only for the same keys.
+        if let Some((_, manifest)) = source.checkpoint() {
+            self.shards_if_new = manifest.job.shards;
+        }
         if let Some(requested) = requested_seed.filter(|&seed| seed != source.seed()) {
             tracing::warn!(
                 "job {:?} takes the seed {} of {} in place of {requested}, because the keys \

@@ -467,6 +467,7 @@ impl Push {
             floats: gradients.into(),
         });
         let batch = PushBatch {
+            marked_shards: &[],
             clock: self.clock,
             rows: rows.collect(),
             dense: dense.collect(),

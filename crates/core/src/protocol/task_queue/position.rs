@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskQueue};
+use super::{StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskQueue};
 
 /// The number of most recently added ranges of time that a job skips.
 pub const SKIPPED_RANGES_MAX: usize = 64;
@@ -20,7 +20,7 @@ pub struct StreamPosition {
     /// See [`StreamState::skipped_ranges`].
     pub skipped_ranges: Vec<Range<u64>>,
     /// The unfinished tasks before the cursor, each with the number of its trained rows. They have
-    /// a seed if they were shuffled.
+    /// an origin.
     pub tasks: Vec<(StreamTask, u64)>,
 }
 
@@ -66,9 +66,12 @@ impl TaskQueue {
         let unfinished = (stream.definitions.iter())
             .filter(|(position, _)| **position >= queue.next || queue.returned.contains(position));
         let tasks = unfinished.map(|(&position, task)| {
-            let seed = task.seed.unwrap_or_else(|| self.plan.seed ^ u64::from(position));
-            let seed = self.plan.shuffled.then_some(seed);
-            (StreamTask { seed, ..task.clone() }, queue.offset(position))
+            let number = u64::from(position);
+            // The floor would hide the rest of a task that was reopened below it.
+            let run = if number < self.floor { !self.run } else { self.run };
+            let seed = self.plan.shuffled.then_some(self.plan.seed ^ number);
+            let origin = task.origin.or(Some(TaskOrigin { run, task: number, seed }));
+            (StreamTask { origin, ..task.clone() }, queue.offset(position))
         });
         let position = StreamPosition {
             cursor: stream.cursor.clone(),
@@ -105,8 +108,7 @@ impl TaskQueue {
         stream.revision += 1;
         start.skipped_ranges.into_iter().for_each(|range| stream.skip(range));
         for (task, offset) in start.tasks {
-            // In another order, the trained rows are not the first ones.
-            if offset > 0 && task.seed.is_some() == self.plan.shuffled {
+            if offset > 0 {
                 self.offsets.insert(stream.tasks, offset);
             }
             self.returned.insert(stream.tasks);
@@ -138,6 +140,15 @@ impl TaskQueue {
             StreamChange::Seek(time_ms) if time_ms <= stream.written_ms => {
                 return Err("it has later records, which would be trained twice; choose a later \
                             time, or pass --repeat");
+            }
+            StreamChange::Seek(time_ms)
+                if stream
+                    .definitions
+                    .values()
+                    .any(|task| task.is_replay && task.cut_ms > time_ms) =>
+            {
+                return Err("it may have trained later records before a fault; choose a later \
+                            time, use `psctl stream skip`, or pass --repeat");
             }
             // The cursor is beyond the dropped tasks, which may have later records.
             StreamChange::Seek(time_ms)
@@ -212,8 +223,17 @@ mod tests {
         let returned = queue.followed_by(plan("new", 8)).followed_by(plan("old", 70));
         assert_eq!(returned.positions()["old"], queue.positions()["old"]);
         assert_eq!((returned.leased_and_pending(), returned.offset(0)), ((0, 2), 4));
-        assert_eq!(returned.stream().unwrap().definitions[&0].seed, Some(9));
+        let origin = TaskOrigin { run: queue.run(), task: 1, seed: Some(9) };
+        assert_eq!(returned.stream().unwrap().definitions[&0].origin, Some(origin));
         assert_eq!(TaskQueue::from_parts(returned.to_parts()).unwrap(), returned);
+    }
+
+    #[test]
+    fn seeking_does_not_cut_the_task_of_a_killed_worker_again() {
+        let mut queue = begun();
+        queue.stream.as_mut().unwrap().written_ms = 50;
+        queue.release(WORKER);
+        assert!(queue.change_stream(&StreamChange::Seek(60)).unwrap_err().contains("a fault"));
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub const CURSOR_BYTES_MAX: usize = 256 << 10;
 /// No task is cut while the unfinished ones of a queue or a checkpoint take this many bytes.
 pub const DEFINITIONS_BYTES_MAX: usize = 384 << 10;
 /// Upper bound on the stored size of a task without its definition, in bytes.
-pub const TASK_OVERHEAD_BYTES: usize = 32;
+pub const TASK_OVERHEAD_BYTES: usize = 64;
 
 /// A job's progress through a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -65,8 +65,18 @@ pub struct StreamTask {
     pub is_replay: bool,
     /// When the task was cut, in milliseconds since the Unix epoch, or 0 once it is done.
     pub cut_ms: u64,
-    /// The seed of the task's shuffle, if it comes from another queue. Otherwise that is the plan's
-    /// seed XOR the position.
+    /// Set if the task comes from another queue.
+    pub origin: Option<TaskOrigin>,
+}
+
+/// What a task keeps from the queue that cut it, so that its offset and its marks stay valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct TaskOrigin {
+    /// The [run](TaskQueue::run) under which shards mark the task.
+    pub run: u64,
+    /// The task's number in that run.
+    pub task: u64,
+    /// The seed of the task's shuffle, if it has one: the plan's seed XOR the number.
     pub seed: Option<u64>,
 }
 

@@ -8,6 +8,7 @@ use std::num::NonZeroUsize;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::quality::{Limits, Scores};
 use downpour_data::Schema;
 use downpour_data::stream::{Cut, CutLimits};
@@ -38,13 +39,19 @@ pub(crate) struct StreamTask {
     /// Says which records the task has, in the words of the source.
     pub(crate) records: String,
     pub(crate) is_replay: bool,
-    /// The seed of its shuffle, if it comes from another queue.
-    pub(crate) seed: Option<u64>,
+    /// Set if it comes from another queue.
+    pub(crate) origin: Option<v1::TaskOrigin>,
 }
 
 impl StreamTask {
+    /// Returns a step of this task under the name by which shards may already have applied it.
+    pub(crate) fn at_origin(&self, step: TaskStep) -> TaskStep {
+        let Some(v1::TaskOrigin { run, task, .. }) = self.origin else { return step };
+        TaskStep { run, task, floor: 0, ..step }
+    }
+
     fn parse(task: &v1::StreamTask) -> Result<Self> {
-        let v1::StreamTask { position, is_replay, seed, .. } = *task;
+        let v1::StreamTask { position, is_replay, origin, .. } = *task;
         let (batch_size, records) = task.definition.split_once(' ').unwrap_or_default();
         let batch_size = batch_size.parse().map_err(|_| {
             Error::usage(format!(
@@ -52,7 +59,7 @@ impl StreamTask {
                  created it"
             ))
         })?;
-        Ok(Self { position, batch_size, records: records.into(), is_replay, seed })
+        Ok(Self { position, batch_size, records: records.into(), is_replay, origin })
     }
 }
 

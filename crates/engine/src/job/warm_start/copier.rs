@@ -6,12 +6,9 @@ use std::time::{Duration, Instant};
 use downpour_client::{Assignment, Content};
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
-use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
 use downpour_core::setting::Setting;
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{FrozenBy, InitInfo};
-use downpour_model::labels::{INHERITED_POSITIONS, PHASES};
-use downpour_proto::v1;
 
 use super::WarmStart;
 use super::overlap::Mapping;
@@ -89,29 +86,9 @@ impl<'a> Copier<'a> {
         Ok(copier)
     }
 
-    /// Stores how far a checkpoint had read its streams, and what it had trained before them.
-    fn inherit_positions(&self) -> Result<()> {
-        let Some((catalog, manifest)) = self.source.checkpoint() else { return Ok(()) };
-        let own = manifest.task_queue.iter().flat_map(TaskQueue::positions);
-        let begun = own.filter(|(_, position)| *position != StreamPosition::default());
-        let mut positions: Vec<v1::StreamPosition> = begun.map(Into::into).collect();
-        let content = INHERITED_POSITIONS.saved_content(catalog, manifest);
-        if let Some(content) = self.job.cluster().block_on_interruptible(content)? {
-            let mut earlier = INHERITED_POSITIONS.decode(&content)?;
-            earlier.retain(|earlier| positions.iter().all(|own| own.data != earlier.data));
-            positions.extend(earlier);
-        }
-        let labels = self.job.labels();
-        if let Some(mut phases) = PHASES.get(&manifest.labels)?.filter(|_| !positions.is_empty()) {
-            phases.iter_mut().for_each(|phase| phase.is_inherited = true);
-            labels.set(PHASES, Some(&phases))?;
-        }
-        labels.set_attached(&INHERITED_POSITIONS, Some(&positions))
-    }
-
     pub(super) fn copy(&mut self, part: u32, report: ReportProgress<'_>) -> Result<()> {
         if part == 0 {
-            self.inherit_positions()?;
+            super::positions::inherit(self.job, &self.source)?;
         }
         let state = self.job.session().state();
         let mut all = std::mem::take(&mut self.copied);

@@ -196,6 +196,7 @@ impl<'a> StreamReader<'a> {
                 };
                 let positions = batch.iter().map(locate).collect();
                 let order = RowOrder { data: step.map_or(0, |step| step.run), positions };
+                let step = step.map(|step| fetch.task.at_origin(step));
                 let prepared = self.reader.prepare(encoded);
                 self.reader.send(ReaderEvent::Batch(PreparedBatch {
                     step,
@@ -291,11 +292,9 @@ impl<'a> StreamReader<'a> {
         let schema = self.known.schema.clone();
         let stream = self.source.open(&schema)?.stream;
         let tasks = self.tasks.clone();
-        let seed = self
-            .reader
-            .read_options
-            .shuffle_seed()
-            .map(|seed| task.seed.unwrap_or_else(|| seed ^ u64::from(position)));
+        let own_seed =
+            self.reader.read_options.shuffle_seed().map(|seed| seed ^ u64::from(position));
+        let seed = task.origin.map_or(own_seed, |origin| origin.seed);
         let label_use = self.reader.check.options().labels;
         let (sender, blocks) = sync_channel(1);
         spawn(move || {
