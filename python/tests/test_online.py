@@ -142,6 +142,33 @@ def test_the_steps_of_a_killed_worker_count_in_the_next_run(tmp_path, folder, wa
         assert counts(job) == [2] * 16
 
 
+def test_another_condition_repeats_and_loses_no_record(tmp_path, folder):
+    keys = np.arange(96)
+    folder.add(key=keys, kind=keys % 4)
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(tmp_path / "checkpoints")
+        train_until_evicted(cluster, job, folder.new(), SCHEMA | {"where": "kind = 0"})
+        job = cluster.job()
+        train(job, Counter(job), folder.new(), SCHEMA | {"where": "kind <= 1"})
+        by_kind = np.reshape(counts(job, keys), (-1, 4)).T
+        assert [set(kind) for kind in by_kind] == [{1}, {0, 1}, {0}, {0}]
+
+
+def test_a_rare_condition_still_fills_the_batches_of_a_stream(job, folder):
+    folder.add(key=np.arange(4096) % 32)
+    Counter(job)
+    sizes = [len(batch) for batch in job.loader(folder.new(), SCHEMA | {"where": "key = 0"}, 64)]
+    assert (sum(sizes), max(sizes) <= 64, len(sizes) <= 3) == (128, True, True)
+
+
+def test_files_with_another_condition_are_other_data(cluster, job, folder):
+    folder.add(key=KEYS)
+    train(job, Counter(job), folder.path, SCHEMA | {"where": "key <= 8"})
+    with cluster.job(job.name, worker=1) as later:
+        train(later, Counter(later), folder.path, SCHEMA | {"where": "key > 8"})
+    assert counts(job) == [1] * 16
+
+
 def test_an_operator_skips_leaves_and_repeats(cluster, job, folder):
     counter = Counter(job)
     for hours, keys in enumerate((KEYS[:4], KEYS[4:12], KEYS[12:])):

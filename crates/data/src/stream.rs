@@ -87,24 +87,29 @@ pub struct Cut {
 #[derive(Clone, Debug, Default)]
 pub struct Block {
     pub rows: Encoded,
-    /// Why each malformed record was skipped. The message names its partition and offset, or row.
-    pub malformed: Vec<String>,
-    /// The arrival of each row.
-    pub arrivals: Vec<Arrival>,
-    /// The same for each malformed record.
-    pub malformed_arrivals: Vec<Arrival>,
-    /// When the newest record was written, in milliseconds since the Unix epoch, or 0 if unknown.
-    pub written_ms: u64,
+    /// All records in the order of their arrival, which does not depend on the schema.
+    pub records: Vec<Record>,
 }
 
-/// Where and when a record was written. Its order within a task does not depend on the schema.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Arrival {
-    /// Counts the files, splits or partitions of the task.
-    source: u32,
-    row: u64,
-    /// In milliseconds since the Unix epoch.
+/// One message or row of a stream.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// The index of its file, split or partition in the task, and its number there.
+    place: (u32, u64),
+    /// When it was written, in milliseconds since the Unix epoch, or 0 if unknown.
     pub written_ms: u64,
+    pub content: Content,
+}
+
+/// What the schema has made of a [`Record`].
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// The row of its block with this index.
+    Row(usize),
+    /// The record is invalid. The message names its partition and offset, or its row.
+    Malformed(String),
+    /// The record does not meet the schema's condition.
+    Excluded,
 }
 
 /// The blocks of a task. The iterator ends after the first error.
@@ -133,8 +138,8 @@ pub trait Stream: Send + Sync {
         Ok(target.into())
     }
 
-    /// Reads a task. Every block but the last has `block_rows` rows. The rows and their order
-    /// depend only on the arguments, so that every worker derives the same steps.
+    /// Reads a task. Every block but the last has `block_rows` records. They and their order
+    /// depend only on the task, so that every worker derives the same steps.
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks>;
 
     /// Returns some recent records for checks and statistics, or `None` if there are none yet.

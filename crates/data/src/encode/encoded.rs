@@ -218,6 +218,16 @@ impl Encoded {
         self.rows += rows.len();
     }
 
+    /// Returns the rows with these indices, of a batch of `schema`.
+    #[must_use]
+    pub fn select(&self, schema: &Schema, rows: &[usize]) -> Self {
+        let mut selected = Self::empty(schema);
+        for run in rows.chunk_by(|row, next| row + 1 == *next) {
+            selected.extend(self, run[0]..run[0] + run.len());
+        }
+        selected
+    }
+
     /// Returns some rows of one of this batch's row-major matrices.
     fn rows_in<'a, T>(&self, matrix: &'a [T], rows: &Range<usize>) -> &'a [T] {
         let width = matrix.len() / self.rows;

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, StringArray};
 use arrow_schema::{DataType, Field};
-use downpour_core::hash::mix64;
+use downpour_core::hash::{mix64, salt};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -49,6 +49,8 @@ pub struct Files {
     listing: Arc<Listing>,
     /// The columns to read. `None` stands for all columns of each file.
     wanted: Option<Arc<[String]>>,
+    /// A hash of the schema's condition, or 0. With another one, each task has other rows.
+    condition: u64,
     /// The wanted columns that may be whole structs.
     structs: Arc<[String]>,
     /// Maximum split size as (Parquet rows, text bytes).
@@ -215,7 +217,22 @@ impl Files {
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_SPLITS).clamp(min, max);
         let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
         let (structs, splits, order, stage) = Default::default();
-        Self { listing: Arc::new(listing), wanted, structs, split_max, splits, order, stage }
+        Self {
+            listing: Arc::new(listing),
+            wanted,
+            condition: 0,
+            structs,
+            split_max,
+            splits,
+            order,
+            stage,
+        }
+    }
+
+    /// Selects the columns and the rows of `schema`.
+    fn read_for(self, schema: &Schema) -> Self {
+        let condition = schema.spec().condition.as_deref().map_or(0, salt);
+        Self { wanted: Some(columns_of(schema)), condition, ..self }
     }
 
     /// Opens files without a listing or a log message. Returns `None` if none has a known format.
@@ -259,7 +276,7 @@ impl Files {
     pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
         let Listing { paths, spec, versions, .. } = &*self.listing;
         if *spec == schema.spec().file {
-            return Ok(Self { wanted: Some(columns_of(schema)), ..self.clone() });
+            return Ok(self.clone().read_for(schema));
         }
         open_at(paths, schema, versions)
     }
@@ -281,7 +298,7 @@ impl Files {
             let reason = "none of the earlier files is left".into();
             return Err(Error::NoData { path: describe(paths), reason });
         }
-        Ok(Self::new(listing, self.wanted.clone()))
+        Ok(Self { condition: self.condition, ..Self::new(listing, self.wanted.clone()) })
     }
 
     /// Returns a short ID of each file, which does not depend on where the dataset is stored.
@@ -538,7 +555,7 @@ impl Dataset for Files {
     }
 
     fn fingerprint(&self) -> Result<u64> {
-        Ok(self.listing.files.iter().fold(0, |sum, file| mix64(sum ^ file.hash)))
+        Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
     }
 
     fn prefetch(&self, split: &Split) {

@@ -7,12 +7,12 @@ use arrow_array::RecordBatch;
 use arrow_schema::DataType;
 use parquet::arrow::ArrowWriter;
 
-use super::{Arrival, Block, Blocks};
+use super::{Block, Blocks, Content, Record};
 use crate::error::did_you_mean;
 use crate::source::discover::Found;
 use crate::source::nested;
 use crate::source::storage::{Object, Storage};
-use crate::{Chunk, Encoded, Encoder, Error, Files, Result, Schema, Split};
+use crate::{CHUNK_ROWS_MAX, Chunk, Encoded, Encoder, Error, Files, Result, Schema, Split};
 
 /// The number of records that a sample should have.
 pub(super) const SAMPLE_RECORDS: usize = 16 << 10;
@@ -25,11 +25,11 @@ pub(super) struct Records {
     /// True if the numbers of the rows are offsets in a partition.
     pub(super) are_messages: bool,
     pub(super) chunks: Vec<Chunk>,
-    pub(super) malformed: Vec<String>,
+    /// The number of each rejected row, and the reason.
+    pub(super) malformed: Vec<(u64, String)>,
     pub(super) written_ms: u64,
     /// The number and the time of each row in ascending order, unless all have `written_ms`.
     pub(super) times: Vec<(u64, u64)>,
-    pub(super) malformed_rows: Vec<u64>,
 }
 
 /// Returns the next records of a task, or `None` after the last.
@@ -38,8 +38,7 @@ pub(super) type RecordReader = Box<dyn FnMut() -> Result<Option<Records>> + Send
 impl Records {
     pub(super) fn reject(&mut self, row: u64, reason: &str) {
         let unit = if self.are_messages { "offset" } else { "row" };
-        self.malformed.push(format!("{}, {unit} {row}: {reason}", self.source));
-        self.malformed_rows.push(row);
+        self.malformed.push((row, format!("{}, {unit} {row}: {reason}", self.source)));
     }
 
     fn time_of(&self, row: u64) -> u64 {
@@ -77,55 +76,71 @@ impl Records {
     }
 }
 
-/// Encodes the records of a task into blocks of `block_rows` rows.
+impl Block {
+    /// Encodes and appends records of the task's `source`.
+    fn append(&mut self, encoder: &Encoder, source: u32, mut records: Records) -> Result<()> {
+        let mut contents = Vec::new();
+        records.encode(encoder, &mut |chunk, rows| {
+            let mut selected = (self.rows.rows()..).zip(&rows.origins).peekable();
+            contents.extend(chunk.rows.iter().map(|&row| {
+                let found = selected.next_if(|(_, origin)| origin.row == row);
+                (row, found.map_or(Content::Excluded, |(index, _)| Content::Row(index)))
+            }));
+            self.rows.extend(&rows, 0..rows.rows());
+        })?;
+        let malformed = records.malformed.drain(..);
+        contents.extend(malformed.map(|(row, problem)| (row, Content::Malformed(problem))));
+        self.records.extend(contents.into_iter().map(|(row, content)| Record {
+            place: (source, row),
+            written_ms: records.time_of(row),
+            content,
+        }));
+        Ok(())
+    }
+
+    /// Removes the first `count` records, and returns them.
+    fn take_first(&mut self, schema: &Schema, count: usize) -> Self {
+        self.records.sort_by_key(|record| record.place);
+        let rest = self.records.split_off(count.min(self.records.len()));
+        let rest = Self::gather(schema, &self.rows, rest);
+        let all = std::mem::replace(self, rest);
+        if self.records.is_empty() { all } else { Self::gather(schema, &all.rows, all.records) }
+    }
+
+    /// Returns a block of `records`, with only the rows of `source` that they name.
+    #[must_use]
+    pub fn gather(schema: &Schema, source: &Encoded, mut records: Vec<Record>) -> Self {
+        let mut rows = Vec::new();
+        for record in &mut records {
+            if let Content::Row(row) = &mut record.content {
+                rows.push(std::mem::replace(row, rows.len()));
+            }
+        }
+        Self { rows: source.select(schema, &rows), records }
+    }
+}
+
+/// Encodes the records of a task into blocks of `block_rows` records.
 pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -> Blocks {
     let block_rows = block_rows.max(1);
     let encoder = Encoder::for_stream(schema);
     let mut reader = Some(reader);
-    let mut surplus = Encoded::empty(schema);
-    let mut written_ms = 0;
-    // The arrivals of the rows of the next block, and then those of `surplus`.
-    let mut pending = Vec::new();
+    let mut pending = Block { rows: Encoded::empty(schema), records: Vec::new() };
     let mut source = 0;
     let mut source_name = String::new();
     let mut next = move || {
-        let mut rows = Encoded::empty(encoder.schema());
-        let carried = std::mem::replace(&mut surplus, rows.clone());
-        let mut append = |rows: &mut Encoded, more: Encoded| {
-            let count = more.rows().min(block_rows - rows.rows());
-            rows.extend(&more, 0..count);
-            surplus.extend(&more, count..more.rows());
-        };
-        append(&mut rows, carried);
-        let mut malformed = Vec::new();
-        let mut malformed_arrivals = Vec::new();
-        while rows.rows() < block_rows
+        // A reader may report a malformed row up to a chunk before the rows that precede it.
+        while pending.records.len() < block_rows.saturating_add(CHUNK_ROWS_MAX)
             && let Some(mut read) = reader.take()
-            && let Some(mut records) = read()?
+            && let Some(records) = read()?
         {
-            let mut numbers = Vec::new();
-            records.encode(&encoder, &mut |_, more| {
-                numbers.extend(more.origins.iter().map(|origin| origin.row));
-                append(&mut rows, more);
-            })?;
             source += u32::from(source_name != records.source);
             source_name.clone_from(&records.source);
-            let arrival = |&row: &u64| Arrival { source, row, written_ms: records.time_of(row) };
-            pending.extend(numbers.iter().map(arrival));
-            malformed_arrivals.extend(records.malformed_rows.iter().map(arrival));
-            malformed.append(&mut records.malformed);
-            written_ms = records.written_ms.max(written_ms);
+            pending.append(&encoder, source, records)?;
             reader = Some(read);
         }
-        let is_empty = rows.rows() == 0 && malformed.is_empty();
-        let arrivals = pending.drain(..rows.rows()).collect();
-        Ok((!is_empty).then_some(Block {
-            rows,
-            malformed,
-            arrivals,
-            malformed_arrivals,
-            written_ms,
-        }))
+        let block = pending.take_first(encoder.schema(), block_rows);
+        Ok(Some(block).filter(|block| !block.records.is_empty()))
     };
     let mut failed = false;
     Box::new(std::iter::from_fn(move || {
@@ -198,7 +213,7 @@ pub(super) fn sample(path: &str, records: Vec<Records>, schema: &Schema) -> Resu
         })?;
         malformed.append(&mut records.malformed);
     }
-    let warning = malformed.first().map(|first| {
+    let warning = malformed.first().map(|(_, first)| {
         format!("{} of the latest records are malformed, such as {first}", malformed.len())
     });
     // A schema without columns is for inspection, which cannot wait for valid records.

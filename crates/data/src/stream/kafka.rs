@@ -440,7 +440,6 @@ impl TaskReader {
         let mut records = Records { source, are_messages: true, ..Records::default() };
         let mut messages = Vec::with_capacity(fetched.len());
         for record in &fetched {
-            records.written_ms = records.written_ms.max(record.timestamp_ms());
             records.times.push((record.offset() as u64, record.timestamp_ms()));
             messages.push(Message {
                 value: record.value().unwrap_or_default(),

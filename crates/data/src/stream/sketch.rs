@@ -69,14 +69,19 @@ pub(super) fn examine(
     present: &HashSet<FileId>,
 ) -> Result<Option<(Sketch, Origin)>> {
     let (rows, mut blocks) = reader.scan(found, limits, HEAD_ROWS)?;
-    let hashes = row_hashes(&blocks.next().transpose()?.unwrap_or_default().rows);
+    let mut hashes = Vec::new();
+    while hashes.len() < HEAD_ROWS
+        && let Some(block) = blocks.next()
+    {
+        hashes.extend(row_hashes(&block?.rows));
+    }
     let Some(&first_row) = hashes.first() else { return Ok(None) };
     let mut sketch = Sketch { id, head: [0; 6], first_row, rows: rows as u32 };
     let modified_ms = found.object.modified.map_or(0, unix_ms);
     let mut distinct = HashSet::new();
     let mut prefixes = foldhash::HashSet::default();
     let mut prefix = 0;
-    for &hash in &hashes {
+    for &hash in hashes.iter().take(HEAD_ROWS) {
         distinct.insert(hash);
         prefix = mix64(prefix ^ u64::from(hash));
         let is_telling = distinct.len() >= DISTINCT_ROWS_MIN;

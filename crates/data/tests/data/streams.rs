@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arrow_array::{ArrayRef, Int64Array, RecordBatch};
-use downpour_data::stream::{Block, CutLimits, Start, Stream, StreamOptions, open_stream};
+use downpour_data::stream::{Block, Content, CutLimits, Start, Stream, StreamOptions, open_stream};
 use downpour_data::{Dataset as _, Result, Schema, open, open_all_columns};
 use parquet::arrow::ArrowWriter;
 
@@ -57,10 +57,14 @@ impl Job {
             for task in cut.tasks {
                 assert!(task.len() <= 2048);
                 let blocks = self.read(&task)?;
-                assert!(blocks.iter().rev().skip(1).all(|block| block.rows.rows() == BLOCK_ROWS));
+                assert!(blocks.iter().rev().skip(1).all(|block| block.records.len() == BLOCK_ROWS));
                 for block in blocks {
                     keys.extend(block.rows.features.iter().flat_map(|feature| &feature.keys));
-                    self.malformed.extend(block.malformed);
+                    for record in block.records {
+                        if let Content::Malformed(problem) = record.content {
+                            self.malformed.push(problem);
+                        }
+                    }
                 }
                 self.tasks.push(task);
             }

@@ -6,7 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::routing::shard_of;
 use lru::LruCache;
 
-use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, columns_of, describe};
+use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, describe};
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
 use crate::source::inventory::{Inventory, stamp};
@@ -136,7 +136,7 @@ impl Listed {
     /// # Errors
     /// Fails as [`open`](super::open) does.
     pub fn open(self, schema: &Schema) -> Result<Files> {
-        Ok(Files::new(self.finish(None)?, Some(columns_of(schema))))
+        Ok(Files::new(self.finish(None)?, None).read_for(schema))
     }
 
     /// Leaves only the files of a part. If it has none, one file stays to give the columns their

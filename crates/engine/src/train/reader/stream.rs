@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
-use downpour_data::stream::{Arrival, Block};
+use downpour_data::stream::{Block, Content, Record};
 use downpour_data::{
     Encoded, InputMonitor, LabelUse, Objective, Origin, RowOrder, Schema, permutation,
 };
@@ -30,34 +30,37 @@ const NUMBER_MAX: f32 = 1.8e19;
 
 /// A block in the order of training.
 ///
-/// Steps, offsets and marks count slots. Malformed and skipped records have slots too, so that a
-/// repaired schema or a new range does not move the others in a task that is partly trained.
+/// Steps, offsets and marks count slots. Every record has one, even if it is not trained, so that
+/// another schema or a new range does not move the others in a task that is partly trained.
 struct Shuffled {
+    /// Its rows are in the order of their slots.
     block: Block,
-    /// The slot of each row, in ascending order.
+    /// The slot of each row.
     slots: Vec<usize>,
-    /// The index that each row had among the records before the shuffle.
+    /// The index of each row's record.
     indices: Vec<usize>,
+    /// The number of the task's slots in earlier blocks.
+    slots_before: u64,
 }
 
 impl Shuffled {
     fn new(mut block: Block, seed: Option<u64>, number: u64) -> Self {
-        let all = block.arrivals.iter().chain(&block.malformed_arrivals);
-        let mut records = Vec::from_iter(all.zip(0_usize..));
-        records.sort_unstable();
         let shuffle = match seed {
-            Some(seed) => permutation(records.len(), seed, number),
-            None => Vec::from_iter(0..records.len()),
+            Some(seed) => permutation(block.records.len(), seed, number),
+            None => Vec::from_iter(0..block.records.len()),
         };
-        let valid = shuffle
-            .into_iter()
-            .enumerate()
-            .filter(|&(_, index)| records[index].1 < block.rows.rows());
-        let (slots, indices): (_, Vec<_>) = valid.unzip();
-        let (arrivals, order): (Vec<Arrival>, Vec<usize>) =
-            indices.iter().map(|&index| records[index]).unzip();
+        let mut order = Vec::new();
+        let mut slots = Vec::new();
+        let mut indices = Vec::new();
+        for (slot, index) in shuffle.into_iter().enumerate() {
+            if let Content::Row(row) = &mut block.records[index].content {
+                order.push(std::mem::replace(row, order.len()));
+                slots.push(slot);
+                indices.push(index);
+            }
+        }
         block.rows.reorder(&order);
-        Self { block: Block { arrivals, ..block }, slots, indices }
+        Self { block, slots, indices, slots_before: number * BLOCK_ROWS as u64 }
     }
 }
 
@@ -65,22 +68,6 @@ impl Shuffled {
 struct Fetch {
     task: StreamTask,
     blocks: Receiver<Result<Option<Shuffled>>>,
-    /// The number of slots in the blocks that have been received.
-    rows: u64,
-}
-
-/// A block that has rows to train.
-struct Checked {
-    rows: Encoded,
-    /// The number of slots.
-    records: usize,
-    /// See [`Shuffled`].
-    slots: Vec<usize>,
-    indices: Vec<usize>,
-    /// The rows that no operator has left out, in ascending order.
-    kept: Vec<usize>,
-    /// The number of the task's slots in earlier blocks.
-    rows_before: u64,
 }
 
 /// Counts the recent records, to tell a few bad ones from a broken producer.
@@ -156,18 +143,17 @@ impl<'a> StreamReader<'a> {
 
     fn read_task(&mut self, task: NextTask) -> std::result::Result<(), ReaderExit> {
         let NextTask { epoch, position, offset, .. } = task;
-        let mut fetch = match self.prefetched.take().filter(|fetch| fetch.task.position == position)
-        {
+        let fetch = match self.prefetched.take().filter(|fetch| fetch.task.position == position) {
             Some(fetch) => fetch,
             None => self.fetch(position)?.ok_or(ReaderExit::LoopEnded)?,
         };
         let is_scored = self.tasks.definition(position)?.is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let mut has_batches = false;
-        let mut next = self.next_rows(&mut fetch)?;
-        while let Some(Checked { rows: block, records, slots, indices, kept, rows_before }) = next {
-            next = self.next_rows(&mut fetch)?;
-            let mut start = offset.saturating_sub(rows_before) as usize;
+        let mut next = self.next_rows(&fetch)?;
+        while let Some((Shuffled { block, slots, indices, slots_before }, kept)) = next {
+            next = self.next_rows(&fetch)?;
+            let mut start = offset.saturating_sub(slots_before) as usize;
             let mut unread = &kept[kept.partition_point(|&row| slots[row] < start)..];
             while let Some(&first) = unread.first() {
                 if next.is_none()
@@ -176,15 +162,19 @@ impl<'a> StreamReader<'a> {
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let end = batch_end(slots[first], fetch.task.batch_size.get(), batch_size);
-                let end = end.min(records);
-                let mut encoded = Encoded::empty(&self.reader.layout.schema);
+                let step_rows = fetch.task.batch_size.get();
+                let mut end = batch_end(slots[first], step_rows, batch_size);
+                // Steps with few rows share a batch, unless a shard may have a mark between them.
+                if is_scored {
+                    let surplus = unread.get(batch_size.min(step_rows));
+                    let last = surplus.map(|&row| slots[row] / step_rows * step_rows);
+                    end = end.max(last.unwrap_or(usize::MAX));
+                }
+                let end = end.min(block.records.len());
                 let batch;
                 (batch, unread) = unread.split_at(unread.partition_point(|&row| slots[row] < end));
-                for run in batch.chunk_by(|row, next| row + 1 == *next) {
-                    encoded.extend(&block, run[0]..run[0] + run.len());
-                }
-                let rows = rows_before + start as u64..rows_before + end as u64;
+                let encoded = block.rows.select(&self.reader.layout.schema, batch);
+                let rows = slots_before + start as u64..slots_before + end as u64;
                 let ends_task = unread.is_empty() && next.is_none();
                 let step =
                     self.reader.admit(self.tasks, TaskRows { epoch, position, rows, ends_task })?;
@@ -192,7 +182,7 @@ impl<'a> StreamReader<'a> {
                     self.tasks.expect_scores()?;
                 }
                 let locate = |&row: &usize| {
-                    RowOrder::position(position.into(), rows_before + indices[row] as u64)
+                    RowOrder::position(position.into(), slots_before + indices[row] as u64)
                 };
                 let positions = batch.iter().map(locate).collect();
                 let order = RowOrder { data: step.map_or(0, |step| step.run), positions };
@@ -214,44 +204,54 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    /// Returns the next block that has rows to train. Fails if the input seems to be broken.
-    fn next_rows(&mut self, fetch: &mut Fetch) -> Result<Option<Checked>> {
-        while let Some(Shuffled { block, slots, indices }) =
+    /// Returns the next block that has rows to train, and those rows in ascending order. Fails if
+    /// the input seems to be broken.
+    fn next_rows(&mut self, fetch: &Fetch) -> Result<Option<(Shuffled, Vec<usize>)>> {
+        while let Some(shuffled) =
             self.tasks.watch_read(|| fetch.blocks.recv()).map_err(|_| super::panicked())??
         {
-            let Block { rows, malformed, arrivals, malformed_arrivals, written_ms } = block;
+            let Block { rows, records } = &shuffled.block;
             let ranges = self.tasks.skipped_ranges();
-            let is_kept = |arrival: Arrival| {
+            let is_kept = |record: &Record| {
                 !ranges
                     .iter()
-                    .any(|range| (range.from_ms..range.until_ms).contains(&arrival.written_ms))
+                    .any(|range| (range.from_ms..range.until_ms).contains(&record.written_ms))
             };
-            let records = rows.rows() + malformed.len();
-            let malformed = malformed.into_iter().zip(malformed_arrivals);
-            let malformed = Vec::from_iter(
-                malformed.filter_map(|(problem, arrival)| is_kept(arrival).then_some(problem)),
-            );
-            let kept = Vec::from_iter((0..rows.rows()).filter(|&row| is_kept(arrivals[row])));
-            let block = Checked { rows, records, slots, indices, kept, rows_before: fetch.rows };
-            fetch.rows += records as u64;
-            self.check_malformed(block.kept.len(), &malformed)?;
-            self.check_inputs(&fetch.task, &block)?;
-            let skipped = (records - block.kept.len() - malformed.len()) as u64;
+            let mut by_arrival = Vec::new();
+            let mut malformed = Vec::new();
+            let mut skipped = 0;
+            for record in records {
+                match &record.content {
+                    Content::Excluded => {}
+                    _ if !is_kept(record) => skipped += 1,
+                    Content::Row(row) => by_arrival.push(*row),
+                    Content::Malformed(problem) => malformed.push(problem.as_str()),
+                }
+            }
+            self.check_malformed(by_arrival.len(), &malformed)?;
+            self.check_inputs(
+                salt(&fetch.task.records) ^ shuffled.slots_before,
+                rows,
+                &by_arrival,
+            )?;
+            let written_ms = records.iter().map(|record| record.written_ms).max().unwrap_or(0);
             self.tasks.report_block(
                 fetch.task.position,
                 written_ms,
                 malformed.len() as u64,
                 skipped,
             );
-            if !block.kept.is_empty() {
-                return Ok(Some(block));
+            if !by_arrival.is_empty() {
+                let kept = (0..rows.rows()).filter(|&row| is_kept(&records[shuffled.indices[row]]));
+                let kept = kept.collect();
+                return Ok(Some((shuffled, kept)));
             }
         }
         Ok(None)
     }
 
     /// Logs the malformed records of a block, or fails if there are too many.
-    fn check_malformed(&mut self, good: usize, malformed: &[String]) -> Result<()> {
+    fn check_malformed(&mut self, good: usize, malformed: &[&str]) -> Result<()> {
         let share = self.malformed.add(good, malformed.len());
         if let Some(last) = malformed.last().filter(|_| share > self.source.options.max_malformed) {
             let reason = format!(
@@ -273,12 +273,8 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    fn check_inputs(&mut self, task: &StreamTask, block: &Checked) -> Result<()> {
-        let mut by_arrival = vec![None; block.records];
-        block.kept.iter().for_each(|&row| by_arrival[block.indices[row]] = Some(row));
-        let by_arrival = Vec::from_iter(by_arrival.into_iter().flatten());
-        let id = salt(&task.records) ^ block.rows_before;
-        let checked = self.monitor.check(&self.source.path, id, &block.rows, &by_arrival);
+    fn check_inputs(&mut self, id: u64, block: &Encoded, by_arrival: &[usize]) -> Result<()> {
+        let checked = self.monitor.check(&self.source.path, id, block, by_arrival);
         if let Some(patterns) = self.monitor.news() {
             self.known.store(patterns);
         }
@@ -315,7 +311,7 @@ impl<'a> StreamReader<'a> {
             };
             _ = sender.send(wait_for_source(read, || tasks.is_closed()));
         })?;
-        Ok(Some(Fetch { task, blocks, rows: 0 }))
+        Ok(Some(Fetch { task, blocks }))
     }
 }
 
@@ -356,18 +352,14 @@ fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
     if bad.is_empty() {
         return;
     }
-    let mut kept = Encoded::empty(schema);
-    let mut arrivals = Vec::new();
-    let mut start = 0;
-    for end in bad.keys().copied().chain([rows.rows()]) {
-        kept.extend(rows, start..end);
-        arrivals.extend(&block.arrivals[start..end]);
-        start = end + 1;
+    for record in &mut block.records {
+        if let Content::Row(row) = record.content
+            && let Some(problem) = bad.remove(&row)
+        {
+            record.content = Content::Malformed(problem);
+        }
     }
-    block.malformed_arrivals.extend(bad.keys().map(|&row| block.arrivals[row]));
-    block.malformed.extend(bad.into_values());
-    block.rows = kept;
-    block.arrivals = arrivals;
+    *block = Block::gather(schema, rows, std::mem::take(&mut block.records));
 }
 
 #[cfg(test)]
