@@ -221,17 +221,54 @@ def test_a_renamed_field_stops_the_run_until_it_has_an_alias(cluster, job, folde
     assert counts(job, [*KEYS, 99]) == [2 * keys.count(key) for key in KEYS] + [1]
 
 
-@pytest.mark.parametrize(("values", "words"), [([None], "is missing in"), ([[1]], "has lists")])
+@pytest.mark.parametrize(
+    ("values", "words"), [([None], "is missing in"), ([[1]], "has lists"), ([7], "has the same")]
+)
 def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
     counter = Counter(job)
     schema = SCHEMA | {"key": [{"columns": ["key", "tag"], "table": "t", "raw": True}]}
     keys = mixed_keys(2100)
-    train(job, counter, {"key": keys, "tag": keys}, schema)
+    train(job, counter, {"key": keys, "tag": range(100, 2200)}, schema)
     later = {"key": keys, "tag": values * len(keys)}
     with pytest.raises(DataError, match=f'"tag" {words}'):
         train(job, counter, later, schema)
     train(job, counter, later, schema | {"column": [{"name": "tag", "check": False}]})
     assert sum(counts(job)) == 2 * len(keys)
+
+
+def test_an_id_that_vanishes_within_the_files_is_named(job, caplog):
+    train(job, Counter(job), {"key": pd.array([*range(4000), *[None] * 4000], "Int64")})
+    assert '"key" is missing in whole parts' in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet", "jsonl"])
+def test_training_skips_a_few_bad_records_of_a_file(job, tmp_path, caplog, kind):
+    path = tmp_path / f"rows.{kind}"
+    keys = np.arange(1200)
+
+    def write(bad):
+        data = pd.DataFrame({"key": keys, "price": np.where(np.isin(keys, bad), "none", "1")})
+        writers = {"csv": data.to_csv, "parquet": data.to_parquet}
+        writers.get(kind, lambda path: data.to_json(path, orient="records", lines=True))(path)
+
+    counter = Counter(job)
+    schema = SCHEMA | {"number": [{"column": "price"}]}
+    write(keys[::20])
+    with pytest.raises(DataError, match='column "price"'):
+        train(job, counter, path, schema)
+    bad = [0, 700, 1199]
+    write(bad)
+    if kind != "parquet":
+        path.write_text(path.read_text() + "cut off\n")
+    with closing(iter(job.loader(path, schema, 256, check_schema=False))) as batches:
+        counter.push(next(batches)["key"])
+    # A schema that accepts these records must not move the others.
+    count(job, counter, path, batch_size=256)
+    assert set(counts(job, np.delete(keys, bad))) == {1}
+    batches = job.loader(path, schema, epochs=2, seed=1, check_schema=False)
+    assert sum(map(len, batches)) == 2 * 1197
+    assert f"row {701 + (kind == 'csv')}: column" in caplog.text
+    assert f"skipped {3 + (kind != 'parquet')} malformed" in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet", "jsonl", "frame"])

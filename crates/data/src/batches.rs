@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
-use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Finished, Result, Split};
+use crate::split_reader::SplitReader;
+use crate::{Chunk, Dataset, Encoded, Encoder, Finished, Result, Split};
 
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.
 ///
@@ -8,7 +9,7 @@ use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Finished, Result, Spl
 /// without rows in [`Encoded::finished`]. The iterator ends after the first error.
 pub struct Batches {
     dataset: Arc<dyn Dataset>,
-    encoder: Encoder,
+    encoder: Arc<Encoder>,
     splits: Box<dyn Iterator<Item = Split> + Send>,
     batch_size: usize,
     reading: Option<OpenSplit>,
@@ -19,12 +20,9 @@ pub struct Batches {
 
 /// The split that is being read.
 struct OpenSplit {
-    split: Arc<Split>,
-    reader: BatchReader,
+    reader: SplitReader,
     /// Rows that have been read but not yet encoded.
     chunk: Option<Chunk>,
-    /// Number of rows read so far.
-    rows: u64,
 }
 
 impl Batches {
@@ -38,7 +36,7 @@ impl Batches {
         let building = Encoded::empty(encoder.schema());
         Self {
             dataset,
-            encoder,
+            encoder: encoder.into(),
             splits: Box::new(splits.into_iter()),
             batch_size: batch_size.max(1),
             reading: None,
@@ -51,7 +49,7 @@ impl Batches {
     /// Builds the next batch, which is short if the splits run out. Returns `None` if no rows
     /// remain.
     fn advance(&mut self) -> Result<Option<Encoded>> {
-        while self.building.rows() < self.batch_size {
+        while self.building.slots() < self.batch_size {
             if let Some(reading) = &mut self.reading {
                 if let Some(chunk) = reading.chunk.take() {
                     self.take_rows(chunk)?;
@@ -59,10 +57,9 @@ impl Batches {
                     self.read()?;
                 }
             } else if let Some(split) = self.splits.next() {
-                let split = Arc::new(split);
-                let reader = self.dataset.open(&split)?;
-                self.reading = Some(OpenSplit { split, reader, chunk: None, rows: 0 });
-            } else if self.building.rows() > 0 || !self.building.finished.is_empty() {
+                let reader = SplitReader::open(&self.dataset, &self.encoder, split)?;
+                self.reading = Some(OpenSplit { reader, chunk: None });
+            } else if self.building.slots() > 0 || !self.building.finished.is_empty() {
                 break;
             } else {
                 return Ok(None);
@@ -81,11 +78,11 @@ impl Batches {
     fn take_rows(&mut self, chunk: Chunk) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let rows = chunk.rows.len();
-        let count = rows.min(self.batch_size - self.building.rows());
+        let count = rows.min(self.batch_size - self.building.slots());
         if count == rows {
-            return self.encoder.append(&mut self.building, &reading.split, &chunk);
+            return reading.reader.append(&mut self.building, &chunk);
         }
-        self.encoder.append(&mut self.building, &reading.split, &chunk.slice(0, count))?;
+        reading.reader.append(&mut self.building, &chunk.slice(0, count))?;
         reading.chunk = Some(chunk.slice(count, rows - count));
         Ok(())
     }
@@ -93,12 +90,10 @@ impl Batches {
     /// Reads the next chunk, or records that the current split is exhausted.
     fn read(&mut self) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
-        reading.chunk = reading.reader.next().transpose()?;
-        if let Some(chunk) = &reading.chunk {
-            reading.rows += chunk.batch.num_rows() as u64;
-        } else {
-            let split = reading.split.clone();
-            self.building.finished.push(Finished { split, rows: reading.rows });
+        reading.chunk = reading.reader.read(&mut self.building)?;
+        if reading.chunk.is_none() {
+            let split = reading.reader.split.clone();
+            self.building.finished.push(Finished { split, rows: reading.reader.records });
             self.reading = None;
         }
         Ok(())

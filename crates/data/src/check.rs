@@ -16,9 +16,11 @@ mod tests;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arrow_array::cast::AsArray as _;
+use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Scratch, show};
+use crate::split_reader::SplitReader;
 use crate::{
     Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
     Split,
@@ -38,6 +40,8 @@ const SEARCH_SPLITS: usize = 256;
 /// After training, a question that can only lead to a warning may cost this many rows for each row
 /// that the process has read anyway.
 const REST_ROWS_FACTOR: u64 = 10;
+/// The number of malformed records that are logged one by one.
+const LOGGED_MAX: usize = 100;
 /// Replaces the `default` of numbers in the sample, to tell missing values from real ones.
 const MISSING: f32 = f32::MIN_POSITIVE / 3.0;
 
@@ -144,16 +148,20 @@ impl DataCheck {
         for (index, split) in splits.iter().take(SAMPLE_SPLITS).enumerate() {
             // The histories of a file that is sorted by time grow toward its end.
             let has_lists = || check.list_features().iter().any(|&(_, is_list)| is_list);
-            if (sampled.insert(&split.file)
+            if sampled.insert(&split.file)
                 || check.is_open()
                 || check.schema.spec().condition.is_some()
-                || (index < LIST_SPLITS && has_lists()))
-                && let Some(chunk) = check.dataset.open(split)?.next().transpose()?
+                || (index < LIST_SPLITS && has_lists())
             {
-                let batch = check.sample(&encoder, split, &chunk)?;
-                rows += batch.rows();
-                bytes += batch.bytes();
-                each(&batch)?;
+                let mut reader = SplitReader::open(&check.dataset, &encoder, split.clone())?;
+                while let Some(batch) = check.sample(&encoder, &mut reader)? {
+                    rows += batch.rows();
+                    bytes += batch.bytes();
+                    each(&batch)?;
+                    if !reader.is_suspect() {
+                        break;
+                    }
+                }
             }
         }
         check.row_bytes = (bytes / rows.max(1)) as u64;
@@ -189,14 +197,28 @@ impl DataCheck {
         self.row_bytes
     }
 
-    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all splits have
-    /// now been seen for the first time, so that there may be new [warnings](DataCheck::warnings).
+    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if there may be new
+    /// [warnings](DataCheck::warnings), as when all splits have been seen for the first time.
     pub fn observe(&self, batch: &Encoded) -> bool {
         let mut tally = self.tally();
         let was_complete = tally.is_complete();
         tally.add(&self.schema, batch);
         batch.finished.iter().for_each(|done| tally.finish(&done.split, done.rows));
-        !was_complete && tally.is_complete()
+        for problem in &batch.malformed {
+            if tally.malformed.insert(salt(problem)) && tally.malformed.len() <= LOGGED_MAX {
+                tracing::warn!("skipped a malformed record: {problem}");
+            }
+        }
+        let has_vanished = self.options.trains && tally.inputs.watch(batch);
+        has_vanished || (!was_complete && tally.is_complete())
+    }
+
+    /// Says how many malformed records the observed batches have left out, if any.
+    #[must_use]
+    pub fn describe_malformed(&self) -> Option<String> {
+        let count = self.tally().malformed.len();
+        (count > 0)
+            .then(|| format!("{}: this worker skipped {count} malformed record(s)", self.name))
     }
 
     /// Reads the splits that have not been seen, such as those of other workers, for as long as a
@@ -334,35 +356,38 @@ impl DataCheck {
             if is_over(total) {
                 break;
             }
-            let mut rows = 0;
-            for chunk in self.dataset.open(split)? {
-                if is_over(total + rows) {
+            let mut reader = SplitReader::open(&self.dataset, &encoder, split.clone())?;
+            let mut is_last = false;
+            while let Some(batch) = self.sample(&encoder, &mut reader)? {
+                each(&batch)?;
+                // The attempt to read one more chunk shows whether the split is complete.
+                if is_last {
                     return Ok(());
                 }
-                let chunk = chunk?;
-                each(&self.sample(&encoder, split, &chunk)?)?;
-                rows += chunk.rows.len() as u64;
+                is_last = is_over(total + reader.records);
             }
-            total += rows;
-            self.tally().finish_sampled(split, rows);
+            total += reader.records;
+            self.tally().finish_sampled(split, reader.records);
         }
         Ok(())
     }
 
-    fn encoder(&self) -> Result<Encoder> {
+    fn encoder(&self) -> Result<Arc<Encoder>> {
         let mut spec = self.schema.spec().clone();
         spec.numbers.iter_mut().for_each(|number| number.default = MISSING);
-        Ok(Encoder::new(Schema::new(spec)?))
+        let mut schema = Schema::new(spec)?;
+        schema.skips_malformed = self.options.trains;
+        Ok(Encoder::new(schema).into())
     }
 
-    /// Encodes and counts a chunk, and records the text of labels that have `positive` values.
-    fn sample(&self, encoder: &Encoder, split: &Split, chunk: &Chunk) -> Result<Encoded> {
-        let batch = encoder.encode(&Arc::new(split.clone()), chunk)?;
+    /// Counts the next chunk, and records the text of labels that have `positive` values.
+    fn sample(&self, encoder: &Encoder, reader: &mut SplitReader) -> Result<Option<Encoded>> {
+        let mut batch = Encoded::empty(&self.schema);
+        let Some(chunk) = &reader.read(&mut batch)? else { return Ok(None) };
+        reader.append(&mut batch, chunk)?;
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);
-        let selected = self.schema.filter(split, chunk, false)?;
-        let chunk = selected.as_ref().unwrap_or(chunk);
         let labels = self.schema.labels();
         let mut scratch = Scratch::default();
         for feature in self.schema.features() {
@@ -379,7 +404,10 @@ impl DataCheck {
                 Column::new(field, chunk.batch.column(at), encoder.rules(&label.column))
             });
             let Some(Ok(column)) = column else { continue };
-            for (row, classes) in batch.labels.chunks(labels.len()).enumerate() {
+            let mut selected = batch.origins.iter().peekable();
+            let rows = (0..chunk.rows.len())
+                .filter(|&row| selected.next_if(|origin| origin.row == chunk.rows[row]).is_some());
+            for (row, classes) in rows.zip(batch.labels.chunks(labels.len())) {
                 let seen = &mut tally.labels[at];
                 let is_positive = classes[at] == 1.0;
                 match (column.text(row, &mut scratch), column.comparable(row)) {
@@ -389,7 +417,7 @@ impl DataCheck {
                 }
             }
         }
-        Ok(batch)
+        Ok(Some(batch))
     }
 }
 

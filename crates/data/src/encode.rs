@@ -59,12 +59,12 @@ impl Encoder {
     /// Encodes the rows of a chunk from `split` that meet the schema's condition.
     pub fn encode(&self, split: &Arc<Split>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
-        self.append(&mut encoded, split, chunk)?;
+        self.append(&mut encoded, split, chunk).map_err(|error| split.locate(error))?;
         Ok(encoded)
     }
 
-    /// Encodes `chunk` and appends it to `out`. After an error, `out` is inconsistent and must be
-    /// discarded.
+    /// Encodes `chunk` and appends it to `out`. After an error, whose row is numbered as in
+    /// `chunk`, `out` has [unfinished rows](Encoded::discard_unfinished).
     pub(crate) fn append(
         &self,
         out: &mut Encoded,
@@ -74,7 +74,7 @@ impl Encoder {
         let selected = self.schema.filter(split, chunk, self.reads_stream)?;
         let chunk = selected.as_ref().unwrap_or(chunk);
         let batch = &chunk.batch;
-        let rows = Rows { schema: &self.schema, encoder: self, split, batch, numbers: &chunk.rows };
+        let rows = Rows { encoder: self, split, batch, numbers: &chunk.rows };
         for (index, feature) in self.schema.features().iter().enumerate() {
             if let Some(target) = self.schema.target.filter(|target| target.list == index) {
                 let max_len = feature.max_len.map(|len| len.saturating_add(1));
@@ -102,7 +102,6 @@ impl Encoder {
 
 /// The rows being encoded, with their location for error messages.
 struct Rows<'a> {
-    schema: &'a Schema,
     encoder: &'a Encoder,
     split: &'a Split,
     batch: &'a RecordBatch,
@@ -139,7 +138,7 @@ impl<'a> Rows<'a> {
     fn fault<'n>(&'n self, i: usize, column: &'n str) -> impl FnOnce(Fault) -> Error + 'n {
         move |reason| Error::Value {
             file: self.split.file.clone(),
-            row: self.split.row_in_file(self.numbers[i]),
+            row: self.numbers[i],
             column: column.into(),
             reason,
         }
@@ -164,7 +163,7 @@ impl<'a> Rows<'a> {
                     keep: feature.keep,
                     rules: self.encoder.rules(column),
                 };
-                if self.schema.single_valued.contains(&feature.name) {
+                if self.encoder.schema.single_valued.contains(&feature.name) {
                     bag.require_single_values(self.count()).map_err(self.row_fault(column))?;
                 }
                 if self.count() > 0 {
@@ -213,10 +212,10 @@ impl<'a> Rows<'a> {
 
     fn numbers(&self, out: &mut Vec<f32>) -> Result<()> {
         let start = out.len();
-        let width = self.schema.numbers().len();
+        let width = self.encoder.schema.numbers().len();
         out.resize(start + self.count() * width, 0.0);
         let mut values = Vec::new();
-        for (j, number) in self.schema.numbers().iter().enumerate() {
+        for (j, number) in self.encoder.schema.numbers().iter().enumerate() {
             let name = &number.column;
             match number.element {
                 None => {
@@ -242,9 +241,9 @@ impl<'a> Rows<'a> {
 
     fn labels(&self, out: &mut Vec<f32>) -> Result<()> {
         let start = out.len();
-        let width = self.schema.labels().len();
+        let width = self.encoder.schema.labels().len();
         out.resize(start + self.count() * width, 0.0);
-        for (j, label) in self.schema.labels().iter().enumerate() {
+        for (j, label) in self.encoder.schema.labels().iter().enumerate() {
             let column = self.column(&label.column)?;
             let words = match &label.rule {
                 LabelRule::OneOf { positive, negative } => [&positive[..], negative],
@@ -273,7 +272,8 @@ impl<'a> Rows<'a> {
                 out[start + i * width + j] = value.unwrap_or(f32::NAN);
             }
         }
-        if let Some(label) = self.schema.labels().iter().find(|label| label.optional != Some(true))
+        if let Some(label) =
+            self.encoder.schema.labels().iter().find(|label| label.optional != Some(true))
             && let Some(i) =
                 out[start..].chunks(width).position(|row| row.iter().all(|y| y.is_nan()))
         {

@@ -115,7 +115,7 @@ impl TaskReader {
         }
     }
 
-    /// Appends rows of the task to `batch` until that has `batch_size` rows or the task ends.
+    /// Appends rows of the task to `batch` until that has `batch_size` slots or the task ends.
     /// Returns true if the task has more rows.
     ///
     /// `observe` receives all rows that are decoded, including those of the window's other tasks.
@@ -129,11 +129,20 @@ impl TaskReader {
         mut observe: impl FnMut(&Encoded),
     ) -> Result<bool> {
         while let Some(window) = &mut self.current {
-            let count = self.unread.len().min(batch_size.saturating_sub(batch.rows()));
-            batch.extend(&window.block, self.unread.start..self.unread.start + count);
-            self.unread.start += count;
+            // No batch may consist only of skipped records.
+            let used = if batch.rows() == 0 { batch.slots() % batch_size } else { batch.slots() };
+            let room = batch_size.saturating_sub(used);
+            let mut end = self.unread.end.min(self.unread.start.saturating_add(room));
+            if window.block.rows_of(end..self.unread.end).is_empty() {
+                end = self.unread.end;
+            }
+            batch.extend_slots(&window.block, self.unread.start..end);
+            self.unread.start = end;
             if !self.unread.is_empty() {
-                return Ok(true);
+                if batch.rows() > 0 {
+                    return Ok(true);
+                }
+                continue;
             }
             if !window.advance()? {
                 break;
@@ -145,7 +154,7 @@ impl TaskReader {
     }
 
     fn select_rows(&mut self) {
-        let block_rows = self.current.as_ref().map_or(0, |window| window.block.rows());
+        let block_rows = self.current.as_ref().map_or(0, |window| window.block.slots());
         self.unread = self.layout.rows_of(self.position, block_rows);
         let skipped = self.skip_rows.min(self.unread.len() as u64);
         self.unread.start += skipped as usize;
@@ -207,16 +216,21 @@ impl AllTasks {
     fn next_batch(&mut self) -> Result<Encoded> {
         let layout = self.reader.layout;
         let mut batch = Encoded::empty(&self.reader.schema);
-        let mut observe = |block: &Encoded| self.decoded.extend_from_slice(&block.finished);
+        let mut malformed = Vec::new();
+        let mut observe = |block: &Encoded| {
+            self.decoded.extend_from_slice(&block.finished);
+            malformed.extend_from_slice(&block.malformed);
+        };
         while !self.reader.fill(&mut batch, layout.batch_size() as usize, &mut observe)? {
             let next = self.reader.position + 1;
             if next == layout.tasks() {
                 self.has_ended = true;
                 batch.finished = std::mem::take(&mut self.decoded);
-                return Ok(batch);
+                break;
             }
             self.reader.seek(next, 0)?;
         }
+        batch.malformed = malformed;
         let in_next_window = self.reader.position.saturating_add(layout.window_tasks());
         if in_next_window < layout.tasks() {
             self.reader.prefetch(in_next_window)?;

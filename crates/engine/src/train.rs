@@ -336,12 +336,11 @@ impl TrainBuilder {
             (clock, start_position.samples),
             self.planned_samples(&data, &start_position)?,
         )?;
+        let known = KnownInputs::read(&self.job, &layout)?;
         let assignment = match (tasks, self.stream()) {
-            (None, _) => Assignment::Splits(0..usize::MAX),
-            (Some(tasks), None) => Assignment::Shared(tasks),
-            (Some(tasks), Some(stream)) => {
-                Assignment::Stream(tasks, stream, KnownInputs::read(&self.job, &layout)?)
-            }
+            (None, _) => Assignment::All(known),
+            (Some(tasks), None) => Assignment::Shared(tasks, known),
+            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream, known),
         };
         let options = (self.read_options, self.options);
         Steps::start(self.job, options, (layout, data), Some(metrics), start_position, assignment)
@@ -446,8 +445,8 @@ impl Steps {
         assignment: Assignment,
     ) -> Result<Self> {
         let tasks = match &assignment {
-            Assignment::Splits(_) => None,
-            Assignment::Shared(tasks) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
+            Assignment::Splits(_) | Assignment::All(_) => None,
+            Assignment::Shared(tasks, _) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
         };
         if read_options.batch_size == 0 {
             return Err(Error::usage("the batch size must be positive"));

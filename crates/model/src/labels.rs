@@ -45,6 +45,8 @@ pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
 /// For each input, how many of a thousand rows of the job's first files had it.
 pub static INPUT_PRESENCE: Label<Vec<u16>> = Label::json("input-presence");
+/// The features that have had hundreds of keys in the job's files.
+pub static ID_FEATURES: Label<BTreeSet<String>> = Label::json("id-features");
 /// How the inputs vary in the job's stream.
 pub static INPUT_PATTERNS: Label<InputPatterns> = Label::json("input-patterns");
 /// The latest datasets that the model was trained on, oldest first.

@@ -1,8 +1,10 @@
 //! Compares the inputs of a sample with those that a model was trained on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::DataCheck;
+use super::{DataCheck, SAMPLE_SPLITS, spread};
+use crate::split_reader::SplitReader;
 use crate::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
 
 /// An input has vanished once this many of its values are overdue.
@@ -13,6 +15,10 @@ pub(super) const PER_MILLE: u64 = 1000;
 const ROWS_MIN: u64 = 100;
 /// In a stream, a smaller share of lists is taken for malformed records.
 const LIST_SHARE_MIN: f64 = 0.01;
+
+/// A feature with this many keys is an ID. One with fewer, such as the hour or the country, may
+/// well be constant or missing in some files.
+const ID_KEYS_MIN: usize = 400;
 
 /// A feature or a column of numbers.
 pub(super) struct Input<'a> {
@@ -89,12 +95,24 @@ pub(super) struct InputTally {
     forms: BTreeMap<String, [u64; 2]>,
     /// By feature, what the first sizable batch suggests to be wrong.
     doubts: BTreeMap<usize, Option<&'static str>>,
+    /// For each feature, its first [`ID_KEYS_MIN`] keys.
+    keys: Vec<BTreeSet<u64>>,
+    /// By ID feature, the number of overdue values in the splits that have none, and such a split.
+    absences: BTreeMap<usize, (u64, String)>,
 }
 
 impl InputTally {
     pub(super) fn new(schema: &Schema) -> Self {
         let present = vec![0; Input::all(schema).len()];
-        Self { rows_read: 0, rows: 0, present, forms: BTreeMap::new(), doubts: BTreeMap::new() }
+        Self {
+            rows_read: 0,
+            rows: 0,
+            present,
+            forms: BTreeMap::new(),
+            doubts: BTreeMap::new(),
+            keys: vec![BTreeSet::new(); schema.features().len()],
+            absences: BTreeMap::new(),
+        }
     }
 
     /// Counts a chunk, and the `batch` that `schema` has made of it.
@@ -112,10 +130,52 @@ impl InputTally {
             }
         }
         for (index, (feature, keys)) in schema.features().iter().zip(&batch.features).enumerate() {
+            for &key in &keys.keys {
+                if self.is_id(index) {
+                    break;
+                }
+                self.keys[index].insert(key);
+            }
             if batch.rows() as u64 >= ROWS_MIN && feature.weight_column().is_none() {
                 self.doubts.entry(index).or_insert_with(|| doubt(keys, batch.rows()));
             }
         }
+    }
+
+    fn is_id(&self, feature: usize) -> bool {
+        self.keys[feature].len() >= ID_KEYS_MIN
+    }
+
+    /// Looks for splits in which an ID has no value. Returns true if that adds a warning.
+    pub(super) fn watch(&mut self, block: &Encoded) -> bool {
+        let mut has_news = false;
+        for (index, keys) in block.features.iter().enumerate() {
+            let is_known =
+                self.absences.get(&index).is_some_and(|(overdue, _)| *overdue >= VANISHED_VALUES);
+            // A rare ID may come in bursts.
+            if is_known || !self.is_id(index) || 2 * self.present[index] < self.rows {
+                continue;
+            }
+            let mut lacking = foldhash::HashMap::default();
+            let rows = || block.origins.iter().zip(keys.offsets.windows(2));
+            for (origin, _) in rows().filter(|(_, ends)| ends[0] == ends[1]) {
+                lacking.entry(Arc::as_ptr(&origin.split)).or_insert((0, &origin.split)).0 += 1;
+            }
+            lacking.retain(|_, (rows, _)| *rows >= ROWS_MIN);
+            for (origin, _) in rows().filter(|(_, ends)| ends[0] < ends[1]) {
+                if lacking.is_empty() {
+                    break;
+                }
+                lacking.remove(&Arc::as_ptr(&origin.split));
+            }
+            for (rows, split) in lacking.into_values() {
+                let (overdue, _) =
+                    self.absences.entry(index).or_insert_with(|| (0, split.to_string()));
+                *overdue += rows;
+                has_news |= *overdue >= VANISHED_VALUES;
+            }
+        }
+        has_news
     }
 
     /// Returns the share of a column's values that are lists, maps or vectors, if it has a type.
@@ -124,10 +184,21 @@ impl InputTally {
     }
 
     pub(super) fn warnings<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = String> {
-        self.doubts.iter().filter_map(|(&index, doubt)| {
+        let doubts =
+            self.doubts.iter().filter_map(|(&index, doubt)| Some((index, (*doubt)?.into())));
+        let vanished = self.absences.iter().filter(|(_, (overdue, _))| *overdue >= VANISHED_VALUES);
+        let vanished = vanished.map(|(&index, (_, split))| {
+            let problem = format!(
+                "is missing in whole parts of the data, such as {split}. If the field was renamed, \
+                 give its [[column]] `aliases` in the schema; if that is intended, `check = false`"
+            );
+            (index, problem)
+        });
+        doubts.chain(vanished).filter_map(|(index, problem): (usize, String)| {
             let feature = &schema.features()[index];
-            let doubt = doubt.filter(|_| schema.checks(&feature.columns()))?;
-            Some(format!("feature {:?} {doubt}", feature.name))
+            schema
+                .checks(&feature.columns())
+                .then(|| format!("feature {:?} {problem}", feature.name))
         })
     }
 }
@@ -192,6 +263,48 @@ impl DataCheck {
             }
         }
         Ok(())
+    }
+
+    /// Adds the features that the sample shows to be IDs to `known`.
+    ///
+    /// # Errors
+    /// Fails if a known ID has collapsed to one key, or if the data cannot be read.
+    pub fn update_ids(&self, known: &mut BTreeSet<String>) -> Result<()> {
+        let inputs = Input::all(&self.schema).into_iter().take(self.schema.features().len());
+        for (index, input) in inputs.enumerate() {
+            if self.tally().inputs.is_id(index) {
+                known.insert(input.name.into());
+            } else if known.contains(input.name)
+                && input.is_checked(&self.schema)
+                && let rows @ VANISHED_VALUES.. = self.rows_with_one_key(index)?
+            {
+                let how = format!(
+                    "has the same value in {rows} rows from all over the data, but had hundreds in \
+                     the model's earlier data"
+                );
+                return Err(input.changed(&self.name, &how));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads whole splits while a feature has a single key. Returns 0 if it has several.
+    fn rows_with_one_key(&self, feature: usize) -> Result<u64> {
+        let has_one_key = || self.tally().inputs.keys[feature].len() == 1;
+        let mut rows = 0;
+        if has_one_key() {
+            let encoder = self.encoder()?;
+            for split in spread(self.dataset.splits()?).into_iter().take(SAMPLE_SPLITS) {
+                let mut reader = SplitReader::open(&self.dataset, &encoder, split)?;
+                while let Some(batch) = self.sample(&encoder, &mut reader)? {
+                    if !has_one_key() {
+                        return Ok(0);
+                    }
+                    rows += batch.features[feature].keys.len().min(batch.rows()) as u64;
+                }
+            }
+        }
+        Ok(rows)
     }
 
     /// Adds the sample to `known`, which says for each feature whether it has lists. The few odd

@@ -76,6 +76,8 @@ pub(super) struct Tally {
     /// The key columns whose text looks like a list, each with an example.
     pub(super) printed_lists: BTreeMap<String, String>,
     pub(super) inputs: InputTally,
+    /// A hash of each record that was skipped, because every epoch skips it again.
+    pub(super) malformed: BTreeSet<u64>,
     unseen: BTreeSet<Split>,
     /// The rows of the finished pieces of unseen splits, which a shuffle has divided.
     pieces: BTreeMap<Split, BTreeMap<Part, u64>>,
@@ -105,6 +107,7 @@ impl Tally {
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
             inputs: InputTally::new(schema),
+            malformed: BTreeSet::new(),
             pieces: BTreeMap::new(),
             unseen: splits.iter().cloned().collect(),
         }

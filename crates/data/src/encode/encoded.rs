@@ -23,6 +23,10 @@ pub struct Encoded {
     /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
     /// once.
     pub finished: Vec<Finished>,
+    /// The place and the problem of each malformed record that was skipped.
+    pub(crate) malformed: Vec<String>,
+    /// The ascending [slots](Encoded::slots) that have no row.
+    pub(crate) gaps: Vec<usize>,
 }
 
 /// A split whose rows have all been yielded.
@@ -143,6 +147,55 @@ impl Encoded {
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
+    }
+
+    /// Returns the number of rows and of skipped records with invalid values. The latter keep their
+    /// places in a task, so that a repaired schema does not move the rows.
+    #[must_use]
+    pub fn slots(&self) -> usize {
+        self.rows + self.gaps.len()
+    }
+
+    /// Returns the rows that are in a range of slots.
+    pub(crate) fn rows_of(&self, slots: Range<usize>) -> Range<usize> {
+        let row = |slot| slot - self.gaps.partition_point(|&gap| gap < slot);
+        row(slots.start)..row(slots.end)
+    }
+
+    /// Like [`Encoded::extend`], for a range of slots.
+    pub(crate) fn extend_slots(&mut self, source: &Encoded, slots: Range<usize>) {
+        let first = self.slots();
+        let rows = source.rows_of(slots.clone());
+        let gaps = &source.gaps[slots.start - rows.start..slots.end - rows.end];
+        self.gaps.extend(gaps.iter().map(|gap| gap - slots.start + first));
+        self.extend(source, rows);
+    }
+
+    /// Like [`Encoded::reorder`], for slots.
+    pub(crate) fn reorder_slots(&mut self, order: &[usize]) {
+        let gaps = std::mem::take(&mut self.gaps);
+        let mut rows = Vec::with_capacity(self.rows);
+        for (new, old) in order.iter().enumerate() {
+            match gaps.binary_search(old) {
+                Ok(_) => self.gaps.push(new),
+                Err(gaps_before) => rows.push(old - gaps_before),
+            }
+        }
+        self.reorder(&rows);
+    }
+
+    /// Removes the values that an encoder has added before it failed.
+    pub(crate) fn discard_unfinished(&mut self, schema: &Schema) {
+        for feature in &mut self.features {
+            feature.offsets.truncate(self.rows + 1);
+            feature.keys.truncate(feature.offsets[self.rows] as usize);
+            feature.weights.truncate(feature.keys.len());
+            feature.pad_weights();
+        }
+        self.numbers.truncate(self.rows * schema.numbers().len());
+        self.labels.truncate(self.rows * schema.labels().len());
+        self.weights.truncate(self.rows);
+        self.users.truncate(self.rows);
     }
 
     /// Returns the memory that the rows take, in bytes.

@@ -41,10 +41,11 @@ impl Schema {
         !sections.any(|column| column.check == Some(false) && columns.contains(&&*column.name))
     }
 
-    /// Returns a schema in which these features accept only one plain value per row.
+    /// Returns a schema that skips a few malformed records of files, and in which the features in
+    /// `single_valued` accept only one plain value per row.
     #[must_use]
-    pub fn with_single_values(&self, features: BTreeSet<String>) -> Self {
-        Self { single_valued: features, ..self.clone() }
+    pub fn for_training(&self, single_valued: BTreeSet<String>) -> Self {
+        Self { single_valued, skips_malformed: true, ..self.clone() }
     }
 
     /// Fails if a `[[column]]` has no effect. A schema for other data than the training data may
@@ -74,7 +75,7 @@ impl Schema {
         };
         let invalid = |row, reason| Error::Value {
             file: split.file.clone(),
-            row: split.row_in_file(row),
+            row,
             column: Vec::from_iter(condition.columns()).join(", "),
             reason,
         };

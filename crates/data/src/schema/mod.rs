@@ -43,6 +43,8 @@ pub struct Schema {
     condition: Option<Filter>,
     /// The features for which a list or a map is an invalid value.
     pub(crate) single_valued: BTreeSet<String>,
+    /// Whether a few malformed records of files are skipped.
+    pub(crate) skips_malformed: bool,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -242,6 +244,7 @@ impl Schema {
             target,
             condition,
             single_valued,
+            skips_malformed: false,
         };
         if schema.columns().contains("") {
             return Err(Error::schema(

@@ -554,6 +554,10 @@ impl Dataset for Files {
         self.read(split, None)
     }
 
+    fn open_with_rejects(&self, split: &Split, rejects: Rejects) -> Result<BatchReader> {
+        self.read(split, Some(rejects))
+    }
+
     fn fingerprint(&self) -> Result<u64> {
         Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
     }

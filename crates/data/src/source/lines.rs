@@ -20,7 +20,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 pub(crate) const OVERHANG: u64 = 32 << 10;
 
 /// The number of each row that a reader could not parse and has skipped, and the reason.
-pub(crate) type Rejects = Arc<Mutex<Vec<(u64, String)>>>;
+pub type Rejects = Arc<Mutex<Vec<(u64, String)>>>;
 
 /// A reader for the lines that start in a byte range of a file.
 pub(crate) struct Lines {

@@ -7,7 +7,7 @@ use arrow_buffer::ScalarBuffer;
 use arrow_schema::SchemaRef;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result};
+use crate::{Error, Rejects, Result};
 
 /// A source of training data that is divided into splits, each readable as Arrow record batches.
 ///
@@ -20,6 +20,12 @@ pub trait Dataset: Send + Sync {
     /// Streams the rows of one split. Implementations must keep only a bounded number of rows in
     /// memory.
     fn open(&self, split: &Split) -> Result<BatchReader>;
+
+    /// Like [`Dataset::open`], but may add the rows that it cannot parse to `rejects` and go on.
+    /// The default implementation fails on them.
+    fn open_with_rejects(&self, split: &Split, _rejects: Rejects) -> Result<BatchReader> {
+        self.open(split)
+    }
 
     /// Returns a cheap hash that distinguishes this data from other data with the same splits. It
     /// must not depend on where the data is stored.
@@ -160,6 +166,22 @@ impl Split {
                 row + crate::source::lines::count_before(&self.file, start).unwrap_or(0)
             }
             _ => row,
+        }
+    }
+
+    /// Applies [`Split::row_in_file`] to an error about a value.
+    pub(crate) fn locate(&self, mut error: Error) -> Error {
+        if let Error::Value { row, .. } = &mut error {
+            *row = self.row_in_file(*row);
+        }
+        error
+    }
+
+    /// Returns the name of the file or the range within which this split's rows are numbered.
+    pub(crate) fn scope_of_rows(&self) -> String {
+        match self.part {
+            Part::Bytes { start: 1.., .. } => self.to_string(),
+            _ => self.file.clone(),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::source::discover::Found;
 use crate::source::lines::Rejects;
 use crate::source::storage::Storage;
 use crate::{CHUNK_ROWS_MAX, Dataset as _};
-use crate::{Error, Files, Part, Result, Schema, Split};
+use crate::{Error, Files, Result, Schema, Split};
 
 const DEFINITION_BYTES_MAX: usize = 2048;
 /// A cut that has a task examines no more files after this time.
@@ -168,10 +168,7 @@ impl Divided {
         let Some(files) = &self.files else { return Ok(Box::new(|| Ok(None))) };
         let split = &self.splits[at];
         // Counting a row from the start of a text file would take a scan for each malformed row.
-        let source = match split.part {
-            Part::Bytes { start: 1.., .. } => split.to_string(),
-            _ => split.file.clone(),
-        };
+        let source = split.scope_of_rows();
         let rejects = Rejects::default();
         let mut chunks = files.read(split, Some(rejects.clone()))?;
         Ok(Box::new(move || {

@@ -40,7 +40,7 @@ impl Window {
         let decode = move || {
             for (round, mut block) in (0..).zip(blocks) {
                 if let (Ok(block), Some(seed)) = (&mut block, seed) {
-                    block.reorder(&permutation(block.rows(), seed, round));
+                    block.reorder_slots(&permutation(block.slots(), seed, round));
                 }
                 if sender.send(Some(block)).is_err() {
                     return;

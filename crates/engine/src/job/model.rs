@@ -5,7 +5,9 @@ use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
-use downpour_model::labels::{DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, INPUT_PRESENCE, LIST_FEATURES};
+use downpour_model::labels::{
+    DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, ID_FEATURES, INPUT_PRESENCE, LIST_FEATURES,
+};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 
@@ -208,6 +210,11 @@ impl Job {
             self.labels().update(INPUT_PRESENCE, |usual| {
                 *usual = usual.take().or_else(|| data.presence());
                 Ok(data.require_presence(usual.as_deref().unwrap_or_default())?)
+            })?;
+            self.labels().update(ID_FEATURES, |ids| {
+                data.update_ids(ids.get_or_insert_default())?;
+                ids.take_if(|ids| ids.is_empty());
+                Ok(())
             })?;
         }
         Ok(())

@@ -45,6 +45,9 @@ impl Steps {
         let (Some(data), false) = (&self.data, self.start_position.is_stream) else {
             return Ok(());
         };
+        if let Some(message) = data.describe_malformed() {
+            self.job.warning_log().warn(&message, &message);
+        }
         if data.options().trains && !self.job.stopping() {
             // The sample may have had only the zeros and ones of a rare count.
             self.job.store_objectives(data)?;

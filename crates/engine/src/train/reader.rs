@@ -14,7 +14,7 @@ use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
 use downpour_data::{
-    DataCheck, Dataset, Encoded, EpochOptions, SplitOrder, TaskReader, read_epoch,
+    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_epoch,
 };
 use tokio::sync::mpsc;
 
@@ -44,10 +44,12 @@ pub(crate) enum ReaderEvent {
 
 /// The rows that a reader is responsible for.
 pub(crate) enum Assignment {
-    /// The dataset's splits at these positions.
+    /// The dataset's splits at these positions, for an evaluation.
     Splits(Range<usize>),
+    /// The whole dataset.
+    All(Box<KnownInputs>),
     /// The dataset's tasks that the job assigns to this worker.
-    Shared(Arc<Tasks>),
+    Shared(Arc<Tasks>, Box<KnownInputs>),
     /// The stream's tasks that the job assigns to this worker.
     Stream(Arc<Tasks>, Arc<StreamSource>, Box<KnownInputs>),
 }
@@ -73,8 +75,9 @@ pub(crate) fn start(
             _ = rustix::process::nice(NICE);
         }
         let ended = catch_panic(|| match assignment {
-            Assignment::Splits(range) => reader.read_splits(&range),
-            Assignment::Shared(tasks) => reader.read_shared(&tasks),
+            Assignment::Splits(range) => reader.read_splits(&range, &reader.layout.schema),
+            Assignment::All(known) => reader.read_splits(&(0..usize::MAX), &known.schema),
+            Assignment::Shared(tasks, known) => reader.read_shared(&tasks, &known.schema),
             Assignment::Stream(tasks, source, known) => {
                 StreamReader::new(&reader, &tasks, &source, &known).run()
             }
@@ -136,7 +139,11 @@ struct Reader {
 
 impl Reader {
     /// Reads the same splits in every epoch.
-    fn read_splits(&self, range: &Range<usize>) -> std::result::Result<(), ReaderExit> {
+    fn read_splits(
+        &self,
+        range: &Range<usize>,
+        schema: &Schema,
+    ) -> std::result::Result<(), ReaderExit> {
         let batch_size = self.read_options.batch_size;
         for epoch in 0..self.read_options.epochs {
             let options = EpochOptions {
@@ -145,7 +152,7 @@ impl Reader {
                 epoch,
                 row_bytes: self.check.row_bytes(),
             };
-            let schema = self.layout.schema.as_ref().clone();
+            let schema = schema.clone();
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let splits = splits.into_iter().take(range.end).skip(range.start).collect();
@@ -161,11 +168,11 @@ impl Reader {
     }
 
     /// Reads the tasks that the job's task queue assigns to this worker.
-    fn read_shared(&self, shared: &Tasks) -> std::result::Result<(), ReaderExit> {
+    fn read_shared(&self, shared: &Tasks, schema: &Schema) -> std::result::Result<(), ReaderExit> {
         let mut next = shared.next();
         while let Some(first @ NextTask { layout, .. }) = next {
             let (epoch, _) = first.origin();
-            let schema = self.layout.schema.as_ref().clone();
+            let schema = schema.clone();
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch);
@@ -215,10 +222,10 @@ impl Reader {
         reader.seek(task.origin().1, offset)?;
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
-            let mut has_seen_all = false;
-            let observe = |block: &Encoded| has_seen_all |= self.check.observe(block);
+            let mut has_news = false;
+            let observe = |block: &Encoded| has_news |= self.check.observe(block);
             let has_more = reader.fill(&mut encoded, self.read_options.batch_size, observe)?;
-            if has_seen_all {
+            if has_news {
                 self.report_check()?;
             }
             if encoded.rows() == 0 {
@@ -228,7 +235,7 @@ impl Reader {
             if let Some(upcoming) = shared.upcoming(task) {
                 reader.prefetch(upcoming)?;
             }
-            let rows = offset..offset + encoded.rows() as u64;
+            let rows = offset..offset + encoded.slots() as u64;
             offset = rows.end;
             let batch = TaskRows { epoch, position, rows, ends_task: !has_more };
             let step = self.admit(shared, batch)?;
@@ -239,7 +246,7 @@ impl Reader {
         }
     }
 
-    /// Reports the checks of the data, once all of it has been seen.
+    /// Reports what the checks of the data have found so far.
     fn report_check(&self) -> std::result::Result<(), ReaderExit> {
         self.warnings.report(&self.check).map_err(ReaderExit::Failed)
     }

@@ -1,5 +1,6 @@
-//! What the reader of a stream checks its records against.
+//! What the reader of a training loop checks its records against.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use downpour_core::id::JobId;
@@ -21,12 +22,13 @@ pub(crate) struct KnownInputs {
 
 impl KnownInputs {
     pub(crate) fn read(job: &Job, layout: &Layout) -> Result<Box<Self>> {
-        let mut known = Self { schema: layout.schema.clone(), patterns: None, owner: None };
+        let schema = layout.schema.for_training(BTreeSet::new()).into();
+        let mut known = Self { schema, patterns: None, owner: None };
         if layout.checked && !job.stopping() {
             let labels = job.status()?.labels;
             let features = LIST_FEATURES.get(&labels)?.into_iter().flatten();
             let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
-            known.schema = layout.schema.with_single_values(single.collect()).into();
+            known.schema = layout.schema.for_training(single.collect()).into();
             known.patterns = INPUT_PATTERNS.get(&labels)?;
             known.owner = Some((job.cluster().clone(), job.session().job()));
         }
