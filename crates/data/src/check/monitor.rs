@@ -4,7 +4,7 @@
 //! equal values is an error once thousands of changes are overdue. An input that is rare, sorted or
 //! tied to the time of day changes seldom, so it can have long runs.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,10 @@ pub struct InputPatterns {
     rates: Vec<Option<u16>>,
     /// The inputs that have too few values to collapse.
     narrow: BTreeSet<usize>,
+    /// By input, the value of a [group](Run::is_group) that has not ended. A worker that starts
+    /// within it has not seen it begin.
+    #[serde(default)]
+    groups: BTreeMap<usize, Option<u64>>,
     /// The run that has stopped a worker. Each restart would otherwise train another one.
     stop: Option<Stop>,
 }
@@ -103,6 +107,9 @@ impl<'a> InputMonitor<'a> {
         let inputs = Input::all(schema);
         let count = inputs.len();
         patterns.rates.resize(count, None);
+        let group = |&value| Run { value, rows: 0, is_group: true };
+        let runs = (0..count).map(|input| patterns.groups.get(&input).map(group));
+        let runs = runs.map(Option::unwrap_or_default).collect();
         Self {
             schema,
             inputs,
@@ -110,7 +117,7 @@ impl<'a> InputMonitor<'a> {
             is_stored: true,
             rows: 0,
             first: vec![Vec::new(); count],
-            runs: vec![Run::default(); count],
+            runs,
             group_starts: vec![None; count],
         }
     }
@@ -151,7 +158,17 @@ impl<'a> InputMonitor<'a> {
                 }
             }
         }
+        self.record_groups();
         Ok(())
+    }
+
+    fn record_groups(&mut self) {
+        let runs = self.runs.iter().enumerate();
+        let open =
+            runs.filter(|(input, run)| run.is_group && self.patterns.rates[*input] > Some(0));
+        let groups = open.map(|(input, run)| (input, run.value)).collect();
+        self.is_stored &= groups == self.patterns.groups;
+        self.patterns.groups = groups;
     }
 
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
@@ -269,10 +286,10 @@ mod tests {
             |at| [Some((at + mix64(at) % 3000 + 28_000) / 30_000), None],
         ];
         for record in streams {
-            assert_eq!(
-                feed(&mut InputMonitor::new(&schema, InputPatterns::default()), 0..100_000, record),
-                None
-            );
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            assert_eq!(feed(&mut monitor, 0..101_000, record), None);
+            let mut restarted = InputMonitor::new(&schema, monitor.patterns);
+            assert_eq!(feed(&mut restarted, 101_000..130_000, record), None);
         }
     }
 }
