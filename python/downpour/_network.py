@@ -5,9 +5,11 @@ import hashlib
 import inspect
 import logging
 import re
+import sys
 import textwrap
 from functools import cache
-from types import FunctionType
+from itertools import chain
+from types import CodeType, FunctionType, ModuleType
 
 from torch import nn
 
@@ -17,6 +19,7 @@ _log = logging.getLogger("downpour")
 
 #: The attributes that do not affect a result in evaluation mode.
 _TRAINING_ONLY = re.compile("training|dropout|momentum|inplace")
+_LIBRARIES = {"downpour", "torch", *sys.stdlib_module_names}
 
 
 def fingerprint(model: nn.Module) -> str:
@@ -61,7 +64,7 @@ def _describe(module: nn.Module) -> str:
 
 @cache
 def _code(kind: type) -> tuple[str, set[str]]:
-    """Returns the source of `forward` and of the methods that it calls, and the names they use."""
+    """Returns the source of `forward` and of what it calls, and the names that they use."""
     sources = {}
     used = ["forward"]
     for name in used:
@@ -73,9 +76,32 @@ def _code(kind: type) -> tuple[str, set[str]]:
         ):
             continue
         if isinstance(function := inspect.unwrap(method), FunctionType):
-            sources[name] = _source(function)
+            sources[name] = "\n".join(map(_source, _with_helpers(function)))
             used += function.__code__.co_names
     return "\n".join(sorted(sources.values())), {*used} - sources.keys()
+
+
+def _with_helpers(function: FunctionType) -> list[FunctionType]:
+    """Returns a function and the user's own functions that it names, directly or through others."""
+    found = [function]
+    for caller in found:
+        names = _names(caller.__code__)
+        named = [caller.__globals__.get(name) for name in names]
+        modules = [value for value in named if isinstance(value, ModuleType)]
+        for value in named + [vars(module).get(name) for module in modules for name in names]:
+            if isinstance(value, FunctionType) and _is_users(value) and value not in found:
+                found.append(value)
+    return [function, *sorted(found[1:], key=_source)]
+
+
+def _names(code: CodeType) -> list[str]:
+    nested = (_names(inner) for inner in code.co_consts if isinstance(inner, CodeType))
+    return [*code.co_names, *chain.from_iterable(nested)]
+
+
+def _is_users(function: FunctionType) -> bool:
+    package = str(function.__module__).partition(".")[0]
+    return package not in _LIBRARIES and "-packages/" not in function.__code__.co_filename
 
 
 def _source(function: FunctionType) -> str:

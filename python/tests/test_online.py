@@ -314,6 +314,20 @@ def test_a_fingerprint_ignores_dropout_and_compilation():
     assert fingerprint(torch.nn.ELU(1.0), 0.1) != fingerprint(torch.nn.ELU(2.0), 0.1)
 
 
+def test_a_fingerprint_covers_the_functions_that_a_model_calls(tmp_path):
+    def fingerprint(factor):
+        path = tmp_path / f"model_{factor}.py"
+        path.write_text(
+            f"import torch\ndef scale(x): return {factor} * x\n"
+            "class Model(torch.nn.Module):\n def forward(self, xs): return [scale(x) for x in xs]"
+        )
+        names = {"__name__": "model"}
+        exec(compile(path.read_text(), path, "exec"), names)
+        return _network.fingerprint(names["Model"]())
+
+    assert fingerprint(2) == fingerprint(2) != fingerprint(3)
+
+
 def test_the_limit_judges_evaluation_mode(cluster, job, folder):
     model = Clicks(job, lambda logits: logits.clone() if model.training else -logits)
     folder.add_clicks(rows=2048)

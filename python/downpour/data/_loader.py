@@ -293,6 +293,7 @@ class Loader:
 
     def _open(self, job: _native.Job) -> _native.Loop:
         source = self.source
+        self.is_left_behind = False
         if isinstance(source, Stream):
             paths = source.open(job)
         else:

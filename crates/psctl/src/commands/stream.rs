@@ -27,7 +27,8 @@ Examples:
   psctl stream skip ctr --from 2026-12-01T14:00:00Z --until 2026-12-01T15:00:00Z
   psctl stream skip ctr --from 2h --until now --dry-run
 
-A record's time is its Kafka timestamp, or the time of its file or commit. Running workers apply the range from their next task on. To undo records that are trained, restore a checkpoint first.")]
+A record's time is its Kafka timestamp, or the time of its file or commit. Running workers apply \
+the range from their next task on. To undo records that are trained, restore a checkpoint first.")]
     Skip {
         #[command(flatten)]
         target: Target,
