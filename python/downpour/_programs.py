@@ -28,7 +28,8 @@ def _locate_library(variable: str, module: str, pattern: str) -> None:
 
 
 _locate_library("ORT_DYLIB_PATH", "onnxruntime", "capi/libonnxruntime.*")
-_locate_library("DOWNPOUR_LIBRDKAFKA", "confluent_kafka", "../confluent_kafka.libs/librdkafka*")
+_KAFKA_FOLDER = ".dylibs" if sys.platform == "darwin" else "../confluent_kafka.libs"
+_locate_library("DOWNPOUR_LIBRDKAFKA", "confluent_kafka", f"{_KAFKA_FOLDER}/librdkafka*")
 
 #: The command that runs the program named by its next argument.
 LAUNCHER = [sys.executable, "-S", "-c", _START, _PARENT]

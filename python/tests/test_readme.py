@@ -18,8 +18,11 @@ def test_first_example_is_the_quickstart(page: str) -> None:
     assert example and example[1] == QUICKSTART.read_text()
 
 
-def test_example_learns_on_a_sample_of_the_data(tmp_path: Path) -> None:
-    """test_wheel.py checks the AUC on all of the data, with an optimized build."""
+def test_example_learns_with_the_portable_fallbacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """test_wheel.py checks the AUC on all of the data, with an optimized build for Linux."""
+    monkeypatch.setenv("DOWNPOUR_PORTABLE", "1")
     data = Path("data/datasets/census-income")
     (tmp_path / data).mkdir(parents=True)
     (tmp_path / data).with_suffix(".toml").symlink_to((ROOT / data).with_suffix(".toml"))

@@ -24,7 +24,7 @@ use downpour_bench::System;
 use downpour_bench::child::Child;
 use downpour_bench::protocol::{BaselineConfig, Inbox, Peer, Role};
 use downpour_bench::worker;
-use downpour_local::cpu_time;
+use downpour_platform::platform;
 
 use client::Baseline;
 
@@ -141,7 +141,10 @@ impl System for Server {
     }
 
     fn cpu_s(&self) -> Option<f64> {
-        self.children.iter().map(|child| Some(cpu_time(child.pid())?.as_secs_f64())).sum()
+        self.children
+            .iter()
+            .map(|child| Some(platform().cpu_time(child.pid())?.as_secs_f64()))
+            .sum()
     }
 }
 

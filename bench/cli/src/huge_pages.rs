@@ -1,22 +1,16 @@
 //! Gives the baselines' arrays the huge pages that the server's tables have.
 
-use rustix::mm::{Advice, madvise};
+use downpour_platform::{Pages, platform};
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Returns an empty vector whose capacity is in huge pages, if the kernel provides them.
-#[allow(unsafe_code)]
 pub(crate) fn with_capacity<T>(capacity: usize) -> Vec<T> {
     let mut vector = Vec::<T>::with_capacity(capacity);
     let start = vector.as_mut_ptr().cast::<u8>();
     let head = start.align_offset(HUGE_PAGE_BYTES);
     let pages = (capacity * size_of::<T>()).saturating_sub(head) / HUGE_PAGE_BYTES;
-    if pages > 0 {
-        // SAFETY: the range is inside the vector's allocation, and the advice changes no contents.
-        let _ = unsafe {
-            madvise(start.add(head).cast(), pages * HUGE_PAGE_BYTES, Advice::LinuxHugepage)
-        };
-    }
+    platform().advise_pages(start.addr() + head, pages * HUGE_PAGE_BYTES, Pages::Huge);
     vector
 }
 

@@ -5,19 +5,14 @@
 //! client, and serves one client until it disconnects, so that two scale commands cannot interfere.
 //! [`ControlClient`] is the client side.
 
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use downpour_platform::platform;
 use downpour_proto::access::Role;
-use rustix::fs::{Mode, fchmod};
-use rustix::net::{
-    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +23,6 @@ const SOCKET: &str = "control.sock";
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 /// Limit on the response size. Describing 64 servers takes about a tenth of it.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
-/// Length of the queue of pending connections.
-const BACKLOG: i32 = 8;
 /// Time a server gets to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -206,21 +199,10 @@ fn write_line(stream: &mut UnixStream, value: &impl Serialize) -> io::Result<()>
     stream.write_all(format!("{}\n", serde_json::to_string(value)?).as_bytes())
 }
 
-/// Returns a path to the socket through the directory's file descriptor. Socket addresses are
-/// limited to about 100 bytes, but the directory path can be longer.
-fn short_path(dir: &File) -> String {
-    format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())
-}
-
 fn listener(dir: &Path) -> io::Result<UnixListener> {
-    let dir = File::open(dir)?;
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    // Set the permissions before binding, so that the socket is never accessible to others.
-    fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
-    bind(&socket, &SocketAddrUnix::new(short_path(&dir))?)?;
-    listen(&socket, BACKLOG)?;
-    Ok(socket.into())
+    let listener = platform().listen_in(dir, SOCKET)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }
 
 /// The client side of the control socket. No other client can scale the cluster while it is
@@ -237,17 +219,13 @@ impl ControlClient {
     /// # Errors
     /// Fails if no cluster runs in `dir`, or if it was killed.
     pub fn connect(dir: &Path, timeout: Duration) -> Result<Self, Error> {
-        let no_cluster = || Error::NoCluster { dir: dir.to_owned() };
-        let opened = File::open(dir).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => no_cluster(),
-            _ => Error::io(format!("cannot open {}", dir.display()))(error),
+        let stream = platform().connect_in(dir, SOCKET).map_err(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => {
+                Error::NoCluster { dir: dir.to_owned() }
+            }
+            ErrorKind::ConnectionRefused => Error::ClusterKilled { dir: dir.to_owned() },
+            _ => Error::io(format!("cannot connect to {}", dir.join(SOCKET).display()))(error),
         })?;
-        let stream =
-            UnixStream::connect(short_path(&opened)).map_err(|error| match error.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory => no_cluster(),
-                ErrorKind::ConnectionRefused => Error::ClusterKilled { dir: dir.to_owned() },
-                _ => Error::io(format!("cannot connect to {}", dir.join(SOCKET).display()))(error),
-            })?;
         stream
             .set_read_timeout(Some(timeout))
             .map_err(Error::io("cannot set the socket timeout"))?;

@@ -1,10 +1,11 @@
 //! Stops the processes that a user's program leaves behind, such as data loader workers.
 
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
+use downpour_platform::platform;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Time the rest of a group gets to exit after SIGTERM.
@@ -45,17 +46,10 @@ impl Group {
         Instant::now() >= deadline || !self.has_members()
     }
 
-    /// Returns true if the group has a member other than zombies and the watchdog; see
-    /// proc_pid_stat(5).
+    /// Returns true if the group has a member other than zombies and the watchdog.
     fn has_members(&self) -> bool {
-        let id = self.id.as_raw_nonzero().to_string();
-        let watchdog = self.watchdog.id().to_string();
-        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        processes.filter(|process| process.file_name() != *watchdog).any(|process| {
-            let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
-            let fields = Vec::from_iter(stat.rsplit(") ").next().unwrap_or_default().split(' '));
-            matches!(fields[..], [state, _parent, group, ..] if state != "Z" && group == id)
-        })
+        let members = platform().group_members(self.id.as_raw_nonzero().get().unsigned_abs());
+        members.into_iter().any(|member| member != self.watchdog.id())
     }
 }
 

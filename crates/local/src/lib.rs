@@ -60,7 +60,7 @@ pub use error::Error;
 use ports::Port;
 pub use ports::free_port;
 use process::Program;
-pub use process::{Interrupt, Process, cpu_time};
+pub use process::{Interrupt, Process};
 pub use rank::Rank;
 pub use secret::Secret;
 pub use share::Share;

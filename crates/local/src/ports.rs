@@ -6,8 +6,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use rustix::net::sockopt::set_socket_reuseaddr;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
+use downpour_platform::platform;
 
 use super::Error;
 
@@ -23,14 +22,10 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Reserves a port if it is free. The bound, non-listening socket blocks binds without
-    /// `SO_REUSEADDR`. The servers set that option, so they can still listen.
+    /// Reserves a port if it is free.
     fn reserve(number: u16) -> Option<Port> {
-        let socket =
-            socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
-        let reservation = socket.ok()?;
-        bind(&reservation, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
-        set_socket_reuseaddr(&reservation, true).ok()?;
+        let reservation =
+            platform().reserve_port(SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
         Some(Port { number, _socket: reservation })
     }
 

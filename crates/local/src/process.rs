@@ -1,7 +1,7 @@
 //! A child process that can be restarted.
 
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use downpour_platform::{ignores_signal, platform};
 use downpour_proto::transport::tls::DIR_VARIABLE;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -41,7 +42,9 @@ impl Interrupt {
         flag::register(SIGINT, is_repeated)?;
         let signals = [SIGINT, SIGTERM, SIGHUP];
         // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
-        for signal in signals.into_iter().filter(|&signal| signal != SIGHUP || !ignores(SIGHUP)) {
+        for signal in
+            signals.into_iter().filter(|&signal| signal != SIGHUP || !ignores_signal(SIGHUP))
+        {
             flag::register(signal, interrupt.0.clone())?;
         }
         Ok(interrupt)
@@ -56,14 +59,6 @@ impl Interrupt {
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
-}
-
-/// Returns true if this process ignores `signal`; see proc_pid_status(5).
-fn ignores(signal: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.unwrap_or(0) >> (signal - 1) & 1 == 1
 }
 
 /// Environment variables that identify one server or cluster. Children must not inherit them.
@@ -106,7 +101,7 @@ pub struct Process {
     spawner: Spawner,
     interrupt: Interrupt,
     child: Option<Child>,
-    /// The process group of a running user's program.
+    /// The process group of a running user's program, or of any that the system would not kill.
     group: Option<Group>,
     /// Exit status of the last incarnation.
     status: Option<ExitStatus>,
@@ -186,10 +181,11 @@ impl Process {
                 both.map_err(Error::io(format!("cannot open {}", log.display())))?;
             command.stdout(output).stderr(errors);
         }
+        let needs_watchdog = !platform().kill_with_parent(&mut command) || user_env.is_some();
         let child = self.spawner.spawn(command);
         let child =
             child.map_err(Error::io(format!("cannot start {name} ({})", path.display())))?;
-        let group = user_env.as_ref().map(|_| Group::of(&child)).transpose();
+        let group = needs_watchdog.then(|| Group::of(&child)).transpose();
         self.child = Some(child);
         self.status = None;
         self.group = group.map_err(Error::io(format!("cannot start /bin/sh to watch {name}")))?;
@@ -237,7 +233,7 @@ impl Process {
             let exited = waitid(WaitId::Pid(pid), options).map_err(Error::io(action()))?.is_some();
             if exited && self.group.as_mut().is_none_or(Group::poll_stop) {
                 self.group = None;
-                self.cpu += cpu_time(child.id()).unwrap_or_default();
+                self.cpu += platform().cpu_time(child.id()).unwrap_or_default();
                 self.status = Some(child.wait().map_err(Error::io(action()))?);
                 self.child = None;
             }
@@ -358,7 +354,7 @@ impl Process {
 
     /// Returns the CPU time of all incarnations.
     pub fn cpu(&self) -> Duration {
-        self.cpu + self.pid().and_then(cpu_time).unwrap_or_default()
+        self.cpu + self.pid().and_then(|pid| platform().cpu_time(pid)).unwrap_or_default()
     }
 
     /// Returns the last lines of the log.
@@ -383,34 +379,4 @@ fn tail(path: &Path) -> io::Result<String> {
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
     Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n"))
-}
-
-/// Returns the user plus system CPU time of a running or unreaped process, with 10 ms resolution,
-/// or `None` if the process does not exist.
-#[must_use]
-pub fn cpu_time(pid: u32) -> Option<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let seconds = ticks(&stat)? as f64 / rustix::param::clock_ticks_per_second() as f64;
-    Some(Duration::from_secs_f64(seconds))
-}
-
-/// Sums fields 14 (`utime`) and 15 (`stime`) of `/proc/PID/stat`. Field 2 is the process name in
-/// parentheses and may contain any character.
-fn ticks(stat: &str) -> Option<u64> {
-    let (_, after_name) = stat.rsplit_once(") ")?;
-    let mut fields = after_name.split(' ').skip(11).map(|field| field.parse::<u64>().ok());
-    Some(fields.next()?? + fields.next()??)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_are_parsed_after_any_process_name() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 100 0 0 0 31 11 0 0 20 0 1 0 5 6 7";
-        assert_eq!(ticks(stat), Some(42));
-        assert_eq!(ticks("7 (a) S 1"), None);
-        assert!(cpu_time(std::process::id()).is_some());
-    }
 }

@@ -9,8 +9,6 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::sync::mpsc::{self, Receiver, Sender};
 
-use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
-
 type Request = (Command, Sender<io::Result<Child>>);
 
 /// A cheaply cloneable handle to the spawner thread.
@@ -32,11 +30,11 @@ impl Spawner {
         Ok(Self { requests })
     }
 
-    /// Spawns `command` so that it is killed when this process exits. The child gets its own
+    /// Spawns `command` on the thread that outlives the children. The child gets its own
     /// process group, so Ctrl-C reaches only this process, which then stops the children in order.
     pub(super) fn spawn(&self, mut command: Command) -> io::Result<Child> {
         command.process_group(0);
-        die_with_parent(&mut command);
+        ignore_warnings(&mut command);
         let (reply, result) = mpsc::channel();
         let gone = |_| io::Error::other("the spawner thread has exited");
         self.requests
@@ -46,25 +44,16 @@ impl Spawner {
     }
 }
 
+/// A scheduler's warning must not kill a program that has no handler for it.
 #[allow(unsafe_code)]
-fn die_with_parent(command: &mut Command) {
-    let parent = getpid();
-    let before_exec = move || {
-        set_parent_process_death_signal(Some(Signal::KILL))?;
-        // A scheduler's warning must not kill a program that has no handler for it.
+fn ignore_warnings(command: &mut Command) {
+    let before_exec = || {
         for warning in [libc::SIGUSR1, libc::SIGUSR2] {
-            // SAFETY: This call is async-signal-safe, and installs no function.
+            // SAFETY: This call installs no function.
             unsafe { libc::signal(warning, libc::SIG_IGN) };
         }
-        // If the parent died between the fork and this point, the signal would never be sent.
-        if getppid() == Some(parent) {
-            Ok(())
-        } else {
-            Err(io::Error::from(rustix::io::Errno::SRCH))
-        }
+        Ok(())
     };
-    // SAFETY: Between fork and exec, the closure only makes system calls.
-    // It takes no lock, does not allocate (an `io::Error` made from an errno is just a number), and
-    // touches no memory except its stack and the copied `parent`.
+    // SAFETY: The closure makes only calls that are async-signal-safe.
     unsafe { command.pre_exec(before_exec) };
 }

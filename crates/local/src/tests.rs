@@ -120,21 +120,24 @@ fn child_dies_when_its_parent_is_killed() {
         std::thread::sleep(DEADLINE);
         return;
     }
-    let mut parent = Command::new(std::env::current_exe().expect("this test"))
-        .args(["--exact", "tests::child_dies_when_its_parent_is_killed", "--nocapture"])
-        .env(ROLE, "1")
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("starts");
-    let lines = std::io::BufReader::new(parent.stdout.take().expect("piped")).lines();
-    let child = lines
-        .map_while(Result::ok)
-        .find_map(|line| line.split_once("child ").map(|(_, pid)| pid.to_owned()));
-    let stat = format!("/proc/{}/stat", child.expect("the child's pid"));
-    assert!(is_alive(&stat));
-    parent.kill().expect("killed");
-    parent.wait().expect("reaped");
-    wait_until("the child is gone", || !is_alive(&stat));
+    for portable in ["0", "1"] {
+        let mut parent = Command::new(std::env::current_exe().expect("this test"))
+            .args(["--exact", "tests::child_dies_when_its_parent_is_killed", "--nocapture"])
+            .env(ROLE, "1")
+            .env("DOWNPOUR_PORTABLE", portable)
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("starts");
+        let lines = std::io::BufReader::new(parent.stdout.take().expect("piped")).lines();
+        let child = lines
+            .map_while(Result::ok)
+            .find_map(|line| line.split_once("child ").map(|(_, pid)| pid.to_owned()));
+        let stat = format!("/proc/{}/stat", child.expect("the child's pid"));
+        assert!(is_alive(&stat));
+        parent.kill().expect("killed");
+        parent.wait().expect("reaped");
+        wait_until("the child is gone", || !is_alive(&stat));
+    }
 }
 
 /// Returns true if the process exists and is not a zombie.

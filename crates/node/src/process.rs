@@ -36,9 +36,11 @@ pub struct Node {
 /// Raises this process's soft limit on open files to its hard limit. The usual soft limit of 1,024
 /// is too low for a connection from every worker of a large job.
 pub fn raise_open_file_limit() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS has no hard limit, but may refuse more than its OPEN_MAX.
+    let at_least = current.map(|current| current.max(10_240));
     // If this fails, the process still works with fewer connections.
-    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(at_least), maximum });
 }
 
 /// Runs `serve` as the process `service`, with a multi-threaded runtime, telemetry, signal handling

@@ -14,10 +14,11 @@ use ort::value::{DynValue, PrimitiveTensorElementType, Tensor};
 
 use crate::{Error, Result};
 
-const LIBRARY: &str = "libonnxruntime.so";
+const LIBRARY: &str =
+    if cfg!(target_os = "macos") { "libonnxruntime.dylib" } else { "libonnxruntime.so" };
 /// Prints the library in Python's `onnxruntime` package, without importing the package.
 const FIND_IN_PYTHON: &str = "import importlib.util as u, pathlib as p; \
-    print(*p.Path(u.find_spec('onnxruntime').origin).parent.glob('capi/libonnxruntime.so*'))";
+    print(*p.Path(u.find_spec('onnxruntime').origin).parent.glob('capi/libonnxruntime.*'))";
 
 fn failed(error: impl std::fmt::Display) -> Error {
     Error::Runtime(error.to_string())

@@ -64,7 +64,8 @@ pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_TIMEOUT);
     socket.set_tcp_keepalive(&probes.with_retries(1))?;
-    socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT))
+    let timeout = KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT;
+    downpour_platform::platform().set_tcp_timeout(std::os::fd::AsFd::as_fd(stream), timeout)
 }
 
 /// Does nothing, because simulated connections need no tuning. See [`super::net`].

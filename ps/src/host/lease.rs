@@ -14,14 +14,8 @@ pub(crate) struct BootTime(Duration);
 
 impl BootTime {
     /// Returns the current time.
-    #[allow(unsafe_code)]
     pub(crate) fn now() -> Self {
-        let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // Call libc, not rustix, because the simulation intercepts libc and rustix bypasses it.
-        //
-        // SAFETY: `now` is valid for writes, and every Linux kernel has this clock.
-        unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
-        BootTime(Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32))
+        BootTime(downpour_platform::platform().boot_time())
     }
 }
 

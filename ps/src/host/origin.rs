@@ -12,9 +12,7 @@ pub(crate) fn of(bound: SocketAddr) -> String {
 
 #[cfg(not(feature = "sim"))]
 fn system() -> Option<String> {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let network = std::fs::read_link("/proc/self/ns/net").ok()?;
-    Some(format!("{}/{}", boot.trim(), network.display()))
+    downpour_platform::platform().network_id()
 }
 
 /// Each simulated host has its own address, so the address alone identifies it.
@@ -23,7 +21,7 @@ fn system() -> Option<String> {
     Some("simulated".into())
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::of;
 

@@ -100,7 +100,8 @@ impl DataThreads {
     /// Raises the nice value of the threads by `amount`.
     pub(crate) fn lower_priority(&self, amount: u8) {
         for handle in self.handles.iter().filter(|_| amount > 0) {
-            handle.spawn(async move { _ = rustix::process::nice(amount.into()) });
+            handle
+                .spawn(async move { downpour_platform::platform().lower_thread_priority(amount) });
         }
     }
 
@@ -150,7 +151,9 @@ fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Re
     let handle = runtime.handle().clone();
     let token = shutdown.token();
     let run = move || {
-        use_batch_scheduling();
+        // A client on this machine sends to several threads in a row. If the first one preempted
+        // it, that thread would serve its whole part while the other cores sit idle.
+        downpour_platform::platform().use_batch_scheduling();
         runtime.block_on(async {
             token.cancelled().await;
             tokio::time::sleep(linger).await;
@@ -159,22 +162,6 @@ fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Re
     let named = std::thread::Builder::new().name(format!("data-{number}"));
     named.spawn(run).context("cannot start a data thread")?;
     Ok(handle)
-}
-
-/// Switches the thread to `SCHED_BATCH`, so that it does not preempt the sender of a request.
-///
-/// A client on the same machine sends to several threads in a row. With preemption, the first
-/// thread would serve its entire part before the next got its request, while other cores sit idle.
-#[cfg(not(feature = "sim"))]
-#[allow(unsafe_code)]
-fn use_batch_scheduling() {
-    let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the call only reads `parameters`, and PID 0 is the calling thread.
-    let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters) };
-    if result != 0 {
-        let error = std::io::Error::last_os_error();
-        tracing::debug!(%error, "failed to set SCHED_BATCH for a data thread; using the default policy");
-    }
 }
 
 /// Returns the current runtime, because a simulation has only one thread.
@@ -188,6 +175,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[cfg(target_os = "linux")]
     async fn data_threads_use_batch_scheduling() {
         let threads = DataThreads::start(1, &Shutdown::new(), Duration::ZERO).expect("a thread");
         let stat = threads.handles[0].spawn(async {

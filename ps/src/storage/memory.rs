@@ -12,7 +12,6 @@
 //! without them. The rows that a contribution may create count from the time it arrives, once per
 //! session that names a new key.
 
-use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -190,12 +189,10 @@ fn counted_bytes() -> u64 {
 /// Returns the current resident memory of the process, in bytes.
 ///
 /// # Errors
-/// Fails if `/proc/self/statm` cannot be read.
+/// Fails if the system does not report it.
 pub(crate) fn resident_bytes() -> anyhow::Result<u64> {
-    let statm = fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
-    let pages = statm.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
-    let pages = pages.context("cannot find the resident page count in /proc/self/statm")?;
-    Ok(pages * rustix::param::page_size() as u64)
+    let usage = memory_stats::memory_stats().context("cannot read the server's memory use")?;
+    Ok(usage.physical_mem as u64)
 }
 
 #[cfg(test)]

@@ -328,7 +328,7 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
 /// disk then works while more data is produced, and reusing the pages is cheaper than touching
 /// fresh memory (docs/internals/optimizations.md).
 fn evict(file: &File) {
-    _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    downpour_platform::platform().evict_file(file);
 }
 
 /// A multipart upload. All parts but the last have the same size, which some stores require.

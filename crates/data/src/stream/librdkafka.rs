@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 
 use crate::{Error, Result};
 
-const LIBRARY: &str = "librdkafka.so.1";
+const LIBRARY: &str =
+    if cfg!(target_os = "macos") { "librdkafka.1.dylib" } else { "librdkafka.so.1" };
 /// Prints the library in Python's `confluent-kafka` package, without importing the package.
 const FIND_IN_PYTHON: &str = "import importlib.util as u, pathlib as p; \
     print(*p.Path(u.find_spec('confluent_kafka').origin).parents[1]\
-    .glob('confluent_kafka.libs/librdkafka*'))";
+    .glob('confluent_kafka*/**/librdkafka*'))";
 const TIMEOUT_MS: c_int = 4000;
 
 /// The time for [`Client::offsets`] that stands for the first retained offset.

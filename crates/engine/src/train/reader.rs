@@ -27,7 +27,7 @@ pub(crate) use known_inputs::KnownInputs;
 use stream::StreamReader;
 
 /// The reader and the threads that it starts work ahead, so the training thread goes first.
-const NICE: i32 = 5;
+const NICE: u8 = 5;
 
 /// A message from the reader thread.
 #[allow(
@@ -70,10 +70,7 @@ pub(crate) fn start(
     let started = Cell::new(SystemTime::now());
     let reader = Reader { dataset, check, warnings, layout, read_options, send, progress, started };
     let read = move || {
-        // Other systems would apply this to the whole process.
-        if cfg!(target_os = "linux") {
-            _ = rustix::process::nice(NICE);
-        }
+        downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
             Assignment::Splits(range) => reader.read_splits(&range, &reader.layout.schema),
             Assignment::All(known) => reader.read_splits(&(0..usize::MAX), &known.schema),

@@ -182,8 +182,9 @@ impl Drop for Mapping {
 mod sys {
     use std::ptr::{NonNull, null_mut};
 
+    use downpour_platform::{Pages, platform};
     use parking_lot::Mutex;
-    use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+    use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
     use super::{CHUNK_BYTES, PageSize};
 
@@ -233,8 +234,8 @@ mod sys {
     /// ends.
     fn map_aligned(bytes: usize, pages: PageSize) -> Option<NonNull<u8>> {
         let advice = match pages {
-            PageSize::Small => Advice::LinuxNoHugepage,
-            PageSize::Huge => Advice::LinuxHugepage,
+            PageSize::Small => Pages::Small,
+            PageSize::Huge => Pages::Huge,
         };
         let mapped = bytes.checked_add(CHUNK_BYTES)?;
         let access = ProtFlags::READ | ProtFlags::WRITE;
@@ -252,7 +253,7 @@ mod sys {
                 let _ = munmap(start.cast(), head);
             }
             let _ = munmap(chunks.add(bytes).cast(), CHUNK_BYTES - head);
-            let _ = madvise(chunks.cast(), bytes, advice);
+            platform().advise_pages(chunks.addr(), bytes, advice);
             NonNull::new(chunks)
         }
     }
@@ -260,13 +261,7 @@ mod sys {
     /// Collapses a chunk's small pages into one huge page. This is best effort: the chunk may be
     /// unmapped already, or the kernel may be unable to do it.
     pub(super) fn make_huge(chunk: usize) {
-        let chunk = std::ptr::without_provenance_mut::<libc::c_void>(chunk);
-        // SAFETY: neither advice changes the contents of the memory, regardless of its current
-        // owner.
-        unsafe {
-            libc::madvise(chunk, CHUNK_BYTES, libc::MADV_HUGEPAGE);
-            libc::madvise(chunk, CHUNK_BYTES, libc::MADV_COLLAPSE);
-        }
+        platform().advise_pages(chunk, CHUNK_BYTES, Pages::Collapsed);
     }
 
     /// # Safety
@@ -279,7 +274,7 @@ mod sys {
             // Unmapping a hole splits one mapping into two. If the process is at its mapping limit,
             // release the memory but keep the addresses.
             if munmap(start, bytes).is_err() {
-                let _ = madvise(start, bytes, Advice::LinuxDontNeed);
+                libc::madvise(start, bytes, libc::MADV_DONTNEED);
             }
         }
     }
@@ -326,6 +321,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn many_chunks_of_both_page_sizes_use_few_mappings() {
         let kinds = [PageSize::Small, PageSize::Huge].into_iter().cycle().take(1024);
         let chunks: Vec<_> = kinds.map(|pages| map(1, pages)).collect();

@@ -97,7 +97,8 @@ impl Report {
             pipeline_depth: mean(|worker| worker.pipeline_depth),
             test_auc: number("auc"),
             test_logloss: number("logloss"),
-            cpu_s_per_msample: per_sample(cost.cpu.as_secs_f64() * 1e6),
+            cpu_s_per_msample: per_sample(cost.cpu.as_secs_f64() * 1e6)
+                .filter(|_| !cost.cpu.is_zero()),
             wall_s: wall.as_secs_f64(),
             validations: validations(&files, args.workers),
             validation: None,

@@ -5,6 +5,7 @@ use std::{env, fs};
 
 use anyhow::ensure;
 use downpour_core::model::storage::Storage;
+use downpour_platform::memory_bytes;
 
 use crate::output::{bytes, plural};
 
@@ -21,7 +22,7 @@ pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
 
 /// Returns the server's limit in bytes, or 0 for none.
 pub(super) fn for_server(requested: Option<u64>, workers: u16) -> anyhow::Result<u64> {
-    let Some(total) = [of_machine(), of_cgroup(), of_slurm()].into_iter().flatten().min() else {
+    let Some(total) = [memory_bytes(), of_cgroup(), of_slurm()].into_iter().flatten().min() else {
         return Ok(requested.unwrap_or(0));
     };
     let left = total.saturating_sub(u64::from(workers) * WORKER_BYTES_MIN);
@@ -35,12 +36,6 @@ pub(super) fn for_server(requested: Option<u64>, workers: u16) -> anyhow::Result
         plural(workers, "worker")
     );
     Ok(server)
-}
-
-fn of_machine() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let kib: u64 = text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
 }
 
 /// Returns the lowest limit of this process's group and its ancestors; see cgroups(7).

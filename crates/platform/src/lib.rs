@@ -1,0 +1,199 @@
+//! The system calls that only Linux has, each with a portable fallback.
+//!
+//! Every method of [`Platform`] has a default that needs only POSIX, and Linux overrides it. With
+//! `DOWNPOUR_PORTABLE=1`, Linux uses the defaults too, so that they can be tested there.
+
+#[cfg(target_os = "linux")]
+mod linux;
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::net::{SocketAddrV4, TcpListener, UdpSocket};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// Returns the platform of this process.
+#[must_use]
+pub fn platform() -> &'static dyn Platform {
+    #[cfg(target_os = "linux")]
+    if linux::is_enabled() {
+        return &linux::Linux;
+    }
+    &Portable
+}
+
+struct Portable;
+
+impl Platform for Portable {}
+
+/// The pages that a range of memory should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pages {
+    Small,
+    /// Huge pages for the parts that have not been written yet.
+    Huge,
+    /// Huge pages for all parts, which may copy them.
+    Collapsed,
+}
+
+/// What differs between operating systems. A hint that is unavailable costs only speed.
+pub trait Platform: Sync {
+    /// Returns the time of a monotonic clock that counts sleep, as `CLOCK_MONOTONIC` does on macOS.
+    fn boot_time(&self) -> Duration {
+        clock(libc::CLOCK_MONOTONIC)
+    }
+
+    /// Identifies the network stack until the next boot, if the system can.
+    fn network_id(&self) -> Option<String> {
+        None
+    }
+
+    /// Raises the nice value of the calling thread. POSIX would apply it to the whole process.
+    fn lower_thread_priority(&self, _amount: u8) {}
+
+    /// Hints that the calling thread should not preempt another when it wakes up.
+    fn use_batch_scheduling(&self) {}
+
+    /// Hints at the pages for an aligned range of addresses, which need not be mapped.
+    fn advise_pages(&self, _address: usize, _bytes: usize, _pages: Pages) {}
+
+    /// Hints that a file's modified pages should be written, and its others evicted from the cache.
+    fn evict_file(&self, _file: &File) {}
+
+    /// Closes a TCP connection once data has been unacknowledged for `timeout`, if the system can.
+    fn set_tcp_timeout(&self, _socket: BorrowedFd<'_>, _timeout: Duration) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Keeps other callers from reserving a free TCP port until the result is dropped. A server can
+    /// still listen on it.
+    fn reserve_port(&self, address: SocketAddrV4) -> io::Result<OwnedFd> {
+        // BSD does not let a server bind next to another TCP socket, so the UDP port is the lock.
+        let lock = UdpSocket::bind(address)?;
+        TcpListener::bind(address)?;
+        Ok(lock.into())
+    }
+
+    /// Creates the socket `name` in `dir`, for this user only. Without Linux, its path is limited
+    /// to about 100 bytes.
+    fn listen_in(&self, dir: &Path, name: &str) -> io::Result<UnixListener> {
+        let path = dir.join(name);
+        let listener = UnixListener::bind(&path)?;
+        fs::set_permissions(path, Permissions::from_mode(0o600))?;
+        Ok(listener)
+    }
+
+    /// Connects to a socket of [`Platform::listen_in`].
+    fn connect_in(&self, dir: &Path, name: &str) -> io::Result<UnixStream> {
+        UnixStream::connect(dir.join(name))
+    }
+
+    /// Makes the system kill the child when the thread that spawns it ends. Returns false if the
+    /// system cannot.
+    fn kill_with_parent(&self, _command: &mut Command) -> bool {
+        false
+    }
+
+    /// Returns the IDs of the processes in a process group, without zombies.
+    fn group_members(&self, group: u32) -> Vec<u32> {
+        let listed = Command::new("ps").args(["-A", "-opid=", "-opgid=", "-ostat="]).output();
+        let listed = listed.map(|output| output.stdout).unwrap_or_default();
+        let member = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+            [pid, own, state] if own.parse() == Ok(group) && !state.starts_with('Z') => {
+                pid.parse().ok()
+            }
+            _ => None,
+        };
+        String::from_utf8_lossy(&listed).lines().filter_map(member).collect()
+    }
+
+    /// Returns the user plus system CPU time of a running or unreaped process, if it is known.
+    fn cpu_time(&self, _pid: u32) -> Option<Duration> {
+        None
+    }
+}
+
+/// Calls libc and not rustix, because the simulation intercepts only libc.
+fn clock(id: libc::clockid_t) -> Duration {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `now` is valid for writes.
+    unsafe { libc::clock_gettime(id, &raw mut now) };
+    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)
+}
+
+/// Returns the size of the machine's memory in bytes.
+#[must_use]
+pub fn memory_bytes() -> Option<u64> {
+    // SAFETY: The call has no preconditions.
+    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
+    Some(u64::try_from(pages).ok()? * rustix::param::page_size() as u64)
+}
+
+/// Returns true if this process ignores `signal`.
+#[must_use]
+pub fn ignores_signal(signal: i32) -> bool {
+    // SAFETY: Zeros are a valid action, and without a new action the call only writes `action`.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::os::unix::process::CommandExt as _;
+
+    use super::*;
+
+    fn platforms() -> [&'static dyn Platform; 2] {
+        [platform(), &Portable]
+    }
+
+    #[test]
+    fn a_reserved_port_admits_a_server_but_no_reservation() {
+        for platform in platforms() {
+            let mut addresses =
+                (9000..10_000).map(|port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port));
+            let (address, _reserved) = addresses
+                .find_map(|address| Some((address, platform.reserve_port(address).ok()?)))
+                .unwrap();
+            assert!(platform.reserve_port(address).is_err());
+            TcpListener::bind(address).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_socket_is_private_and_reachable() {
+        let dir = std::env::temp_dir();
+        let name = format!("downpour-{}.sock", std::process::id());
+        for platform in platforms() {
+            let _listener = platform.listen_in(&dir, &name).unwrap();
+            platform.connect_in(&dir, &name).unwrap();
+            assert_eq!(dir.join(&name).metadata().unwrap().permissions().mode() & 0o777, 0o600);
+            fs::remove_file(dir.join(&name)).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_group_has_its_leader_until_that_exits() {
+        let mut child = Command::new("sleep").arg("600").process_group(0).spawn().unwrap();
+        let id = child.id();
+        let members = || platforms().map(|platform| platform.group_members(id));
+        let before = members();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(before, [[id], [id]]);
+        assert!(members().concat().is_empty());
+    }
+
+    #[test]
+    fn rust_ignores_sigpipe_but_not_sigterm() {
+        assert!(ignores_signal(libc::SIGPIPE) && !ignores_signal(libc::SIGTERM));
+    }
+}
