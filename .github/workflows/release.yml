@@ -8,8 +8,11 @@ permissions:
   contents: read
 jobs:
   dist:
-    # The wheel needs the glibc of this system or a later one.
-    runs-on: ubuntu-22.04
+    strategy:
+      matrix:
+        # A wheel needs the glibc of its system or a later one.
+        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -17,6 +20,6 @@ jobs:
       - run: cargo xtask dist
       - uses: actions/upload-artifact@v4
         with:
-          name: dist
+          name: dist-${{ runner.arch }}
           path: target/dist
           if-no-files-found: error

@@ -4,6 +4,7 @@
 #     docker build -f deploy/k8s/Dockerfile --target python -t downpour-python:0.1.0 .
 #     docker build -f deploy/k8s/Dockerfile --target worker -t downpour-worker:0.1.0 .
 # With `--build-context dist=target/dist`, they get the wheel of `cargo xtask dist`.
+# They are for the machine that builds them, or for `--platform linux/arm64` or `linux/amd64`.
 
 # Both must have the same Debian release, so that glibc and libstdc++ match.
 ARG RUST_IMAGE=docker.io/library/rust:1.95.0-slim-bookworm

@@ -69,7 +69,8 @@ pub(crate) fn cluster_test(root: &Path) -> Result<Command> {
 /// `PATH`, because the user's own are more likely to match the version of their cluster.
 fn script(root: &Path, name: &str) -> Result<Command> {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
-    if wheels::SUPPORTED {
+    // The wheel has no programs for aarch64.
+    if wheels::SUPPORTED && cfg!(target_arch = "x86_64") {
         path.push(":");
         path.push(CLIENTS.ensure(root)?);
     }

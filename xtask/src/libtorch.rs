@@ -14,15 +14,24 @@ const LIBTORCH: Package = Package {
     wheels: &[
         Wheel {
             requirement: "torch==2.11.0",
-            sha256: "0f68f4ac6d95d12e896c3b7a912b5871619542ec54d3649cf48cc1edd4dd2756",
+            sha256: wheels::by_architecture(
+                "0f68f4ac6d95d12e896c3b7a912b5871619542ec54d3649cf48cc1edd4dd2756",
+                "f99924682ef0aa6a4ab3b1b76f40dc6e273fca09f367d15a524266db100a723f",
+            ),
         },
         Wheel {
             requirement: "nvidia-cuda-runtime==13.0.96",
-            sha256: "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
+            sha256: wheels::by_architecture(
+                "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
+                "ef9bcbe90493a2b9d810e43d249adb3d02e98dd30200d86607d8d02687c43f55",
+            ),
         },
         Wheel {
             requirement: "nvidia-cuda-cupti==13.0.85",
-            sha256: "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+            sha256: wheels::by_architecture(
+                "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+                "796bd679890ee55fb14a94629b698b6db54bcfd833d391d5e94017dd9d7d3151",
+            ),
         },
     ],
     keep: &[
@@ -30,6 +39,10 @@ const LIBTORCH: Package = Package {
         Keep { from: "torch/lib/libtorch_cpu.so", to: "lib/libtorch_cpu.so" },
         Keep { from: "torch/lib/libc10.so", to: "lib/libc10.so" },
         Keep { from: "torch/lib/libgomp.so.1", to: "lib/libgomp.so.1" },
+        #[cfg(target_arch = "aarch64")]
+        Keep { from: "torch/lib/libarm_", to: "lib/libarm_" },
+        #[cfg(target_arch = "aarch64")]
+        Keep { from: "torch/lib/libnvpl_", to: "lib/libnvpl_" },
         Keep { from: "nvidia/cu13/lib/libcudart.so.13", to: "lib/libcudart.so.13" },
         Keep { from: "nvidia/cu13/lib/libcupti.so.13", to: "lib/libcupti.so.13" },
         Keep { from: "torch-2.11.0.dist-info/licenses/", to: "licenses/" },
@@ -57,7 +70,7 @@ pub(crate) fn ensure(root: &Path) -> Result<PathBuf> {
     match user_override(root) {
         Some(prefix) => validate(prefix),
         None if wheels::SUPPORTED => LIBTORCH.ensure(root),
-        None => Err("LibTorch can only be downloaded for Linux on x86-64; get LibTorch 2.11.0 \
+        None => Err("LibTorch can only be downloaded for Linux; get LibTorch 2.11.0 \
                      from pytorch.org and set LIBTORCH to its directory"
             .into()),
     }

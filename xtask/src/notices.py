@@ -20,7 +20,7 @@ def linked_packages():
     selection = ["--package=downpour-python", "--package=downpour"]
     tree = cargo("tree", *selection, "--edges=normal", "--prefix=none")
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
-    platform = "--filter-platform=x86_64-unknown-linux-gnu"
+    platform = "--filter-platform=host-tuple"
     packages = json.loads(cargo("metadata", "--format-version=1", platform))["packages"]
     return [
         package

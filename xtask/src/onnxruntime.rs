@@ -9,7 +9,10 @@ const ONNXRUNTIME: Package = Package {
     name: "onnxruntime",
     wheels: &[Wheel {
         requirement: "onnxruntime==1.32.0",
-        sha256: "99e1074c4b2197accd5073052a465361be17b89c093b8ffb6e6bd8f986c52df8",
+        sha256: wheels::by_architecture(
+            "99e1074c4b2197accd5073052a465361be17b89c093b8ffb6e6bd8f986c52df8",
+            "e36c187006e7a7c8b8d6d57f1a209dd63f52430dca6c282b177718ad6b841054",
+        ),
     }],
     keep: &[
         Keep { from: "onnxruntime/capi/libonnxruntime.so.1.32.0", to: "libonnxruntime.so" },
@@ -26,11 +29,9 @@ pub(crate) fn ensure(root: &Path) -> Result<PathBuf> {
     match std::env::var_os("ORT_DYLIB_PATH").filter(|path| !path.is_empty()) {
         Some(path) => Ok(path.into()),
         None if wheels::SUPPORTED => Ok(ONNXRUNTIME.ensure(root)?.join("libonnxruntime.so")),
-        None => {
-            Err("ONNX Runtime can only be downloaded for Linux on x86-64; get version 1.22 or \
+        None => Err("ONNX Runtime can only be downloaded for Linux; get version 1.22 or \
                      later and set ORT_DYLIB_PATH to its library"
-                .into())
-        }
+            .into()),
     }
 }
 

@@ -17,7 +17,10 @@ const UV: Package = Package {
     name: "uv",
     wheels: &[Wheel {
         requirement: "uv==0.13.15",
-        sha256: "58264a947daa2a6da71cd7d63542c0cb3369e70aec905fa13d936d7c67c93b28",
+        sha256: wheels::by_architecture(
+            "58264a947daa2a6da71cd7d63542c0cb3369e70aec905fa13d936d7c67c93b28",
+            "7f8d136d62775710dbcf4b00b784ffbee59151d6f6a68e5dc832505290fb4086",
+        ),
     }],
     keep: &[Keep { from: "uv-0.13.15.data/scripts/uv", to: "uv" }],
     announcement: "Downloading uv into .cache/uv (18 MB, once).",

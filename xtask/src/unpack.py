@@ -16,7 +16,7 @@ for wheel in sorted(name for name in os.listdir(directory) if name.endswith(".wh
     with zipfile.ZipFile(os.path.join(directory, wheel)) as archive:
         for entry in archive.infolist():
             name = entry.filename
-            source = next((k for k in keep if k == name or k.endswith("/") and name.startswith(k)), None)
+            source = next((k for k in keep if k == name or k[-1] in "/_" and name.startswith(k)), None)
             if source is None or entry.is_dir():
                 continue
             found.add(source)

@@ -20,7 +20,17 @@ fn prefetch_into<const CACHE: i32, T>(address: *const T) {
     unsafe {
         std::arch::x86_64::_mm_prefetch::<CACHE>(address.cast());
     }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+    #[cfg(all(target_arch = "aarch64", not(miri)))]
+    // SAFETY: A prefetch never faults, and has no effect that the program can observe.
+    unsafe {
+        use std::arch::asm;
+        if CACHE == L1_HINT {
+            asm!("prfm pldl1keep, [{}]", in(reg) address, options(nostack, readonly));
+        } else {
+            asm!("prfm pldl2keep, [{}]", in(reg) address, options(nostack, readonly));
+        }
+    }
+    #[cfg(any(miri, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
     let _ = address;
 }
 

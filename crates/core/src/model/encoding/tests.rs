@@ -21,6 +21,17 @@ fn received(encoding: Encoding, values: &[f32]) -> Vec<f32> {
 }
 
 #[test]
+fn every_architecture_compresses_to_the_same_bytes() {
+    use crate::hash::mix64;
+    let values = Vec::from_iter((0..999).map(|at| f32::from(mix64(at) as i16) / (1.0 + at as f32)));
+    let hash = |encoding| {
+        let bytes = [encoded(encoding, &values), raw(&received(encoding, &values))].concat();
+        bytes.into_iter().fold(0, |hash, byte| mix64(hash ^ u64::from(byte))) as u32
+    };
+    assert_eq!(COMPRESSED.map(hash), [895_737_640, 3_731_397_717, 4_027_795_804]);
+}
+
+#[test]
 fn zeros_and_counts_survive_compression() {
     for encoding in COMPRESSED {
         for values in [[0.0; 3], [0.0, -1.0, 1.0], [255.0, 0.0, 255.0]] {

@@ -135,7 +135,8 @@ impl Schedule {
             LrDecay::Cosine { steps, floor } => {
                 let floor = f64::from(floor);
                 let fraction = steps.multiples_in(time).min(1.0);
-                floor + (base - floor) * (1.0 + (PI * fraction).cos()) / 2.0
+                // The last bit of the system's cosine may differ between machines.
+                floor + (base - floor) * (1.0 + libm::cos(PI * fraction)) / 2.0
             }
         };
         rate as f32
