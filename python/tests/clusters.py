@@ -116,11 +116,11 @@ class Cluster(ExitStack):
         self.connection = self.enter_context(downpour.connect(self.address))
         self.callback(self.leave)
 
-    def add_server(self) -> None:
+    def add_server(self, command: Iterable[str] = ("downpour-ps",)) -> None:
         name = f"ps-{len(self.servers)}"
         flags = [f"--name={name}", f"--listen={new_address()}", f"--coordinators={self.address}"]
         flags += ["--data-threads=1", *self._server_flags]
-        server = Process(self.directory / f"{name}.log", "downpour-ps", *flags)
+        server = Process(self.directory / f"{name}.log", *command, *flags)
         self.callback(server.kill)
         self.servers.append(server)
         wait_until(lambda: server.count(" registered "))
