@@ -93,7 +93,7 @@ def fit(
     if model.batch is None and not isinstance(data, Stream) and not has_network:
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         with suppress(DataError) if loader.is_left_behind else nullcontext():
-            for batch in islice(Dataset(data, loader.schema, shard=False), 1):
+            for batch in islice(Dataset(data, loader.schema, shard=False, skip_malformed=True), 1):
                 model.batch = batch
     return history
 

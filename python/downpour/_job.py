@@ -302,11 +302,11 @@ class Job:
                 (docs/guides/online-learning.md).
             schema: A `Schema`, or its path or dictionary. Default: the job's own.
             batch_size: Samples per batch. The last batch of each window of about 65,536 rows may be
-                smaller (docs/guides/elastic-workers.md).
+                smaller (docs/guides/elastic-workers.md). So is one that had a malformed record.
             epochs: The number of passes over the data, by all workers together.
             train: With `False`, this worker reads all of the data once, in order, for predictions.
             shuffle: Whether to shuffle the rows, in windows that are drawn from all over the data.
-            drop_last: Whether to skip batches that are smaller than `batch_size`. A leftover single
+            drop_last: Whether to skip the short last batch of each window. A leftover single
                 sample is always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
             device: Where to deliver the numbers, labels and weights, in one transfer with the rows.

@@ -125,6 +125,7 @@ class Reader:
         schema: Schema,
         options: tuple[int, int | None, int],
         share: tuple[int, int],
+        skip_malformed: bool,
     ) -> Reader: ...
     def next(self) -> dict[str, Any] | None: ...
 

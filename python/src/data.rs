@@ -218,6 +218,8 @@ pub(crate) fn hash<'py>(
 /// previous one.
 pub(crate) struct Columns {
     size: usize,
+    /// The size with the malformed records that were skipped.
+    slots: usize,
     epoch: u64,
     values: Vec<u64>,
     lengths: Vec<i64>,
@@ -252,6 +254,7 @@ impl Columns {
         }
         Self {
             size: batch.rows(),
+            slots: batch.slots(),
             epoch,
             values,
             lengths,
@@ -268,6 +271,7 @@ impl Columns {
     pub(crate) fn into_dict(self, py: Python<'_>) -> PyResult<Bound<'_, PyDict>> {
         let dict = PyDict::new(py);
         dict.set_item("size", self.size)?;
+        dict.set_item("slots", self.slots)?;
         dict.set_item("epoch", self.epoch)?;
         dict.set_item("values", key_array(py, self.values))?;
         dict.set_item("lengths", array(py, self.lengths))?;
@@ -307,9 +311,11 @@ impl Reader {
         schema: &Schema,
         options: (usize, Option<u64>, u64),
         share: (usize, usize),
+        skip_malformed: bool,
     ) -> PyResult<Self> {
         let (batch_size, seed, epoch) = options;
-        let schema = schema.0.clone();
+        let schema =
+            if skip_malformed { schema.0.for_training([].into()) } else { schema.0.clone() };
         let paths = paths.get(py)?;
         wait(py, move || {
             // The data may be for training or for evaluation, so the milder rules apply.

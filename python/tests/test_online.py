@@ -236,6 +236,14 @@ def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
     assert sum(counts(job)) == 2 * len(keys)
 
 
+def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, tmp_path):
+    lines = [f"{key},1\n" for key in range(2000)]
+    lines[1200], lines[1800] = '0,"1\n', '0,1"\n'
+    (tmp_path / "rows.csv").write_text("key,price\n" + "".join(lines))
+    with pytest.raises(DataError, match="row 1202"):
+        train(job, Counter(job), tmp_path / "rows.csv", SCHEMA | {"number": [{"column": "price"}]})
+
+
 def test_an_id_that_vanishes_within_the_files_is_named(job, caplog):
     train(job, Counter(job), {"key": pd.array([*range(4000), *[None] * 4000], "Int64")})
     assert '"key" is missing in whole parts' in caplog.text
@@ -265,8 +273,9 @@ def test_training_skips_a_few_bad_records_of_a_file(job, tmp_path, caplog, kind)
     # A schema that accepts these records must not move the others.
     count(job, counter, path, batch_size=256)
     assert set(counts(job, np.delete(keys, bad))) == {1}
-    batches = job.loader(path, schema, epochs=2, seed=1, check_schema=False)
+    batches = job.loader(path, schema, 100, epochs=2, seed=1, drop_last=True, check_schema=False)
     assert sum(map(len, batches)) == 2 * 1197
+    assert sum(map(len, downpour.Dataset(path, schema, skip_malformed=True))) == 1197
     assert f"row {701 + (kind == 'csv')}: column" in caplog.text
     assert f"skipped {3 + (kind != 'parquet')} malformed" in caplog.text
 

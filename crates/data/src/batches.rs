@@ -57,7 +57,7 @@ impl Batches {
                     self.read()?;
                 }
             } else if let Some(split) = self.splits.next() {
-                let reader = SplitReader::open(&self.dataset, &self.encoder, split)?;
+                let reader = SplitReader::open(self.dataset.clone(), &self.encoder, split)?;
                 self.reading = Some(OpenSplit { reader, chunk: None });
             } else if self.building.slots() > 0 || !self.building.finished.is_empty() {
                 break;
@@ -90,10 +90,15 @@ impl Batches {
     /// Reads the next chunk, or records that the current split is exhausted.
     fn read(&mut self) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
-        reading.chunk = reading.reader.read(&mut self.building)?;
+        reading.chunk = reading.reader.read()?;
         if reading.chunk.is_none() {
             let split = reading.reader.split.clone();
-            self.building.finished.push(Finished { split, rows: reading.reader.records });
+            let malformed = std::mem::take(&mut reading.reader.malformed);
+            self.building.finished.push(Finished {
+                split,
+                malformed,
+                rows: reading.reader.records,
+            });
             self.reading = None;
         }
         Ok(())

@@ -153,7 +153,7 @@ impl DataCheck {
                 || check.schema.spec().condition.is_some()
                 || (index < LIST_SPLITS && has_lists())
             {
-                let mut reader = SplitReader::open(&check.dataset, &encoder, split.clone())?;
+                let mut reader = SplitReader::open(check.dataset.clone(), &encoder, split.clone())?;
                 while let Some(batch) = check.sample(&encoder, &mut reader)? {
                     rows += batch.rows();
                     bytes += batch.bytes();
@@ -204,7 +204,7 @@ impl DataCheck {
         let was_complete = tally.is_complete();
         tally.add(&self.schema, batch);
         batch.finished.iter().for_each(|done| tally.finish(&done.split, done.rows));
-        for problem in &batch.malformed {
+        for problem in batch.finished.iter().flat_map(|done| &done.malformed) {
             if tally.malformed.insert(salt(problem)) && tally.malformed.len() <= LOGGED_MAX {
                 tracing::warn!("skipped a malformed record: {problem}");
             }
@@ -356,7 +356,7 @@ impl DataCheck {
             if is_over(total) {
                 break;
             }
-            let mut reader = SplitReader::open(&self.dataset, &encoder, split.clone())?;
+            let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split.clone())?;
             let mut is_last = false;
             while let Some(batch) = self.sample(&encoder, &mut reader)? {
                 each(&batch)?;
@@ -376,15 +376,14 @@ impl DataCheck {
         let mut spec = self.schema.spec().clone();
         spec.numbers.iter_mut().for_each(|number| number.default = MISSING);
         let mut schema = Schema::new(spec)?;
-        schema.skips_malformed = self.options.trains;
+        schema.skips_malformed = self.options.trains || self.schema.skips_malformed;
         Ok(Encoder::new(schema).into())
     }
 
     /// Counts the next chunk, and records the text of labels that have `positive` values.
     fn sample(&self, encoder: &Encoder, reader: &mut SplitReader) -> Result<Option<Encoded>> {
-        let mut batch = Encoded::empty(&self.schema);
-        let Some(chunk) = &reader.read(&mut batch)? else { return Ok(None) };
-        reader.append(&mut batch, chunk)?;
+        let Some(chunk) = &reader.read()? else { return Ok(None) };
+        let batch = reader.encode(chunk)?;
         let mut tally = self.tally();
         tally.add(encoder.schema(), &batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);

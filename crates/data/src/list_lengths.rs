@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encode::column::Column;
 use crate::encode::rules::PLAIN;
-use crate::{Dataset as _, Error, Files, NumberSpec, Result, Schema, Spec, Split};
+use crate::{Dataset as _, Error, Files, NumberSpec, Rejects, Result, Schema, Spec, Split};
 
 impl Schema {
     /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
@@ -21,7 +21,7 @@ impl Schema {
             if unknown.is_empty() {
                 break;
             }
-            let mut chunks = data.open(&Split::whole(file))?;
+            let mut chunks = data.open_with_rejects(&Split::whole(file), Rejects::default())?;
             // A column without values may have no type in this file, and be a list in the next.
             let mut untyped = BTreeSet::new();
             while !unknown.is_subset(&untyped)

@@ -4,31 +4,36 @@
 
 use std::sync::Arc;
 
+use arrow_array::cast::AsArray as _;
+
 use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Error, Rejects, Result, Split};
 
 /// One of this many records of a split may be malformed.
 const RECORDS_PER_MALFORMED: u64 = 100;
 /// Fewer records cannot tell a bad record from a wrong schema.
 const RECORDS_MIN: u64 = 1000;
+/// The longest burst of malformed records that waits for the rest of its split to be judged.
+const BURST_MAX: u64 = 1000;
 
-pub(crate) struct SplitReader {
+/// The rows of a split. With a [schema for training](crate::Schema::for_training), it fails only
+/// if more than 1% of them are malformed.
+pub struct SplitReader {
     pub(crate) split: Arc<Split>,
     /// The number of records that have been read.
     pub(crate) records: u64,
+    /// Those of them that do not meet the schema's condition.
+    excluded: u64,
     dataset: Arc<dyn Dataset>,
     encoder: Arc<Encoder>,
     chunks: BatchReader,
     /// `None` if a malformed record is an error.
     rejects: Option<Rejects>,
-    malformed: u64,
+    /// The place and the problem of each record that has been skipped.
+    pub(crate) malformed: Vec<String>,
 }
 
 impl SplitReader {
-    pub(crate) fn open(
-        dataset: &Arc<dyn Dataset>,
-        encoder: &Arc<Encoder>,
-        split: Split,
-    ) -> Result<Self> {
+    pub fn open(dataset: Arc<dyn Dataset>, encoder: &Arc<Encoder>, split: Split) -> Result<Self> {
         let skips =
             encoder.schema().skips_malformed && dataset.estimated_rows() >= Some(RECORDS_MIN);
         let rejects = skips.then(Rejects::default);
@@ -36,27 +41,27 @@ impl SplitReader {
             Some(rejects) => dataset.open_with_rejects(&split, rejects.clone())?,
             None => dataset.open(&split)?,
         };
-        let dataset = dataset.clone();
         let encoder = encoder.clone();
         Ok(Self {
             split: split.into(),
             records: 0,
+            excluded: 0,
             dataset,
             encoder,
             chunks,
             rejects,
-            malformed: 0,
+            malformed: Vec::new(),
         })
     }
 
-    /// Returns the next chunk, and notes the lines that cannot be parsed in `out`.
-    pub(crate) fn read(&mut self, out: &mut Encoded) -> Result<Option<Chunk>> {
+    /// Returns the next chunk, or `None` after the last.
+    pub fn read(&mut self) -> Result<Option<Chunk>> {
         let chunk = self.chunks.next().transpose()?;
         let rejects = self.rejects.as_ref().map(|rejects| std::mem::take(&mut *rejects.lock()));
         self.records += chunk.as_ref().map_or(0, |chunk| chunk.rows.len() as u64);
         for (row, reason) in rejects.unwrap_or_default() {
             self.records += 1;
-            self.skip(out, row, &reason)?;
+            self.skip(row, &reason)?;
         }
         if chunk.is_none() && self.is_suspect() {
             return Err(self.first_error());
@@ -66,12 +71,21 @@ impl SplitReader {
 
     /// Returns true if the split would have too many malformed records if it ended here.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.malformed > self.records.saturating_sub(1).div_ceil(RECORDS_PER_MALFORMED)
+        let allowed = (self.records - self.excluded) / RECORDS_PER_MALFORMED;
+        // A split of long lines has few records.
+        let allowed = allowed.max((2 * self.records >= RECORDS_PER_MALFORMED).into());
+        self.malformed.len() as u64 > allowed
     }
 
-    /// Encodes rows of the latest chunk, and appends them to `out`.
+    /// Encodes rows of the latest chunk.
+    pub fn encode(&mut self, chunk: &Chunk) -> Result<Encoded> {
+        let mut encoded = Encoded::empty(self.encoder.schema());
+        self.append(&mut encoded, chunk).map(|()| encoded)
+    }
+
     pub(crate) fn append(&mut self, out: &mut Encoded, chunk: &Chunk) -> Result<()> {
         let count = chunk.rows.len();
+        let rows_before = out.rows();
         match self.encoder.append(out, &self.split, chunk) {
             Err(Error::Value { row, column, reason, .. }) if self.rejects.is_some() => {
                 out.discard_unfinished(self.encoder.schema());
@@ -79,19 +93,32 @@ impl SplitReader {
                     self.append(out, &chunk.slice(0, count / 2))?;
                     return self.append(out, &chunk.slice(count / 2, count - count / 2));
                 }
+                // Two stray quotes turn all lines between them into one value.
+                let text = chunk
+                    .batch
+                    .column_by_name(&column)
+                    .and_then(|text| text.as_binary_opt::<i32>());
+                if text.is_some_and(|text| text.iter().flatten().any(|text| text.contains(&b'\n')))
+                {
+                    let file = self.split.file.clone();
+                    return Err(self.split.locate(Error::Value { file, row, column, reason }));
+                }
                 out.gaps.push(out.slots());
-                self.skip(out, row, &format!("column {column:?}: {reason}"))
+                self.skip(row, &format!("column {column:?}: {reason}"))
             }
-            result => result.map_err(|error| self.split.locate(error)),
+            Err(error) => Err(self.split.locate(error)),
+            Ok(()) => {
+                self.excluded += (rows_before + count - out.rows()) as u64;
+                Ok(())
+            }
         }
     }
 
-    fn skip(&mut self, out: &mut Encoded, row: u64, reason: &str) -> Result<()> {
-        self.malformed += 1;
-        if self.malformed > self.records.max(RECORDS_MIN).div_ceil(RECORDS_PER_MALFORMED) {
+    fn skip(&mut self, row: u64, reason: &str) -> Result<()> {
+        self.malformed.push(format!("{}, row {row}: {reason}", self.split.scope_of_rows()));
+        if self.malformed.len() as u64 > BURST_MAX && self.is_suspect() {
             return Err(self.first_error());
         }
-        out.malformed.push(format!("{}, row {row}: {reason}", self.split.scope_of_rows()));
         Ok(())
     }
 
@@ -100,6 +127,11 @@ impl SplitReader {
         let encode = |chunk: Result<Chunk>| self.encoder.encode(&self.split, &chunk?).map(drop);
         let read =
             self.dataset.open(&self.split).and_then(|mut chunks| chunks.try_for_each(encode));
-        read.err().unwrap_or_else(|| Error::file(&self.split.file, "the file has changed"))
+        let mut error =
+            read.err().unwrap_or_else(|| Error::file(&self.split.file, "the file has changed"));
+        if let Error::Row { reason, .. } | Error::Value { reason, .. } = &mut error {
+            *reason += ". Over 1% of the nearby records are malformed, which is too many to skip";
+        }
+        error
     }
 }

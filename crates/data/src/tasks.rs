@@ -216,21 +216,16 @@ impl AllTasks {
     fn next_batch(&mut self) -> Result<Encoded> {
         let layout = self.reader.layout;
         let mut batch = Encoded::empty(&self.reader.schema);
-        let mut malformed = Vec::new();
-        let mut observe = |block: &Encoded| {
-            self.decoded.extend_from_slice(&block.finished);
-            malformed.extend_from_slice(&block.malformed);
-        };
+        let mut observe = |block: &Encoded| self.decoded.extend_from_slice(&block.finished);
         while !self.reader.fill(&mut batch, layout.batch_size() as usize, &mut observe)? {
             let next = self.reader.position + 1;
             if next == layout.tasks() {
                 self.has_ended = true;
                 batch.finished = std::mem::take(&mut self.decoded);
-                break;
+                return Ok(batch);
             }
             self.reader.seek(next, 0)?;
         }
-        batch.malformed = malformed;
         let in_next_window = self.reader.position.saturating_add(layout.window_tasks());
         if in_next_window < layout.tasks() {
             self.reader.prefetch(in_next_window)?;

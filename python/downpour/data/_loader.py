@@ -318,9 +318,9 @@ class Loader:
         model = self._worker.require_model()
         step = model.step
         loop = self._loop = self._start(model)
-        smallest = self.options.batch_size if self.options.drop_last else 1
+        smallest = 1
         if trains and any(map(_torch_private.is_batch_norm, model.module.modules())):
-            smallest = max(smallest, min(2, self.options.batch_size))
+            smallest = min(2, self.options.batch_size)
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
         has_other_bar = trains and _environment.is_under_psctl()
@@ -335,7 +335,7 @@ class Loader:
         has_bar = not bar.disable
         longest = 0
         # A quiet stream may have no larger batches, so that nothing would be trained.
-        warns_of_skip = isinstance(self.source, Stream) and not self.options.drop_last
+        warns_of_skip = isinstance(self.source, Stream)
         if isinstance(self.source, Stream):
             self._progressive = ProgressiveValidation(
                 model, self.schema, loop, self.source.has_limit
@@ -359,7 +359,8 @@ class Loader:
                     continue
                 if not bar.disable:
                     _advance(bar, arrays, step.last_loss if trains else None)
-                if arrays["size"] < smallest:
+                is_leftover = arrays["slots"] < self.options.batch_size
+                if arrays["size"] < smallest or (is_leftover and self.options.drop_last):
                     _log.info("skipped a batch of %d samples", arrays["size"])
                     if warns_of_skip:
                         warns_of_skip = False

@@ -93,7 +93,7 @@ fn in_order_worker_finishes_open_steps_before_pausing() {
 #[test]
 fn failed_worker_closes_its_session() {
     let cluster = TestCluster::start();
-    let train = cluster.file("train.csv", &format!("{}a,b,c,d,e,f\n", clicks(2_000)));
+    let train = cluster.file("train.csv", &(clicks(2_000) + &"a,b,c,d,e,f\n".repeat(100)));
     let schema = cluster.file("schema.toml", SCHEMA);
     let addresses = cluster.processes.coordinator_addresses();
     let text = format!(

@@ -295,7 +295,7 @@ impl DataCheck {
         if has_one_key() {
             let encoder = self.encoder()?;
             for split in spread(self.dataset.splits()?).into_iter().take(SAMPLE_SPLITS) {
-                let mut reader = SplitReader::open(&self.dataset, &encoder, split)?;
+                let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split)?;
                 while let Some(batch) = self.sample(&encoder, &mut reader)? {
                     if !has_one_key() {
                         return Ok(0);

@@ -23,8 +23,6 @@ pub struct Encoded {
     /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
     /// once.
     pub finished: Vec<Finished>,
-    /// The place and the problem of each malformed record that was skipped.
-    pub(crate) malformed: Vec<String>,
     /// The ascending [slots](Encoded::slots) that have no row.
     pub(crate) gaps: Vec<usize>,
 }
@@ -35,6 +33,8 @@ pub struct Finished {
     pub split: Arc<Split>,
     /// Number of rows in the split.
     pub rows: u64,
+    /// The place and the problem of each one that was skipped.
+    pub malformed: Vec<String>,
 }
 
 /// The keys of one feature in jagged layout: row `i` has `keys[offsets[i]..offsets[i + 1]]`. A row

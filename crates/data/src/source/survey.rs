@@ -224,6 +224,7 @@ impl Survey<'_> {
             csv::Layout::read(self.sample(file, handle)?, dialect, spec, labels)?;
         let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
         // The reader reports a malformed row when it gets there.
+        records.lines.rejects = Some(Rejects::default());
         let mut rows = 0;
         let mut outcome = Ok(Some(0));
         while matches!(outcome, Ok(Some(_))) && records.lines.position < self.sample_bytes {
@@ -274,10 +275,21 @@ impl Survey<'_> {
     }
 
     fn records(&self, file: &mut DataFile, handle: &Handle, format: Format) -> Result<()> {
-        let split = Split::whole(file.path());
-        let mut records = file.records(handle, split, format, 0..self.sample_bytes - OVERHANG)?;
-        records.lines.end = u64::MAX;
+        let open = |rejects| -> Result<RecordFile> {
+            let split = Split::whole(file.path());
+            let mut records =
+                file.records(handle, split, format, 0..self.sample_bytes - OVERHANG)?;
+            records.lines.end = u64::MAX;
+            records.lines.rejects = rejects;
+            Ok(records)
+        };
+        let rejects = Rejects::default();
+        let mut records = open(Some(rejects.clone()))?;
         let (rows, outline) = records.sample(self.sample_bytes)?;
+        // The reader decides on a few malformed records. With more, the fields would be wrong.
+        if rejects.lock().len() as u64 > rows / 10 && !file.is_followed {
+            open(None)?.sample(self.sample_bytes)?;
+        }
         file.count(rows, &mut records.lines);
         let columns = outline.columns();
         if rows > 0 && columns.is_empty() && !file.is_followed {
@@ -392,6 +404,7 @@ fn is_documentation(path: &str) -> bool {
 
 /// Moves each of the increasing `offsets` to the start of the next record.
 pub(crate) fn align(mut records: Records, offsets: &mut [u64]) -> Result<()> {
+    records.lines.rejects = Some(Rejects::default());
     for offset in offsets {
         while records.lines.position < *offset && records.next(|_, _| {})?.is_some() {}
         *offset = records.lines.position;

@@ -1,5 +1,6 @@
 //! Reads the training data of an export, to profile it and to count its keys.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow_array::BooleanArray;
@@ -8,7 +9,7 @@ use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
 use downpour_data::{
     Chunk, Dataset, Encoded, Encoder, Files, Inventory, Listed, SamplingCheck, SamplingRate,
-    Schema, Split, prefetching,
+    Schema, Split, SplitReader, prefetching,
 };
 
 use super::Options;
@@ -27,6 +28,11 @@ pub(super) struct Data {
     sample: Vec<Encoded>,
     /// The rate of the schema's label, if the sample has that label.
     negative_sampling_rate: Option<SamplingRate>,
+}
+
+/// Returns an encoder that skips a few malformed records, as the training did.
+fn training_encoder(schema: &Schema) -> Arc<Encoder> {
+    Encoder::new(schema.for_training(BTreeSet::new())).into()
 }
 
 impl Data {
@@ -116,7 +122,7 @@ impl Data {
     }
 
     fn read(files: Arc<Files>, schema: &Schema, options: &Options) -> Result<Self> {
-        let encoder = Encoder::new(schema.clone());
+        let encoder = training_encoder(schema);
         let all = files.splits()?;
         let count = all.len().min(READ_SPLITS_MAX);
         let splits = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
@@ -133,9 +139,8 @@ impl Data {
         for (done, split) in (0..).zip(prefetching(files.clone(), splits)) {
             options.advance("sampled", done, count as u64, "splits")?;
             let mut left = limit(&split);
-            let split = Arc::new(split);
-            for chunk in files.open(&split)? {
-                let Chunk { batch, rows } = chunk?;
+            let mut reader = SplitReader::open(files.clone(), &encoder, split.clone())?;
+            while let Some(Chunk { batch, rows }) = reader.read()? {
                 let mut draw = |_| {
                     drawn += 1;
                     left.checked_sub(1).inspect(|&rest| left = rest).is_some()
@@ -147,7 +152,7 @@ impl Data {
                 let batch = filter_record_batch(&batch, &BooleanArray::from(chosen));
                 let batch = batch.map_err(|error| Error::model(&split.file, error))?;
                 if batch.num_rows() > 0 {
-                    let encoded = encoder.encode(&split, &Chunk { batch, rows })?;
+                    let encoded = reader.encode(&Chunk { batch, rows })?;
                     sample.extend((encoded.rows() > 0).then_some(encoded));
                 }
                 if left == 0 {
@@ -160,15 +165,16 @@ impl Data {
 
     /// Counts how often each key occurs in all of the data, for the tables that features use.
     pub(super) fn count_keys(&self, model: &Predictor, options: &Options) -> Result<Counts> {
-        let encoder = Encoder::new(model.shared.trained.for_profile());
+        let encoder = training_encoder(&model.shared.trained.for_profile());
         let splits = self.files.splits()?;
         let total = splits.len() as u64;
         let uses = model.shared.feed.lookups();
         let mut counts = Counts::new();
-        for (done, split) in (0..).zip(prefetching(self.files.clone(), splits).map(Arc::new)) {
+        for (done, split) in (0..).zip(prefetching(self.files.clone(), splits)) {
             options.advance("counted the keys of", done, total, "splits")?;
-            for chunk in self.files.open(&split)? {
-                let batch = model.with_computed_features(encoder.encode(&split, &chunk?)?)?;
+            let mut reader = SplitReader::open(self.files.clone(), &encoder, split)?;
+            while let Some(chunk) = reader.read()? {
+                let batch = model.with_computed_features(reader.encode(&chunk)?)?;
                 for &(feature, table) in &uses {
                     let counts = counts.entry(model.tables[table].name.clone()).or_default();
                     for &key in &batch.features[feature].keys {

@@ -51,6 +51,7 @@ these variables:
   DOWNPOUR_SERVERS                         --servers
   DOWNPOUR_TLS_DIR                         a worker's certificate, with --tls
   DOWNPOUR_REPLICAS                        --replicas, the default for new jobs
+  DOWNPOUR_RESTARTED                       1 after a restart of the worker
   MASTER_ADDR, MASTER_PORT                 a free loopback port for torch.distributed
   OMP_NUM_THREADS                          cores per worker, unless it is already set
   PYTHONUNBUFFERED                         1

@@ -24,7 +24,8 @@ pub(crate) enum Command {
 Examples:
   psctl model status s3://models/ctr ctr
 
-A model server with --follow obeys one channel, by default `live`. A channel that was never set serves what `live` does.")]
+A model server with --follow obeys one channel, by default `live`. A channel that was never set \
+serves what `live` does.")]
     Status(Place),
     /// Serve the job's current model, and each of its checkpoints once it is approved
     #[command(after_help = "\

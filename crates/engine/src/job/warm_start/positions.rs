@@ -1,4 +1,4 @@
-//! Passes a checkpoint's positions in its streams on to a new job (docs/internals/protocol.md 7.12).
+//! Passes a checkpoint's positions in its streams to a new job (docs/internals/protocol.md 7.12).
 
 use std::collections::BTreeMap;
 
