@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
+use downpour_core::hash::{mix64, salt};
 
 use super::{Feature, Schema, Spec, unique};
 use crate::filter::attribute::{Truth, evaluate_rows};
@@ -60,6 +61,25 @@ impl Schema {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Returns a hash of the condition that ignores its spacing, or 0 if there is none.
+    pub(crate) fn condition_id(&self) -> u64 {
+        let Some(condition) = &self.spec.condition else { return 0 };
+        let mut is_quoted = false;
+        let significant = condition.chars().filter(|&character| {
+            is_quoted ^= character == '\'';
+            is_quoted || !character.is_whitespace()
+        });
+        salt(&String::from_iter(significant))
+    }
+
+    /// Returns a hash of the settings that decide which records meet the condition, or 0 if all do.
+    #[must_use]
+    pub fn selection_id(&self) -> u64 {
+        let columns = self.condition.iter().flat_map(super::Filter::columns);
+        let aliases = columns.filter_map(|column| self.spec.file.aliases.get(column)).flatten();
+        aliases.fold(self.condition_id(), |hash, alias| mix64(hash ^ salt(alias)))
     }
 
     /// Returns the rows of `chunk` that meet the condition, or `None` if the schema has none.

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, StringArray};
 use arrow_schema::{DataType, Field};
-use downpour_core::hash::{mix64, salt};
+use downpour_core::hash::mix64;
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -231,7 +231,7 @@ impl Files {
 
     /// Selects the columns and the rows of `schema`.
     fn read_for(self, schema: &Schema) -> Self {
-        let condition = schema.spec().condition.as_deref().map_or(0, salt);
+        let condition = schema.condition_id();
         Self { wanted: Some(columns_of(schema)), condition, ..self }
     }
 

@@ -30,12 +30,14 @@ const HEARTBEAT_MS: u64 = 5000;
 /// With a quality limit, the number of batches in a row that may go without scores.
 const UNSCORED_BATCHES_MAX: u64 = 256;
 
-/// A task of a stream. Its definition in the queue is its batch size, a space and its records.
+/// A task of a stream. Its definition in the queue is `BATCH_SIZE[/SELECTION] RECORDS`.
 pub(crate) struct StreamTask {
     pub(crate) position: u32,
     /// The batch size of the worker that cut the task. A worker with another one still ends a step
     /// at each multiple, because that is where a shard's mark can be.
     pub(crate) batch_size: NonZeroUsize,
+    /// The [selection](Schema::selection_id) of that worker's schema.
+    pub(crate) selection: u64,
     /// Says which records the task has, in the words of the source.
     pub(crate) records: String,
     pub(crate) is_replay: bool,
@@ -53,13 +55,15 @@ impl StreamTask {
     fn parse(task: &v1::StreamTask) -> Result<Self> {
         let v1::StreamTask { position, is_replay, origin, .. } = *task;
         let (batch_size, records) = task.definition.split_once(' ').unwrap_or_default();
+        let (batch_size, selection) = batch_size.split_once('/').unwrap_or((batch_size, ""));
+        let selection = selection.parse().unwrap_or(0);
         let batch_size = batch_size.parse().map_err(|_| {
             Error::usage(format!(
                 "task {position} of the stream has no batch size; use the version of Downpour that \
                  created it"
             ))
         })?;
-        Ok(Self { position, batch_size, records: records.into(), is_replay, origin })
+        Ok(Self { position, batch_size, selection, records: records.into(), is_replay, origin })
     }
 }
 
@@ -264,7 +268,10 @@ impl Tasks {
             };
             let mut cut = wait_for_source(cut, || self.is_closed())?;
             for task in &mut cut.tasks {
-                *task = format!("{} {task}", self.plan.batch_size);
+                *task = match schema.selection_id() {
+                    0 => format!("{} {task}", self.plan.batch_size),
+                    selection => format!("{}/{selection} {task}", self.plan.batch_size),
+                };
             }
             self.with_stream(|stream| stream.offer(&cursor, skip_until_ms, cut));
             self.wake_lease_loop.notify_one();

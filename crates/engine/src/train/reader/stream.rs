@@ -39,6 +39,8 @@ struct Shuffled {
     slots: Vec<usize>,
     /// The index of each row's record.
     indices: Vec<usize>,
+    /// The slots of the records that the schema's condition has not excluded.
+    selected: Vec<usize>,
     /// The number of the task's slots in earlier blocks.
     slots_before: u64,
 }
@@ -52,7 +54,11 @@ impl Shuffled {
         let mut order = Vec::new();
         let mut slots = Vec::new();
         let mut indices = Vec::new();
+        let mut selected = Vec::new();
         for (slot, index) in shuffle.into_iter().enumerate() {
+            if !matches!(block.records[index].content, Content::Excluded) {
+                selected.push(slot);
+            }
             if let Content::Row(row) = &mut block.records[index].content {
                 order.push(std::mem::replace(row, order.len()));
                 slots.push(slot);
@@ -60,7 +66,7 @@ impl Shuffled {
             }
         }
         block.rows.reorder(&order);
-        Self { block, slots, indices, slots_before: number * BLOCK_ROWS as u64 }
+        Self { block, slots, indices, selected, slots_before: number * BLOCK_ROWS as u64 }
     }
 }
 
@@ -149,10 +155,15 @@ impl<'a> StreamReader<'a> {
         };
         let is_scored = self.tasks.definition(position)?.is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
+        let step_rows = fetch.task.batch_size.get();
+        // With another selection, this worker cannot tell at which steps the shards have marks.
+        let merges =
+            batch_size >= step_rows && fetch.task.selection == self.known.schema.selection_id();
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
-        while let Some((Shuffled { block, slots, indices, slots_before }, kept)) = next {
+        while let Some((Shuffled { block, slots, indices, selected, slots_before }, kept)) = next {
             next = self.next_rows(&fetch)?;
+            let ends = merged_ends(&selected, step_rows);
             let mut start = offset.saturating_sub(slots_before) as usize;
             let mut unread = &kept[kept.partition_point(|&row| slots[row] < start)..];
             while let Some(&first) = unread.first() {
@@ -162,14 +173,11 @@ impl<'a> StreamReader<'a> {
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let step_rows = fetch.task.batch_size.get();
-                let mut end = batch_end(slots[first], step_rows, batch_size);
-                // Steps with few rows share a batch, unless a shard may have a mark between them.
-                if is_scored {
-                    let surplus = unread.get(batch_size.min(step_rows));
-                    let last = surplus.map(|&row| slots[row] / step_rows * step_rows);
-                    end = end.max(last.unwrap_or(usize::MAX));
-                }
+                let end = if merges {
+                    ends[ends.partition_point(|&end| end <= slots[first])]
+                } else {
+                    batch_end(slots[first], step_rows, batch_size)
+                };
                 let end = end.min(block.records.len());
                 let batch;
                 (batch, unread) = unread.split_at(unread.partition_point(|&row| slots[row] < end));
@@ -323,6 +331,19 @@ fn batch_end(start: usize, step_rows: usize, batch_size: usize) -> usize {
     ((index + 1) * step_rows).div_ceil(batches)
 }
 
+/// Returns where the batches end, if each takes as many whole steps as fit with their `selected`
+/// slots. A rare condition would otherwise leave tiny batches.
+fn merged_ends(mut selected: &[usize], step_rows: usize) -> Vec<usize> {
+    let mut ends = Vec::new();
+    while let Some(surplus) = selected.get(step_rows) {
+        let end = surplus / step_rows * step_rows;
+        selected = &selected[selected.partition_point(|&slot| slot < end)..];
+        ends.push(end);
+    }
+    ends.push(usize::MAX);
+    ends
+}
+
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
     let thread = std::thread::Builder::new().name("downpour-stream".into());
     thread.spawn(work).map(drop).map_err(Error::Runtime)
@@ -365,6 +386,12 @@ fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_steps_with_excluded_records_are_merged() {
+        assert_eq!(merged_ends(&[0, 1, 2, 3, 4], 2), [2, 4, usize::MAX]);
+        assert_eq!(merged_ends(&[1, 4, 7, 8, 9, 20], 2), [6, 8, 20, usize::MAX]);
+    }
 
     #[test]
     fn batches_divide_the_steps_of_a_task_evenly() {
