@@ -7,7 +7,7 @@ import logging
 import re
 import sys
 import textwrap
-from functools import cache
+from functools import cache, partial
 from itertools import chain
 from types import CodeType, FunctionType, ModuleType
 
@@ -89,6 +89,8 @@ def _with_helpers(function: FunctionType) -> list[FunctionType]:
         named = [caller.__globals__.get(name) for name in names]
         modules = [value for value in named if isinstance(value, ModuleType)]
         for value in named + [vars(module).get(name) for module in modules for name in names]:
+            value = value.func if isinstance(value, partial) else value
+            value = inspect.unwrap(value) if inspect.isroutine(value) else value
             if isinstance(value, FunctionType) and _is_users(value) and value not in found:
                 found.append(value)
     return [function, *sorted(found[1:], key=_source)]
@@ -105,8 +107,15 @@ def _is_users(function: FunctionType) -> bool:
 
 
 def _source(function: FunctionType) -> str:
+    """Returns a function's code without comments or formatting, and its constants of type float."""
     try:
-        # This drops comments and formatting.
-        return ast.unparse(ast.parse(textwrap.dedent(inspect.getsource(function))))
+        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     except (OSError, SyntaxError):
         return " ".join(function.__code__.co_names)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    # Other globals, such as a rank or a device, may differ between the workers of one model.
+    names = sorted({name for name in _names(function.__code__) if name.isupper()})
+    values = map(function.__globals__.get, names)
+    return ast.unparse(tree) + "".join(f" {value}" for value in values if isinstance(value, float))

@@ -327,7 +327,8 @@ def test_a_fingerprint_covers_the_functions_that_a_model_calls(tmp_path):
     def fingerprint(factor):
         path = tmp_path / f"model_{factor}.py"
         path.write_text(
-            f"import torch\ndef scale(x): return {factor} * x\n"
+            f"import torch\nFACTOR = {factor}.0\n"
+            "@torch.no_grad()\ndef scale(x): return FACTOR * x\n"
             "class Model(torch.nn.Module):\n def forward(self, xs): return [scale(x) for x in xs]"
         )
         names = {"__name__": "model"}
