@@ -506,10 +506,11 @@ def _convert_each_network_once(monkeypatch):
     built = {}
 
     def build_once(model, example, predict, outputs):
-        negated = predict is not None
-        if negated not in built:
-            built[negated] = build(model, example, predict, outputs)
-        return built[negated]
+        # Once a loader has given the job a schema, the example would have to be a batch.
+        if not built:
+            built[False] = build(model, example, None, outputs)
+            built[True] = build(model, example, lambda key: -model.module(key), outputs)
+        return built[predict is not None]
 
     monkeypatch.setattr(_graph, "build", build_once)
 
