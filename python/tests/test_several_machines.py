@@ -39,6 +39,7 @@ def spark(patch, stack, directory):
 def ray(patch, stack, directory):
     patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
     patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    patch.setenv("RAY_raylet_start_wait_time_s", "120")
     ray = pytest.importorskip("ray")
     nodes = pytest.importorskip("ray.cluster_utils").Cluster()
     stack.callback(nodes.shutdown)
