@@ -103,4 +103,4 @@ def test_a_backup_of_another_architecture_has_the_same_bits(tmp_path, rule):
         wait_until(lambda: all(shard["primary"] == "ps-1" for shard in shards()))
         assert digests(jobs[0], tmp_path / "after") == before
         train(range(30, 32))
-        assert jobs[0].table("steps").read(torch.arange(16 * 64)).unique().tolist() == [1]
+        assert (jobs[0].table("steps").read(torch.arange(16 * 64)) == 1).all()
