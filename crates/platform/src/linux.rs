@@ -59,7 +59,7 @@ impl Platform for Linux {
             Pages::Collapsed => &[libc::MADV_HUGEPAGE, libc::MADV_COLLAPSE],
         };
         for &hint in hints {
-            // SAFETY: None of these changes the contents of the memory, whoever owns it.
+            // SAFETY: Huge-page advice does not modify memory, so any address range is safe.
             unsafe { libc::madvise(std::ptr::without_provenance_mut(address), bytes, hint) };
         }
     }
