@@ -236,12 +236,14 @@ def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
     assert sum(counts(job)) == 2 * len(keys)
 
 
-def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, tmp_path):
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, folder, is_stream):
     lines = [f"{key},1\n" for key in range(2000)]
     lines[1200], lines[1800] = '0,"1\n', '0,1"\n'
-    (tmp_path / "rows.csv").write_text("key,price\n" + "".join(lines))
-    with pytest.raises(DataError, match="row 1202"):
-        train(job, Counter(job), tmp_path / "rows.csv", SCHEMA | {"number": [{"column": "price"}]})
+    (folder.path / "rows.csv").write_text("key,price\n" + "".join(lines))
+    data = folder.new() if is_stream else folder.path
+    with pytest.raises(DataError, match=r"row 1202.*stray quotes"):
+        train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
 
 
 def test_an_id_that_vanishes_within_the_files_is_named(job, caplog):

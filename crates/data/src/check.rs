@@ -357,14 +357,15 @@ impl DataCheck {
                 break;
             }
             let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split.clone())?;
-            let mut is_last = false;
             while let Some(batch) = self.sample(&encoder, &mut reader)? {
                 each(&batch)?;
-                // The attempt to read one more chunk shows whether the split is complete.
-                if is_last {
-                    return Ok(());
+                if is_over(total + reader.records) {
+                    // The attempt to read one more chunk shows whether the split is complete.
+                    if reader.read()?.is_some() {
+                        return Ok(());
+                    }
+                    break;
                 }
-                is_last = is_over(total + reader.records);
             }
             total += reader.records;
             self.tally().finish_sampled(split, reader.records);
@@ -403,10 +404,8 @@ impl DataCheck {
                 Column::new(field, chunk.batch.column(at), encoder.rules(&label.column))
             });
             let Some(Ok(column)) = column else { continue };
-            let mut selected = batch.origins.iter().peekable();
-            let rows = (0..chunk.rows.len())
-                .filter(|&row| selected.next_if(|origin| origin.row == chunk.rows[row]).is_some());
-            for (row, classes) in rows.zip(batch.labels.chunks(labels.len())) {
+            let rows = chunk.kept_in(&batch).enumerate().filter(|(_, is_kept)| *is_kept);
+            for ((row, _), classes) in rows.zip(batch.labels.chunks(labels.len())) {
                 let seen = &mut tally.labels[at];
                 let is_positive = classes[at] == 1.0;
                 match (column.text(row, &mut scratch), column.comparable(row)) {

@@ -3,6 +3,7 @@ pub mod canonical;
 pub(crate) mod column;
 pub(crate) mod encoded;
 pub mod hash;
+pub(crate) mod malformed;
 pub(crate) mod rules;
 
 use std::collections::BTreeMap;

@@ -5,6 +5,7 @@ pub(crate) mod attribute;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use downpour_core::hash::{mix64, salt};
 use percent_encoding::percent_decode_str;
 
 /// The names and values of a file's partition columns. A null value is `None`.
@@ -65,6 +66,24 @@ impl Filter {
             Self::All(parts) | Self::Any(parts) => parts,
             Self::Not(part) => std::slice::from_ref(part),
             Self::IsNull(_) | Self::Compare(..) => &[],
+        }
+    }
+
+    /// Returns a hash that ignores how the condition was formatted. Checkpoints store it.
+    pub(crate) fn id(&self) -> u64 {
+        let own = match self {
+            Self::All(_) => salt("and"),
+            Self::Any(_) => salt("or"),
+            Self::Not(_) => salt("not"),
+            Self::IsNull(column) => salt(&format!("{column} is null")),
+            Self::Compare(column, orders, Literal { text, is_quoted }) => {
+                let orders: u8 = orders.iter().map(|&order| 1 << (order as i8 + 1)).sum();
+                salt(&format!("{column} {orders} {is_quoted} {text}"))
+            }
+        };
+        match self {
+            Self::All(parts) | Self::Any(parts) if parts.len() == 1 => parts[0].id(),
+            _ => self.parts().iter().fold(own, |hash, part| mix64(hash ^ part.id())),
         }
     }
 
@@ -340,6 +359,16 @@ mod tests {
 
     fn evaluate(text: &str) -> Fallible<Option<bool>> {
         Filter::parse(text)?.evaluate(&partitions(FOLDER))
+    }
+
+    #[test]
+    fn id_depends_on_the_meaning_and_not_on_the_format() {
+        let id = |text| Filter::parse(text).unwrap().id();
+        let usual = id("a != 'x y' and b < 2");
+        assert_eq!(usual, id("(a!='x y') AND  b<2"));
+        for other in ["a != 'xy' and b < 2", "a != 'x y' or b < 2", "a != 'x y' and b <= 2"] {
+            assert_ne!(usual, id(other), "{other}");
+        }
     }
 
     #[test]

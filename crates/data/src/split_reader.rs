@@ -4,8 +4,7 @@
 
 use std::sync::Arc;
 
-use arrow_array::cast::AsArray as _;
-
+use crate::encode::malformed::reason_to_skip;
 use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Error, Rejects, Result, Split};
 
 /// One of this many records of a split may be malformed.
@@ -84,34 +83,34 @@ impl SplitReader {
     }
 
     pub(crate) fn append(&mut self, out: &mut Encoded, chunk: &Chunk) -> Result<()> {
-        let count = chunk.rows.len();
-        let rows_before = out.rows();
+        let slots_before = out.slots();
         match self.encoder.append(out, &self.split, chunk) {
-            Err(Error::Value { row, column, reason, .. }) if self.rejects.is_some() => {
+            Err(Error::Value { .. }) if self.rejects.is_some() => {
                 out.discard_unfinished(self.encoder.schema());
-                if count > 1 {
-                    self.append(out, &chunk.slice(0, count / 2))?;
-                    return self.append(out, &chunk.slice(count / 2, count - count / 2));
-                }
-                // Two stray quotes turn all lines between them into one value.
-                let text = chunk
-                    .batch
-                    .column_by_name(&column)
-                    .and_then(|text| text.as_binary_opt::<i32>());
-                if text.is_some_and(|text| text.iter().flatten().any(|text| text.contains(&b'\n')))
-                {
-                    let file = self.split.file.clone();
-                    return Err(self.split.locate(Error::Value { file, row, column, reason }));
-                }
-                out.gaps.push(out.slots());
-                self.skip(row, &format!("column {column:?}: {reason}"))
+                self.append_valid(out, chunk)?;
             }
-            Err(error) => Err(self.split.locate(error)),
-            Ok(()) => {
-                self.excluded += (rows_before + count - out.rows()) as u64;
-                Ok(())
+            result => result.map_err(|error| self.split.locate(error))?,
+        }
+        self.excluded += (slots_before + chunk.rows.len() - out.slots()) as u64;
+        Ok(())
+    }
+
+    /// Appends the valid rows of `chunk`, and leaves a gap for each of the others.
+    fn append_valid(&mut self, out: &mut Encoded, chunk: &Chunk) -> Result<()> {
+        let encoder = self.encoder.clone();
+        let split = self.split.clone();
+        for (part, encoded) in encoder.encode_parts(&split, chunk.clone()) {
+            match encoded {
+                Ok(encoded) => out.extend(&encoded, 0..encoded.rows()),
+                Err(error) => {
+                    let reason =
+                        reason_to_skip(&part, error).map_err(|error| split.locate(error))?;
+                    out.gaps.push(out.slots());
+                    part.rows.iter().try_for_each(|&row| self.skip(row, &reason))?;
+                }
             }
         }
+        Ok(())
     }
 
     fn skip(&mut self, row: u64, reason: &str) -> Result<()> {

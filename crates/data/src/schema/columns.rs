@@ -63,15 +63,9 @@ impl Schema {
         }
     }
 
-    /// Returns a hash of the condition that ignores its spacing, or 0 if there is none.
+    /// Returns a hash of the parsed condition, or 0 if there is none.
     pub(crate) fn condition_id(&self) -> u64 {
-        let Some(condition) = &self.spec.condition else { return 0 };
-        let mut is_quoted = false;
-        let significant = condition.chars().filter(|&character| {
-            is_quoted ^= character == '\'';
-            is_quoted || !character.is_whitespace()
-        });
-        salt(&String::from_iter(significant))
+        self.condition.as_ref().map_or(0, super::Filter::id)
     }
 
     /// Returns a hash of the settings that decide which records meet the condition, or 0 if all do.

@@ -110,6 +110,12 @@ impl Chunk {
     pub fn slice(&self, start: usize, count: usize) -> Self {
         Self { batch: self.batch.slice(start, count), rows: self.rows.slice(start, count) }
     }
+
+    /// Returns for each row whether it is in `encoded`, which has no rows of other chunks.
+    pub(crate) fn kept_in(&self, encoded: &crate::Encoded) -> impl Iterator<Item = bool> {
+        let mut origins = encoded.origins.iter().peekable();
+        self.rows.iter().map(move |&row| origins.next_if(|origin| origin.row == row).is_some())
+    }
 }
 
 /// A file, or a range of a file, that can be read on its own.

@@ -8,6 +8,7 @@ use arrow_schema::DataType;
 use parquet::arrow::ArrowWriter;
 
 use super::{Block, Blocks, Content, Record};
+use crate::encode::malformed::reason_to_skip;
 use crate::error::did_you_mean;
 use crate::source::discover::Found;
 use crate::source::nested;
@@ -49,26 +50,21 @@ impl Records {
     /// Passes each run of valid rows to `accept`, and rejects the other rows.
     fn encode(&mut self, encoder: &Encoder, accept: &mut dyn FnMut(Chunk, Encoded)) -> Result<()> {
         let split = Arc::new(Split::whole(&self.source));
-        self.chunks.reverse();
-        while let Some(chunk) = self.chunks.pop() {
-            let count = chunk.rows.len();
-            let reason = match encoder.encode(&split, &chunk) {
+        let chunks = std::mem::take(&mut self.chunks).into_iter();
+        for (chunk, encoded) in chunks.flat_map(|chunk| encoder.encode_parts(&split, chunk)) {
+            let skipped = match encoded {
                 Ok(encoded) => {
                     accept(chunk, encoded);
                     continue;
                 }
-                // The encoder reports only one value, so bisection finds many of them faster.
-                Err(Error::Value { .. }) if count > 1 => {
-                    self.chunks.push(chunk.slice(count / 2, count - count / 2));
-                    self.chunks.push(chunk.slice(0, count / 2));
-                    continue;
-                }
-                Err(Error::Value { column, reason, .. }) => format!("column {column:?}: {reason}"),
+                Err(error) => reason_to_skip(&chunk, error),
+            };
+            let reason = match skipped {
                 // Any producer can write a message with other columns or types.
                 Err(error) if self.are_messages => {
                     error.to_string().replacen(&format!("{}: ", self.source), "", 1)
                 }
-                Err(error) => return Err(error),
+                reason => reason?,
             };
             chunk.rows.iter().for_each(|&row| self.reject(row, &reason));
         }
@@ -81,11 +77,11 @@ impl Block {
     fn append(&mut self, encoder: &Encoder, source: u32, mut records: Records) -> Result<()> {
         let mut contents = Vec::new();
         records.encode(encoder, &mut |chunk, rows| {
-            let mut selected = (self.rows.rows()..).zip(&rows.origins).peekable();
-            contents.extend(chunk.rows.iter().map(|&row| {
-                let found = selected.next_if(|(_, origin)| origin.row == row);
-                (row, found.map_or(Content::Excluded, |(index, _)| Content::Row(index)))
-            }));
+            let mut index = self.rows.rows();
+            for (&row, is_kept) in chunk.rows.iter().zip(chunk.kept_in(&rows)) {
+                contents.push((row, if is_kept { Content::Row(index) } else { Content::Excluded }));
+                index += usize::from(is_kept);
+            }
             self.rows.extend(&rows, 0..rows.rows());
         })?;
         let malformed = records.malformed.drain(..);

@@ -211,11 +211,15 @@ impl Job {
                 *usual = usual.take().or_else(|| data.presence());
                 Ok(data.require_presence(usual.as_deref().unwrap_or_default())?)
             })?;
-            self.labels().update(ID_FEATURES, |ids| {
-                data.update_ids(ids.get_or_insert_default())?;
-                ids.take_if(|ids| ids.is_empty());
-                Ok(())
-            })?;
+            // The check may read splits, which a retry of the update should not repeat.
+            let mut ids = self.labels().get(ID_FEATURES)?.unwrap_or_default();
+            data.update_ids(&mut ids)?;
+            if !ids.is_empty() {
+                self.labels().update(ID_FEATURES, |known| {
+                    known.get_or_insert_default().extend(ids.iter().cloned());
+                    Ok(())
+                })?;
+            }
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! What the reader of a training loop checks its records against.
 
-use std::collections::BTreeSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_core::id::JobId;
@@ -22,17 +22,15 @@ pub(crate) struct KnownInputs {
 
 impl KnownInputs {
     pub(crate) fn read(job: &Job, layout: &Layout) -> Result<Box<Self>> {
-        let schema = layout.schema.for_training(BTreeSet::new()).into();
-        let mut known = Self { schema, patterns: None, owner: None };
-        if layout.checked && !job.stopping() {
-            let labels = job.status()?.labels;
-            let features = LIST_FEATURES.get(&labels)?.into_iter().flatten();
-            let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
-            known.schema = layout.schema.for_training(single.collect()).into();
-            known.patterns = INPUT_PATTERNS.get(&labels)?;
-            known.owner = Some((job.cluster().clone(), job.session().job()));
-        }
-        Ok(known.into())
+        let is_checked = layout.checked && !job.stopping();
+        let labels = if is_checked { job.status()?.labels } else { HashMap::new() };
+        let features = LIST_FEATURES.get(&labels)?.into_iter().flatten();
+        let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
+        Ok(Box::new(Self {
+            schema: layout.schema.for_training(single.collect()).into(),
+            patterns: INPUT_PATTERNS.get(&labels)?,
+            owner: is_checked.then(|| (job.cluster().clone(), job.session().job())),
+        }))
     }
 
     /// Stores the patterns for later workers. A failure is only logged, because this one has them.
