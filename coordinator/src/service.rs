@@ -626,9 +626,17 @@ impl Coordinator for Service {
         let mut request = request.into_inner();
         request.uri = access::location(&request.uri)?.uri().into();
         // Confirm leadership first, so that followers do not access the store.
-        self.read().await?;
+        let cluster = self.read().await?;
+        let name = if request.name.is_empty() { &request.job } else { &request.name };
+        // Other restores depend on what the job does while they are prepared.
+        let is_chosen = !request.checkpoint.is_empty() && !request.keep_task_queue;
+        let seen = cluster.job_named(name).filter(|job| job.view.version == request.if_version);
         let restoring = restore::command(&self.handle, &self.liveness, request).await;
-        let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
+        let (mut restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
+        if is_chosen && let Some(seen) = seen {
+            let renewed = restore::renew(&self.handle, seen.view.job, &mut restore).await;
+            renewed.map_err(|failure| self.failure(failure))?;
+        }
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch()) };
         info!(%job, %checkpoint, "restoring job from checkpoint");

@@ -5,6 +5,7 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{DESCRIPTION_LABEL, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
+use downpour_core::id::JobId;
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
 use downpour_proto::convert::lifecycle::claim_records;
@@ -158,6 +159,27 @@ pub async fn command(
         temporary,
     };
     Ok((command, manifest.checkpoint.clone()))
+}
+
+/// Lets `command` replace the present version of the job `replaced`. A job that saves often has
+/// changed by the time that [`command`] has checked all files, so a retry would fail again.
+///
+/// # Errors
+/// Fails if the store does.
+pub async fn renew(
+    handle: &Handle,
+    replaced: JobId,
+    command: &mut RestoreJob,
+) -> Result<(), Failure> {
+    let view = handle.cluster().job(replaced).map(|job| job.view.clone());
+    let view = view.filter(|view| view.version != command.if_version);
+    let Some((view, source)) = view.zip(command.request.as_ref()) else { return Ok(()) };
+    if source.job == view.spec.name {
+        let catalog = Catalog::new(Store::connect(&source.uri, Access::Read).await?);
+        command.current_at_restore = ownership::current_model(&catalog, &source.job).await?;
+    }
+    command.if_version = view.version;
+    Ok(())
 }
 
 /// Returns the task queue with which a job continues from `manifest`.

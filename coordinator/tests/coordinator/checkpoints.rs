@@ -204,3 +204,33 @@ async fn restore_fails_if_base_checkpoint_or_store_is_missing() {
     std::fs::rename(&elsewhere, fixture.store.path()).unwrap();
     assert_eq!(restored().await, Ok(()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_replaces_a_job_that_saves_while_the_files_are_checked() {
+    let fixture = Fixture::new().await;
+    let checkpoint = fixture.take().await.checkpoint;
+    let mut client = fixture.group.client(1);
+    let version = get_cluster(&client).await.unwrap().jobs.remove(0).view.unwrap().version;
+    let request = v1::RestoreJobRequest {
+        uri: fixture.uri(),
+        job: JOB.into(),
+        checkpoint,
+        replace: true,
+        if_version: version,
+        ..Default::default()
+    };
+    // The check waits two seconds for the server, which sends no heartbeats.
+    let save = async {
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        let request = v1::CreateCheckpointRequest {
+            job: fixture.job,
+            uri: fixture.uri(),
+            request_id: unique(),
+            ..Default::default()
+        };
+        // On a slow machine, the job may be gone by now.
+        fixture.group.client(1).create_checkpoint(request).await.ok()
+    };
+    let (restored, _) = tokio::join!(client.restore_job(request), save);
+    assert_ne!(restored.unwrap().into_inner().job, fixture.job);
+}
