@@ -1,6 +1,7 @@
 """Builds the wheel as `pip install .` does, and uses it in an empty environment."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -74,7 +75,7 @@ def test_wheel_neither_pins_torch_nor_links_it(wheel: Path, tmp_path: Path) -> N
         requirement.replace(" ", "") for requirement in requirements if "torch" in requirement
     ]
     assert needs_torch and all(
-        requirement.startswith("torch;extra==") for requirement in needs_torch
+        re.match(r"torch>=[\d.]+;extra==", requirement) for requirement in needs_torch
     )
     libraries = subprocess.check_output(["ldd", module], text=True)
     assert not any(name in libraries for name in ("libtorch", "libc10", "libpython"))
