@@ -242,7 +242,9 @@ def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, folder, is_stream
     lines[1200], lines[1800] = '0,"1\n', '0,1"\n'
     (folder.path / "rows.csv").write_text("key,price\n" + "".join(lines))
     data = folder.new() if is_stream else folder.path
-    with pytest.raises(DataError, match=r"row 1202.*stray quotes"):
+    # A stream numbers the rows within a range of bytes.
+    place = r"rows\.csv.* row \d+" if is_stream else "row 1202"
+    with pytest.raises(DataError, match=f"{place}.*stray quotes"):
         train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
 
 
