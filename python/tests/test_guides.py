@@ -124,10 +124,11 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
     test = pd.read_parquet(data.test)
     requests = [{"user": {"user": user}, "exclude": seen[user]} for user in test.user]
     inputs = [f"--model={tmp_path}/project/retriever", f"--catalog={data.items}"]
+    route = "/v2/models/retriever/recommend"
     served = {}
     with serve(tmp_path / "log", *inputs) as addresses:
         for user, request in zip(test.user, requests, strict=True):
-            answer = call(addresses[-1], "/v2/models/films/recommend", json.dumps(request).encode())
+            answer = call(addresses[-1], route, json.dumps(request).encode())
             served[user] = {item["id"]: item["score"] for item in json.loads(answer)["items"]}
     flags = [f"--users={data.test}", f"--items={data.items}", "--to=top.parquet"]
     flags += [f"--exclude={data.train}", f"--exclude={data.validation}"]
