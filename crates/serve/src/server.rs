@@ -91,9 +91,9 @@ impl Server {
         });
         let model = Arc::new(Model { interface, ..Model::new(&served.name, position, predictor) });
         if let Some(old) = served.model.swap(Some(model.clone())) {
-            _ = self.metrics.model.remove_label_values(&[&served.name, old.version()]);
+            _ = self.metrics.model.remove_label_values(&[served.name.as_str(), old.version()]);
         }
-        self.metrics.model.with_label_values(&[&served.name, model.version()]).set(1);
+        self.metrics.model.with_label_values(&[served.name.as_str(), model.version()]).set(1);
         served.metrics.updates.inc();
         info!(model = served.name, version = model.version(), "serving");
     }
