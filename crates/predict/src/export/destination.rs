@@ -112,7 +112,9 @@ impl Destination {
             },
         };
         if !is_empty {
-            return Err(Error::model(path, "the directory is not empty; choose a new one"));
+            let problem = "the directory is not empty; choose a new one. Of several workers, only \
+                           the chief should export";
+            return Err(Error::model(path, problem));
         }
         let staging = Scratch::new(&parent).map_err(|error| {
             let problem = format!("{}; choose a writable directory", error.kind());

@@ -202,7 +202,8 @@ impl Index {
         let names = Vec::from_iter(self.model.columns().iter().map(|column| column.name.as_str()));
         if !names.iter().any(|name| self.is_of_item(name)) {
             return Err(in_catalog(format!(
-                "it has none of the columns of model {:?}, which are: {}",
+                "it has none of the columns of model {:?}, which are: {}; rename those that \
+                 describe items to match",
                 self.model.job(),
                 names.join(", ")
             )));

@@ -66,6 +66,11 @@ impl Display<'_> {
     fn update(&mut self, jobs: &[v1::JobStatus]) {
         let Some((job, totals)) = jobs.iter().rev().find_map(|job| Some((job, Totals::of(job)?)))
         else {
+            // After the last validation, the job returns to its best model, and nobody trains.
+            if self.validation.is_some() {
+                let latest = jobs.iter().rev().find_map(latest_validation);
+                self.show_validations((self.recorded)().into_iter().chain(latest));
+            }
             return;
         };
         self.progress.set_detail(totals.detail());

@@ -44,7 +44,7 @@ impl FinalSave {
             return Err(format!("the final save has failed{}", String::from_iter(losses)));
         }
         for (job, last) in now.iter().filter(|&(job, last)| before.get(job) != Some(last)) {
-            print_status!("saved job {job:?} as {last}");
+            print_status!("saved job {job:?} as {last}; a run with those `checkpoints` resumes it");
         }
         Ok(())
     }
