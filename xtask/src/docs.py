@@ -32,9 +32,18 @@ def place(source: Path) -> Path:
     return path if source.suffix in {".md", *IMAGES} else path.with_name(f"{path.name}.md")
 
 
+def output_text(output: dict) -> str:
+    data = output.get("data") or {"text/plain": output["text"]}
+    if "image/png" in data:
+        return f"![The plot of the code above](data:image/png;base64,{data['image/png'].strip()})"
+    return f"```text\n{''.join(data['text/plain']).rstrip()}\n```"
+
+
 def cell_text(cell: dict) -> str:
     text = "".join(cell["source"])
-    return text if cell["cell_type"] == "markdown" else f"```python\n{text}\n```"
+    if cell["cell_type"] == "markdown":
+        return text
+    return "\n\n".join([f"```python\n{text}\n```", *map(output_text, cell["outputs"])])
 
 
 def copy_package(directory: Path) -> None:
