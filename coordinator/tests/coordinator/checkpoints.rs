@@ -206,7 +206,7 @@ async fn restore_fails_if_base_checkpoint_or_store_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_replaces_a_job_that_saves_while_the_files_are_checked() {
+async fn restore_replaces_a_job_that_saves_while_files_are_checked() {
     let fixture = Fixture::new().await;
     let checkpoint = fixture.take().await.checkpoint;
     let mut client = fixture.group.client(1);

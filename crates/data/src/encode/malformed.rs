@@ -7,8 +7,8 @@ use arrow_array::cast::AsArray as _;
 use crate::{Chunk, Encoded, Encoder, Error, Result, Split};
 
 impl Encoder {
-    /// Encodes `chunk` in consecutive parts. A part with an invalid value has only that row, and its
-    /// error numbers the row as `chunk` does.
+    /// Encodes `chunk` in consecutive parts. A part with an invalid value has only that row, and
+    /// its error numbers the row as `chunk` does.
     pub(crate) fn encode_parts(
         &self,
         split: &Arc<Split>,
