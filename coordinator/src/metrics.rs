@@ -183,8 +183,8 @@ impl ClusterMetrics {
         self.servers_dead
             .set(count(cluster.nodes.values().filter(|node| !node.view.alive).count()));
         for view in cluster.nodes.values().map(|node| &node.view) {
-            if view.alive && view.slow {
-                self.server_slow.with_label_values(&[&view.name]).set(1);
+            if view.alive {
+                self.server_slow.with_label_values(&[&view.name]).set(view.slow.into());
             } else {
                 _ = self.server_slow.remove_label_values(&[&view.name]);
             }
