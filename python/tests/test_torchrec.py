@@ -24,7 +24,7 @@ ENVIRONMENT = ROOT / ".cache" / "torchrec"
 INSTALLS = [
     "torch==2.14.1 fbgemm-gpu-cpu==1.9.0 numpy==2.4.6 tqdm==4.70.2 tensordict==0.16.1 "
     "torchmetrics==1.0.3 pyre-extensions==0.0.32 iopath==0.1.10 setuptools==80.9.0 "
-    "pyarrow==27.0.0 pytest==9.2.0 pytest-timeout==2.4.0",
+    "pandas==3.1.2 pyarrow==27.0.0 pytest==9.2.0 pytest-timeout==2.4.0",
     # TorchRec depends on the CUDA build of FBGEMM.
     "--no-deps torchrec==1.9.2",
 ]
