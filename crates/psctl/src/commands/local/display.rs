@@ -66,7 +66,7 @@ impl Display<'_> {
     fn update(&mut self, jobs: &[v1::JobStatus]) {
         let Some((job, totals)) = jobs.iter().rev().find_map(|job| Some((job, Totals::of(job)?)))
         else {
-            // After the last validation, the job returns to its best model, and nobody trains.
+            // Workers report no progress once the job has restored its best checkpoint.
             if self.validation.is_some() {
                 let latest = jobs.iter().rev().find_map(latest_validation);
                 self.show_validations((self.recorded)().into_iter().chain(latest));
