@@ -15,7 +15,6 @@ mod tests;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use arrow_array::cast::AsArray as _;
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
 
@@ -422,7 +421,7 @@ impl DataCheck {
 /// Returns an example if all values of a text file's column look like `[1, 2]`, as pandas and
 /// DuckDB write lists.
 fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
-    let texts = chunk.batch.column_by_name(column)?.as_binary_opt::<i32>()?;
+    let texts = chunk.delimited_text(column)?;
     let mut texts = texts.iter().flatten().filter(|text| !text.is_empty());
     let example = texts.clone().find(|text| text.contains(&b',') || text.contains(&b' '))?;
     texts.all(|text| matches!(text, [b'[', .., b']'])).then(|| show(example))

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use arrow_array::cast::AsArray as _;
-
 use crate::{Chunk, Encoded, Encoder, Error, Result, Split};
 
 impl Encoder {
@@ -39,7 +37,7 @@ impl Encoder {
 /// Returns `error` unless it concerns only this record.
 pub(crate) fn reason_to_skip(record: &Chunk, mut error: Error) -> Result<String> {
     let Error::Value { column, reason, .. } = &mut error else { return Err(error) };
-    let text = record.batch.column_by_name(column).and_then(|text| text.as_binary_opt::<i32>());
+    let text = record.delimited_text(column);
     if text.into_iter().flatten().flatten().any(|text| text.contains(&b'\n')) {
         *reason += ". The value spans lines, which may be records between two stray quotes";
         return Err(error);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BinaryArray};
 use arrow_buffer::OffsetBuffer;
-use arrow_schema::{DataType, Field};
 
 use crate::source::dialect::{Dialect, MULTILINE, Records};
 use crate::source::files::column_index;
@@ -113,8 +112,7 @@ pub(crate) fn open(
     for (target, name) in wanted.iter().enumerate() {
         targets[column_index(name, names, &split.file)?] = Some(target);
     }
-    let fields =
-        Vec::from_iter(wanted.iter().map(|&name| Field::new(name, DataType::Binary, false)));
+    let fields = Vec::from_iter(wanted.iter().copied().map(split::delimited_field));
     let schema = Arc::new(arrow_schema::Schema::new(fields));
     let split = split.clone();
     let mut sizes = vec![0; wanted.len()];

@@ -2,12 +2,16 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::{ArrayRef, RecordBatch, RecordBatchOptions};
+use arrow_array::cast::AsArray as _;
+use arrow_array::{ArrayRef, BinaryArray, RecordBatch, RecordBatchOptions};
 use arrow_buffer::ScalarBuffer;
-use arrow_schema::SchemaRef;
+use arrow_schema::{DataType, Field, SchemaRef};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Rejects, Result};
+
+/// The metadata key that tells the columns of a CSV or TSV file from other binary columns.
+const DELIMITED: &str = "downpour.delimited";
 
 /// A source of training data that is divided into splits, each readable as Arrow record batches.
 ///
@@ -99,6 +103,13 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    /// Returns the unparsed values of a column, if it comes from a CSV or TSV file.
+    pub(crate) fn delimited_text(&self, column: &str) -> Option<&BinaryArray> {
+        let (index, field) = self.batch.schema_ref().column_with_name(column)?;
+        let values = self.batch.column(index).as_binary_opt();
+        values.filter(|_| field.metadata().contains_key(DELIMITED))
+    }
+
     /// Creates a chunk whose rows are numbered consecutively from `first_row`.
     #[must_use]
     pub fn new(batch: RecordBatch, first_row: u64) -> Self {
@@ -207,6 +218,13 @@ pub(crate) fn reader(read: impl FnMut() -> Result<Option<Chunk>> + Send + 'stati
         read.take_if(|_| !matches!(chunk, Some(Ok(_))));
         chunk
     }))
+}
+
+/// Describes a column of a CSV or TSV file.
+pub(crate) fn delimited_field(name: &str) -> Field {
+    let mut field = Field::new(name, DataType::Binary, false);
+    field.metadata_mut().insert(DELIMITED.to_owned(), String::new());
+    field
 }
 
 /// Creates a batch, which has no columns if a schema uses only partition columns.
