@@ -142,6 +142,24 @@ def test_the_steps_of_a_killed_worker_count_in_the_next_run(tmp_path, folder, wa
         assert counts(job) == [2] * 16
 
 
+def test_a_warm_start_refuses_shards_that_repeat_steps(tmp_path, folder):
+    folder.add(key=KEYS)
+    location = tmp_path / "checkpoints"
+    warm = {"fresh": True, "warm_start": location / JOB, "shards": 3}
+    with Cluster(tmp_path) as cluster:
+        train_until_evicted(cluster, cluster.job(location, shards=8), folder.new())
+        with pytest.raises(UsageError, match="keep its 8 shards, or resume it"):
+            cluster.job(location, **warm)
+        job = cluster.job(location, shards=8)
+        assert sum(counts(job)) == 6
+        count(job, Counter(job), folder.new(), batch_size=2, steps=5)
+        job.save()
+        cluster.leave()
+        job = cluster.job(location, **warm)
+        count(job, Counter(job), folder.new(), batch_size=2)
+        assert counts(job) == [1] * 16
+
+
 def test_another_condition_repeats_and_loses_no_record(tmp_path, folder):
     keys = np.arange(96)
     folder.add(key=keys, kind=keys % 4)
@@ -246,6 +264,16 @@ def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, folder, is_stream
     place = r"rows\.csv.* row \d+" if is_stream else "row 1202"
     with pytest.raises(DataError, match=f"{place}.*stray quotes"):
         train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_line_break_in_binary_parquet_is_one_bad_record(job, folder, is_stream):
+    prices = [b"1"] * 2000
+    prices[1200] = b"1\n2"
+    folder.add(key=mixed_keys(2000), price=prices)
+    data = folder.new() if is_stream else folder.path
+    train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
+    assert sum(counts(job)) == 1999
 
 
 def test_an_id_that_vanishes_within_the_files_is_named(job, caplog):

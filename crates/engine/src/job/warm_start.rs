@@ -21,6 +21,7 @@ use super::{Job, JobBuilder, ModelSpec, claims, resume};
 use crate::{Error, Result};
 use copier::Copier;
 use plan::Plan;
+use positions::Positions;
 
 /// Time that a worker without a source waits for one with a source to start the copy.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,6 +137,9 @@ impl JobBuilder {
         // The marks of a shard are valid only for the same keys.
         if let Some((_, manifest)) = source.checkpoint() {
             self.shards_if_new = manifest.job.shards;
+            if let Some(shards) = self.shards.filter(|&shards| shards != manifest.job.shards) {
+                Positions::read(&self.cluster, &source, shards)?;
+            }
         }
         if let Some(requested) = requested_seed.filter(|&seed| seed != source.seed()) {
             tracing::warn!(

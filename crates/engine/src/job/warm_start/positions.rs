@@ -9,71 +9,89 @@ use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
 use downpour_model::labels::{INHERITED_POSITIONS, PHASES};
 use downpour_proto::v1;
 
-use crate::Result;
 use crate::job::Job;
 use crate::job::saved::SavedModel;
+use crate::{Cluster, Error, Result};
 
-/// Stores how far a checkpoint had read its streams, and what it had trained before them.
-pub(super) fn inherit(job: &Job, source: &SavedModel) -> Result<()> {
-    let Some((catalog, manifest)) = source.checkpoint() else { return Ok(()) };
-    let own = manifest.task_queue.iter().flat_map(TaskQueue::positions);
-    let begun = own.filter(|(_, position)| *position != StreamPosition::default());
-    let mut positions: Vec<v1::StreamPosition> = begun.map(Into::into).collect();
-    let content = INHERITED_POSITIONS.saved_content(catalog, manifest);
-    if let Some(content) = job.cluster().block_on_interruptible(content)? {
-        let mut earlier = INHERITED_POSITIONS.decode(&content)?;
-        earlier.retain(|earlier| positions.iter().all(|own| own.data != earlier.data));
-        positions.extend(earlier);
-    }
-    if positions.iter().any(|position| !position.tasks.is_empty()) {
-        copy_marks(job, source, &mut positions)?;
-    }
-    let labels = job.labels();
-    if let Some(mut phases) = PHASES.get(&manifest.labels)?.filter(|_| !positions.is_empty()) {
-        phases.iter_mut().for_each(|phase| phase.is_inherited = true);
-        labels.set(PHASES, Some(&phases))?;
-    }
-    labels.set_attached(&INHERITED_POSITIONS, Some(&positions))
+/// How far a checkpoint had read its streams.
+#[derive(Default)]
+pub(super) struct Positions {
+    streams: Vec<v1::StreamPosition>,
+    /// How far the weights of each new shard include the unfinished tasks. Shards are saved at
+    /// different times, and a worker that is killed reports no offset.
+    marks: Vec<(TaskStep, Vec<ShardId>)>,
 }
 
-/// Tells each shard how far its weights include the unfinished tasks. Shards are saved at different
-/// times, and a worker that is killed reports no offset.
-fn copy_marks(job: &Job, source: &SavedModel, positions: &mut [v1::StreamPosition]) -> Result<()> {
-    let marks = source.marks()?;
-    let session = job.session();
-    let shards = session.state().view.spec.shards as usize;
-    let mut uneven_tasks = 0;
-    for position in positions {
-        for (task, &offset) in position.tasks.iter_mut().zip(&position.offsets) {
+impl Positions {
+    /// Reads the positions for a job of `shards` shards. Fails if that job would repeat a step.
+    pub(super) fn read(cluster: &Cluster, source: &SavedModel, shards: u32) -> Result<Self> {
+        let Some((catalog, manifest)) = source.checkpoint() else { return Ok(Self::default()) };
+        let own = manifest.task_queue.iter().flat_map(TaskQueue::positions);
+        let begun = own.filter(|(_, position)| *position != StreamPosition::default());
+        let mut streams: Vec<v1::StreamPosition> = begun.map(Into::into).collect();
+        let content = INHERITED_POSITIONS.saved_content(catalog, manifest);
+        if let Some(content) = cluster.block_on_interruptible(content)? {
+            let mut earlier = INHERITED_POSITIONS.decode(&content)?;
+            earlier.retain(|earlier| streams.iter().all(|own| own.data != earlier.data));
+            streams.extend(earlier);
+        }
+        let mut positions = Self { streams, marks: Vec::new() };
+        if positions.streams.iter().any(|position| !position.tasks.is_empty()) {
+            positions.read_marks(source, shards)?;
+        }
+        Ok(positions)
+    }
+
+    fn read_marks(&mut self, source: &SavedModel, shards: u32) -> Result<()> {
+        let saved = source.marks()?;
+        let streams = self.streams.iter_mut();
+        let tasks = streams.flat_map(|position| position.tasks.iter_mut().zip(&position.offsets));
+        for (task, &offset) in tasks {
             let Some(origin) = &mut task.origin else { continue };
-            let applied = marks.iter().map(|marks| marks.applied_rows(origin.run, origin.task));
-            let mut applied = Vec::from_iter(applied.map(|rows| rows.unwrap_or(0).max(offset)));
-            if applied.len() != shards {
-                // Each new shard has keys from several old ones, and none may lose a step.
-                let least = applied.iter().copied().min().unwrap_or(0);
-                uneven_tasks += usize::from(applied.iter().any(|&rows| rows > least));
-                applied = vec![least; shards];
+            let mut shards_by_rows = BTreeMap::<u64, Vec<ShardId>>::new();
+            for (shard, marks) in (0..).zip(&saved) {
+                let rows = marks.applied_rows(origin.run, origin.task).unwrap_or(0).max(offset);
+                shards_by_rows.entry(rows).or_default().push(ShardId(shard));
+            }
+            if saved.len() != shards as usize {
+                // Each new shard has keys from several old ones, but only one mark.
+                if shards_by_rows.len() > 1 {
+                    return Err(Error::usage(format!(
+                        "cannot warm-start from {}: it was saved while workers trained on a \
+                         stream, so a job with {shards} shards would apply some batches twice; \
+                         keep its {} shards, or resume it, stop its workers and save it again",
+                        source.name(),
+                        saved.len()
+                    )));
+                }
+                for marked in shards_by_rows.values_mut() {
+                    *marked = (0..shards).map(ShardId).collect();
+                }
             }
             // The new job's own tasks may have the same run and the same numbers.
             origin.run = mix64(origin.run ^ salt("warm start"));
-            let mut shards_by_rows = BTreeMap::<u64, Vec<ShardId>>::new();
-            for (shard, rows) in (0..).zip(applied).filter(|&(_, rows)| rows > offset) {
-                shards_by_rows.entry(rows).or_default().push(ShardId(shard));
-            }
-            for (rows, shards) in shards_by_rows {
+            for (rows, marked) in shards_by_rows.into_iter().filter(|&(rows, _)| rows > offset) {
                 let step = TaskStep { run: origin.run, task: origin.task, rows, floor: 0 };
-                job.cluster().block_on_interruptible(session.mark(step, &shards))?;
+                self.marks.push((step, marked));
             }
         }
+        Ok(())
     }
-    if uneven_tasks > 0 {
-        tracing::warn!(
-            "{} was saved in the middle of {uneven_tasks} tasks of its stream, so with {shards} \
-             shards, some of their batches are applied twice; to avoid that, keep its {} shards, or \
-             stop its workers before the checkpoint",
-            source.name(),
-            marks.len()
-        );
+}
+
+/// Stores how far a checkpoint had read its streams, and what it had trained before them.
+pub(super) fn inherit(job: &Job, source: &SavedModel) -> Result<()> {
+    let Some((_, manifest)) = source.checkpoint() else { return Ok(()) };
+    let session = job.session();
+    let shards = session.state().view.spec.shards;
+    let Positions { streams, marks } = Positions::read(job.cluster(), source, shards)?;
+    for (step, marked) in marks {
+        job.cluster().block_on_interruptible(session.mark(step, &marked))?;
     }
-    Ok(())
+    let labels = job.labels();
+    if let Some(mut phases) = PHASES.get(&manifest.labels)?.filter(|_| !streams.is_empty()) {
+        phases.iter_mut().for_each(|phase| phase.is_inherited = true);
+        labels.set(PHASES, Some(&phases))?;
+    }
+    labels.set_attached(&INHERITED_POSITIONS, Some(&streams))
 }
