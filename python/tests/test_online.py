@@ -266,6 +266,17 @@ def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, folder, is_stream
         train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
 
 
+def test_stray_quotes_are_found_behind_aliases_and_conditions(job, folder):
+    lines = [f"{key},,1\n" if key % 2 else f"{key},1,\n" for key in range(2000)]
+    lines[1200] = '1,,"1\n'
+    lines[1800] = '1,,1"\n'
+    (folder.path / "day=1").mkdir()
+    (folder.path / "day=1/rows.csv").write_text("key,price,cost\n" + "".join(lines))
+    price = {"number": [{"column": "price"}], "column": [{"name": "price", "aliases": ["cost"]}]}
+    with pytest.raises(DataError, match="stray quotes"):
+        train(job, Counter(job), folder.path, SCHEMA | price | {"where": "day = 1 AND key > 0"})
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_line_break_in_binary_parquet_is_one_bad_record(job, folder, is_stream):
     prices = [b"1"] * 2000
