@@ -54,17 +54,22 @@ pub(crate) fn set_wall_clock(host: &str, by_ms: i64) {
     });
 }
 
-/// Returns the offset of the caller's clock from simulated time, in nanoseconds.
-fn offset(elapsed: Duration, wall: bool) -> i64 {
-    let Ok(runtime) = Handle::try_current().map(|handle| handle.id()) else { return 0 };
+/// Returns the time on the monotonic clock of `host`, whichever process calls.
+pub(crate) fn boot_time(host: &str) -> Duration {
+    read_clock(libc::CLOCK_MONOTONIC, |clocks| clocks.host == host)
+}
+
+/// Reads a clock of the host that `is_host` selects. Without such a host, the clock does not drift.
+fn read_clock(clock: libc::clockid_t, is_host: impl Fn(&Clocks) -> bool) -> Duration {
+    let elapsed = elapsed();
     let offset = |clocks: &Clocks| {
         let drifted = elapsed.as_micros() as i64 * clocks.drift / 1000;
-        drifted + if wall { clocks.set_ms * 1_000_000 } else { 0 }
+        drifted + if clock == libc::CLOCK_REALTIME { clocks.set_ms * 1_000_000 } else { 0 }
     };
-    let of = |all: &RefCell<Vec<Clocks>>| {
-        all.borrow().iter().find(|clocks| clocks.runtime == runtime).map(offset)
-    };
-    CLOCKS.try_with(of).ok().flatten().unwrap_or(0)
+    let found =
+        CLOCKS.try_with(|all| all.borrow().iter().find(|clocks| is_host(clocks)).map(offset));
+    let nanos = (START_TIME + elapsed).as_nanos() as i64 + found.ok().flatten().unwrap_or(0);
+    Duration::from_nanos(nanos as u64)
 }
 
 /// Seeds the random number source.
@@ -106,10 +111,8 @@ unsafe extern "C" fn clock_gettime(
     clock: libc::clockid_t,
     time: *mut libc::timespec,
 ) -> libc::c_int {
-    let elapsed = elapsed();
-    let now =
-        (START_TIME + elapsed).as_nanos() as i64 + offset(elapsed, clock == libc::CLOCK_REALTIME);
-    let now = Duration::from_nanos(now as u64);
+    let caller = Handle::try_current().ok().map(|runtime| runtime.id());
+    let now = read_clock(clock, |clocks| Some(clocks.runtime) == caller);
     let now =
         libc::timespec { tv_sec: now.as_secs() as i64, tv_nsec: i64::from(now.subsec_nanos()) };
     // SAFETY: the caller guarantees that `time` is valid for writes.

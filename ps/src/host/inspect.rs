@@ -9,13 +9,17 @@ use arc_swap::ArcSwapOption;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use parking_lot::Mutex;
 
+use crate::host::lease::BootTime;
 use crate::host::membership::Current;
 use crate::host::server_state::ServerState;
-use crate::shard::{CommitStatus, Role};
+use crate::shard::{CommitStatus, Contact, Role};
 
 static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
     Mutex::new(BTreeMap::new());
 static SAVE_DELAYS: Mutex<BTreeMap<&str, (ShardId, Duration)>> = Mutex::new(BTreeMap::new());
+
+/// Returns the boot time of the server with the given name.
+pub type Clock = fn(&str) -> Duration;
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +66,11 @@ fn each(mut visit: impl FnMut(&ServerState, &crate::host::hosted::Hosted)) {
     }
 }
 
+/// A lease ends by its server's clock, which drifts from that of the caller.
+fn contact(host: &ServerState, clock: Clock) -> Contact {
+    host.lease.contact_at(BootTime(clock(&host.process.config.name)))
+}
+
 /// Returns every serving primary, with its shard and epoch.
 #[must_use]
 pub fn serving() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
@@ -77,12 +86,12 @@ pub fn serving() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
 
 /// Returns the primaries that consider themselves able to acknowledge replicated pushes.
 #[must_use]
-pub fn acknowledging() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
+pub fn acknowledging(clock: Clock) -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
     let mut found = Vec::new();
     each(|host, hosted| {
         let shard = hosted.shard.lock();
         let epoch = shard.epoch();
-        if shard.read(epoch, host.lease.contact()).is_ok() {
+        if shard.read(epoch, contact(host, clock)).is_ok() {
             found.push((hosted.key.job, hosted.key.shard, epoch, host.me));
         }
     });
@@ -92,7 +101,7 @@ pub fn acknowledging() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
 /// Returns the primaries that would acknowledge their entire log, each with the number of replicas
 /// that it waits for, including itself.
 #[must_use]
-pub fn acknowledging_replicas() -> Vec<(ShardId, ServerRef, usize)> {
+pub fn acknowledging_replicas(clock: Clock) -> Vec<(ShardId, ServerRef, usize)> {
     let mut found = Vec::new();
     each(|host, hosted| {
         let shard = hosted.shard.lock();
@@ -100,7 +109,7 @@ pub fn acknowledging_replicas() -> Vec<(ShardId, ServerRef, usize)> {
         let settles = |repeated| {
             let mut ticket = last;
             ticket.duplicate = repeated;
-            shard.settle(&ticket, host.lease.contact()) == CommitStatus::Acknowledged
+            shard.settle(&ticket, contact(host, clock)) == CommitStatus::Acknowledged
         };
         if settles(false) || settles(true) {
             found.push((hosted.key.shard, host.me, shard.replicas().count() + 1));

@@ -10,7 +10,7 @@ use crate::shard::Contact;
 
 /// An instant on a monotonic clock that keeps running while the machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BootTime(Duration);
+pub(crate) struct BootTime(pub(super) Duration);
 
 impl BootTime {
     /// Returns the current time.

@@ -4,6 +4,7 @@
 use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
+use crate::system;
 
 const INVARIANT: &str = "old primaries stop acknowledging after a rollback";
 
@@ -14,7 +15,7 @@ pub(crate) fn check(shared: &Shared) {
     }
     let observed = shared.observed.borrow();
     let Some(job) = &observed.job else { return };
-    let serving = inspect::acknowledging();
+    let serving = inspect::acknowledging(system::boot_time);
     for &(job_id, shard, epoch, server) in &serving {
         let rollback_epoch = job.requests.rollback_epoch(shard).filter(|_| job_id == job.job);
         let Some(rollback_epoch) = rollback_epoch.filter(|&rollback_epoch| epoch < rollback_epoch)

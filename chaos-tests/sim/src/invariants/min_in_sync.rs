@@ -5,6 +5,7 @@
 use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
+use crate::system;
 
 const INVARIANT: &str = "acknowledgments require min_in_sync replicas";
 
@@ -15,7 +16,7 @@ pub(crate) fn check(shared: &Shared) {
     if required == 1 {
         return;
     }
-    for (shard, server, replicas) in inspect::acknowledging_replicas() {
+    for (shard, server, replicas) in inspect::acknowledging_replicas(system::boot_time) {
         if replicas < required {
             let details = format!(
                 "shard {shard}: {server} acknowledges with {replicas} of {required} required \
