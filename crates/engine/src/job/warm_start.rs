@@ -138,6 +138,7 @@ impl JobBuilder {
         if let Some((_, manifest)) = source.checkpoint() {
             self.shards_if_new = manifest.job.shards;
             if let Some(shards) = self.shards.filter(|&shards| shards != manifest.job.shards) {
+                // If steps would be repeated, every worker fails here, while the old job is intact.
                 Positions::read(&self.cluster, &source, shards)?;
             }
         }
