@@ -102,6 +102,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Shard/Scan", READ),
     ("Shard/ReadAttachment", READ),
     ("Shard/WriteAttachment", TRAIN),
+    ("Shard/ReadMarks", TRAIN),
     (PUSH, TRAIN),
     ("Clock/Advance", TRAIN),
     ("Clock/EndRound", TRAIN),

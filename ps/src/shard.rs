@@ -35,6 +35,7 @@ use downpour_checkpoint::write::VariableSize;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::protocol::dedup::{DedupVerdict, Rejection};
+use downpour_core::protocol::marks::RunMarks;
 use downpour_core::routing::ShardRoute;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::RetryReason;
@@ -536,6 +537,20 @@ impl Shard {
         }
         let lsn = self.append(Body::Push(push));
         PushOutcome::Logged(Ticket { epoch, lsn, duplicate: false, rejection, staleness })
+    }
+
+    /// Returns the marks of a run, which are final once the ticket is settled. Returns `None`
+    /// unless this replica is serving, and refuses the sessions that are closed in `view_version`.
+    pub(crate) fn read_marks(
+        &self,
+        (epoch, view_version): (PrimaryEpoch, u64),
+        run: u64,
+        contact: Contact,
+    ) -> Option<(Ticket, Option<&RunMarks>)> {
+        let state = self.read(epoch, contact).ok().filter(|_| view_version <= self.view.version)?;
+        let lsn = self.last();
+        let ticket = Ticket { epoch, lsn, duplicate: false, rejection: None, staleness: None };
+        Some((ticket, state.dedup_table().marks.of_run(run)))
     }
 
     fn staleness(&self, read: ReadVersion) -> Staleness {

@@ -126,6 +126,10 @@ impl TaskRequest {
         let Some(task_queue) = cluster.task_queues.get(&self.job) else {
             return v1::AdvanceTaskQueueResponse::default();
         };
-        v1::AdvanceTaskQueueResponse::new(task_queue, self.session, self.advance.stream.revision)
+        let revision = self.advance.stream.revision;
+        v1::AdvanceTaskQueueResponse {
+            view_version: cluster.job(self.job).map_or(0, |job| job.view.version),
+            ..v1::AdvanceTaskQueueResponse::new(task_queue, self.session, revision)
+        }
     }
 }

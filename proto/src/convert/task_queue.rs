@@ -119,7 +119,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
 
 impl v1::AdvanceTaskQueueResponse {
     /// Describes the queue and the tasks that `session` leases. The worker has the stream's cursor
-    /// of `revision`.
+    /// of `revision`. The caller adds the version of the job's view.
     #[must_use]
     pub fn new(task_queue: &TaskQueue, session: SessionId, revision: Option<u64>) -> Self {
         let no_leases = WorkerLeases::default();
@@ -142,6 +142,8 @@ impl v1::AdvanceTaskQueueResponse {
             offsets: started.iter().map(offset).filter(|offset| offset.rows > 0).collect(),
             slow: task_queue.is_straggler(session),
             task_queue: Some(view),
+            abandoned: task_queue.abandoned(),
+            view_version: 0,
         }
     }
 }
@@ -161,6 +163,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             validation,
             run,
             floor,
+            abandoned,
             stream,
             earlier_positions,
             runs,
@@ -193,6 +196,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             validation: validation::to_wire(&validation),
             run,
             floor,
+            abandoned,
             stream: stream.map(|stream| Box::new(stream.into())),
             earlier_cursors: earlier_positions.into_iter().map(Into::into).collect(),
             runs: Some(v1::Runs::from(&runs)).filter(|runs| !super::is_default(runs)),
@@ -244,6 +248,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             validation: record.validation.unwrap_or_default().try_into()?,
             run: record.run,
             floor: record.floor,
+            abandoned: record.abandoned,
             runs: record.runs.unwrap_or_default().try_into()?,
             stream: record.stream.map(|stream| (*stream).try_into()).transpose()?,
             earlier_positions: (record.earlier_cursors.into_iter())

@@ -1,17 +1,15 @@
 //! Writes and reads the chunks of attachments.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
-use downpour_core::id::{Incarnation, JobId, PrimaryEpoch};
+use downpour_core::id::PrimaryEpoch;
 use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::v1;
 use tonic::Status;
 
-use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
-use crate::host::server_state::ServerState;
+use crate::rpc::service::{find, not_served};
 use crate::shard::WriteRefused;
 
 pub(super) async fn write(
@@ -20,7 +18,7 @@ pub(super) async fn write(
 ) -> Result<v1::WriteAttachmentResponse, Status> {
     let chunk = AttachmentChunk::try_from(request.chunk.unwrap_or_default())?;
     let name = chunk.name;
-    let (server, hosted) = find(current, request.job, request.incarnation)?;
+    let (server, hosted) = find(current, request.job, request.incarnation, ATTACHMENT_SHARD)?;
     if server.log_is_full() {
         return Err(not_served());
     }
@@ -52,7 +50,7 @@ pub(super) fn read(
     request: &v1::ReadAttachmentRequest,
 ) -> Result<v1::ReadAttachmentResponse, Status> {
     let name = parse_name(&request.name)?;
-    let (server, hosted) = find(current, request.job, request.incarnation)?;
+    let (server, hosted) = find(current, request.job, request.incarnation, ATTACHMENT_SHARD)?;
     let shard = hosted.shard.lock();
     let state = shard.read(PrimaryEpoch(request.epoch), server.lease.contact());
     let chunks = state.map_err(|_| not_served())?.attachments.get(name);
@@ -60,20 +58,4 @@ pub(super) fn read(
     let data =
         data.ok_or_else(|| Status::not_found(format!("the job has no attachment {name}")))?;
     Ok(v1::ReadAttachmentResponse { data })
-}
-
-fn find(
-    current: &Current,
-    job: u64,
-    incarnation: u64,
-) -> Result<(Arc<ServerState>, Arc<Hosted>), Status> {
-    let server = current.load_full();
-    let server = server.filter(|server| server.me.incarnation == Incarnation(incarnation));
-    let key = ShardKey { job: JobId(job), shard: ATTACHMENT_SHARD };
-    let hosted = server.as_ref().and_then(|server| server.hosted(key));
-    server.zip(hosted).ok_or_else(not_served)
-}
-
-fn not_served() -> Status {
-    Status::unavailable("the shard is busy, or is not served here in this epoch")
 }

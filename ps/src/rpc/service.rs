@@ -13,9 +13,9 @@ use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::host::hosted::ShardKey;
+use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
-use crate::host::server_state::Process;
+use crate::host::server_state::{Process, ServerState};
 use crate::rpc::{attachments, pull, push};
 
 /// Approximate size of a scan's page, in bytes. Pushes to the shard wait while a page is read.
@@ -71,6 +71,25 @@ impl Shard for Service {
         attachments::read(&self.current, request.get_ref()).map(Response::new)
     }
 
+    async fn read_marks(
+        &self,
+        request: Request<v1::ReadMarksRequest>,
+    ) -> Result<Response<v1::ReadMarksResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        let v1::ReadMarksRequest { job, incarnation, shard, epoch, view_version, run } =
+            request.into_inner();
+        let (server, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
+        let contact = || server.lease.contact();
+        let (ticket, marks) = {
+            let shard = hosted.shard.lock();
+            let read = shard.read_marks((PrimaryEpoch(epoch), view_version), run, contact());
+            let (ticket, marks) = read.ok_or_else(not_served)?;
+            (ticket, marks.map(Into::into))
+        };
+        hosted.settled(&ticket, contact).await.map_err(|_| not_served())?;
+        Ok(Response::new(v1::ReadMarksResponse { marks }))
+    }
+
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
@@ -119,4 +138,22 @@ pub(crate) fn is_addressed_to(
     incarnation: u64,
 ) -> bool {
     server.is_some_and(|server| server.me.incarnation == Incarnation(incarnation))
+}
+
+/// Returns the replica that a request is for.
+pub(super) fn find(
+    current: &Current,
+    job: u64,
+    incarnation: u64,
+    shard: ShardId,
+) -> Result<(Arc<ServerState>, Arc<Hosted>), Status> {
+    let server = current.load_full();
+    let server = server.filter(|server| server.me.incarnation == Incarnation(incarnation));
+    let key = ShardKey { job: JobId(job), shard };
+    let hosted = server.as_ref().and_then(|server| server.hosted(key));
+    server.zip(hosted).ok_or_else(not_served)
+}
+
+pub(super) fn not_served() -> Status {
+    Status::unavailable("the shard is busy, or is not served here in this epoch")
 }

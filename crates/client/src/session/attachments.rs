@@ -42,7 +42,7 @@ impl Session {
     /// Fails with [`Error::NotFound`] if it has been freed. Also fails if the session has ended, or
     /// the cluster does not respond within the session's deadline.
     pub async fn attachment(&self, name: AttachmentName) -> Result<Bytes, Error> {
-        let mut primaries = Primaries::default();
+        let primaries = Primaries::default();
         let mut content = Vec::new();
         for index in 0..name.chunks() {
             let send = |mut primary: Primary| async move {
@@ -70,7 +70,7 @@ impl Session {
         content: &Bytes,
         view_version: u64,
     ) -> Result<(), Error> {
-        let mut primaries = Primaries::default();
+        let primaries = Primaries::default();
         let mut index = 0;
         while index < name.chunks() {
             let send = move |mut primary: Primary| async move {

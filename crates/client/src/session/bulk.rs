@@ -1,16 +1,17 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
-use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::marks::{RunMarks, TaskStep};
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
+use futures::StreamExt as _;
 
 use crate::push::assignment::Assignment;
 use crate::push::{PushBatch, PushTicket};
@@ -24,6 +25,8 @@ const PUSH_FLOATS: usize = 1 << 18;
 const PUSHES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of keys that one request looks up. The shard waits meanwhile.
 const LOOKUP_KEYS_MAX: usize = 1 << 14;
+/// Maximum number of shards whose marks are read at once.
+const READS_IN_FLIGHT_MAX: usize = 64;
 
 impl Session {
     /// Overwrites rows or blocks, and waits until every in-sync replica has them. An assignment of
@@ -62,6 +65,42 @@ impl Session {
     pub async fn mark(&self, step: TaskStep, shards: &[ShardId]) -> Result<(), Error> {
         let batch = PushBatch { step: Some(step), marked_shards: shards, ..PushBatch::default() };
         assigned(self.push(&batch).await?).await
+    }
+
+    /// Returns, for the tasks of `run` that may be unfinished, the numbers of rows up to which
+    /// shards have applied them. A session that is closed in `view_version` cannot change those.
+    ///
+    /// # Errors
+    /// Fails as [`Session::count_rows`] does.
+    pub async fn read_marks(
+        &self,
+        run: u64,
+        view_version: u64,
+    ) -> Result<BTreeMap<u64, BTreeSet<u64>>, Error> {
+        let servers = Primaries::default();
+        let read = |shard| {
+            let send = move |mut primary: Primary| {
+                let request = v1::ReadMarksRequest {
+                    job: self.job().0,
+                    incarnation: primary.server.incarnation.0,
+                    shard,
+                    epoch: primary.epoch.0,
+                    view_version,
+                    run,
+                };
+                async move { primary.client.read_marks(request).await }
+            };
+            servers.call(self, "read the progress of tasks", ShardId(shard), send)
+        };
+        let shards = futures::stream::iter(0..self.state().view.spec.shards);
+        let mut responses = shards.map(read).buffer_unordered(READS_IN_FLIGHT_MAX);
+        let mut by_task = BTreeMap::<u64, BTreeSet<u64>>::new();
+        while let Some(response) = responses.next().await {
+            for (task, rows) in RunMarks::try_from(response?.marks.unwrap_or_default())?.rows {
+                by_task.entry(task).or_default().insert(rows);
+            }
+        }
+        Ok(by_task)
     }
 
     /// Checks that a table and the servers have room to import the unique `keys`. Trained rows make
@@ -303,7 +342,7 @@ impl Scan {
         Ok(response)
     }
 
-    async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
+    async fn request_with_retries(&self) -> Result<v1::ScanResponse, Error> {
         let send = |mut primary: Primary| {
             let request = v1::ScanRequest {
                 job: self.session.job().0,

@@ -7,6 +7,7 @@ use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
 use downpour_proto::v1::shard_client::ShardClient;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -28,13 +29,13 @@ pub(super) struct Primary {
 
 /// The connections of a series of requests.
 #[derive(Default)]
-pub(super) struct Primaries(HashMap<ServerRef, ShardClient<Channel>>);
+pub(super) struct Primaries(Mutex<HashMap<ServerRef, ShardClient<Channel>>>);
 
 impl Primaries {
     /// Repeats an idempotent request until the shard's primary answers or refuses it, the session
     /// ends, or its deadline passes.
     pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
-        &mut self,
+        &self,
         session: &Session,
         what: &'static str,
         shard: ShardId,
@@ -69,18 +70,19 @@ impl Primaries {
         }
     }
 
-    fn connect(&mut self, session: &Session, shard: ShardId) -> Result<Primary, String> {
+    fn connect(&self, session: &Session, shard: ShardId) -> Result<Primary, String> {
         let state = session.state();
         let route = state.route(shard);
         let server = route.primary.ok_or("no primary (see `psctl status`)")?;
-        let client = match self.0.get(&server) {
+        let mut clients = self.0.lock();
+        let client = match clients.get(&server) {
             Some(client) => client.clone(),
             None => {
                 let address = state.address(server).ok_or("the server's address is unknown")?;
                 let channel =
                     grpc::channel(address, Role::Server).map_err(|invalid| invalid.to_string())?;
                 let client = ShardClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                self.0.entry(server).or_insert(client).clone()
+                clients.entry(server).or_insert(client).clone()
             }
         };
         Ok(Primary { client, server, epoch: route.epoch })

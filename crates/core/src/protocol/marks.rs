@@ -54,8 +54,14 @@ impl Marks {
     /// Returns the mark of a task, which is `u64::MAX` below the floor.
     #[must_use]
     pub fn applied_rows(&self, run: u64, task: u64) -> Option<u64> {
-        let marks = self.0.iter().rfind(|marks| marks.run == run)?;
+        let marks = self.of_run(run)?;
         if task < marks.floor { Some(u64::MAX) } else { marks.rows.get(&task).copied() }
+    }
+
+    /// Returns the marks of a run, if any of its steps has been applied.
+    #[must_use]
+    pub fn of_run(&self, run: u64) -> Option<&RunMarks> {
+        self.0.iter().rfind(|marks| marks.run == run)
     }
 
     fn count(&self) -> usize {

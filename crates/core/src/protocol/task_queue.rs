@@ -150,6 +150,7 @@ pub struct TaskQueue {
     validation: Validation,
     run: u64,
     floor: u64,
+    abandoned: u64,
     stream: Option<StreamState>,
     /// The positions in the streams that the job has left, by their [data ID](Plan::data).
     earlier_positions: BTreeMap<String, StreamPosition>,
@@ -172,6 +173,7 @@ pub struct TaskQueueParts {
     pub validation: Validation,
     pub run: u64,
     pub floor: u64,
+    pub abandoned: u64,
     pub stream: Option<StreamState>,
     pub earlier_positions: BTreeMap<String, StreamPosition>,
     pub runs: Runs,
@@ -301,6 +303,7 @@ impl TaskQueue {
         TaskQueue {
             run: plan.run_after(0),
             floor: 0,
+            abandoned: 0,
             stream: plan.is_stream().then(StreamState::default),
             earlier_positions: BTreeMap::new(),
             runs: Runs::default(),
@@ -472,6 +475,7 @@ impl TaskQueue {
             self.plan = Plan { epochs: self.plan.epochs, ..plan.clone() };
             self.run = plan.run_after(self.run);
             self.floor = 0;
+            self.abandoned = 0;
             self.next = 0;
             self.returned.clear();
             // Checkpoint schedules and progress displays derive the epoch from this total.
@@ -659,7 +663,7 @@ impl TaskQueue {
         if let Some(stream) = &mut self.stream {
             stream.mark_replays(started.iter().copied());
         }
-        self.returned.extend(started.into_iter().chain(ahead));
+        self.abandon(started, ahead);
         unpushed.iter().for_each(|task| self.reopen(task));
     }
 
@@ -676,7 +680,7 @@ impl TaskQueue {
             stream.quality.candidates.clear();
             stream.definitions.values_mut().for_each(|task| task.is_replay = true);
         }
-        TaskQueue { generation, finished_by: None, ..queue }
+        TaskQueue { generation, finished_by: None, abandoned: 0, ..queue }
     }
 
     /// Returns the queue's fields for serialization.
@@ -695,6 +699,7 @@ impl TaskQueue {
             validation,
             run,
             floor,
+            abandoned,
             stream,
             earlier_positions,
             runs,
@@ -713,6 +718,7 @@ impl TaskQueue {
             validation,
             run,
             floor,
+            abandoned,
             stream,
             earlier_positions,
             runs,
@@ -737,6 +743,7 @@ impl TaskQueue {
             validation,
             run,
             floor,
+            abandoned,
             stream,
             earlier_positions,
             runs,
@@ -784,6 +791,7 @@ impl TaskQueue {
             validation,
             run,
             floor,
+            abandoned,
             stream,
             earlier_positions,
             runs,

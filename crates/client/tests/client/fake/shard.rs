@@ -48,6 +48,13 @@ impl Shard for Server {
         Err(Status::unimplemented("attachments are tested against real servers"))
     }
 
+    async fn read_marks(
+        &self,
+        _: Request<v1::ReadMarksRequest>,
+    ) -> Result<Response<v1::ReadMarksResponse>, Status> {
+        Err(Status::unimplemented("marks are tested against real servers"))
+    }
+
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
         let request = request.into_inner();
         validate::pull_request(&request)?;

@@ -1,6 +1,8 @@
 //! Lets a worker that leaves hand over its position in a task (docs/internals/protocol.md 7.10).
 
-use super::{Advance, OUTSTANDING_MAX, TaskProgress, TaskQueue, WorkerLeases};
+use std::collections::BTreeSet;
+
+use super::{Advance, OUTSTANDING_MAX, TaskProgress, TaskQueue, WorkerLeases, task_number};
 use crate::id::SessionId;
 use crate::sim_bugs::{Bug, planted};
 
@@ -30,6 +32,20 @@ impl TaskQueue {
         self.offsets.get(&position).copied().unwrap_or(0)
     }
 
+    /// Returns one more than the highest [number](task_number) of a task that a session of this
+    /// generation has started and given up, or 0. Such a task can have marks beyond its offset.
+    #[must_use]
+    pub fn abandoned(&self) -> u64 {
+        self.abandoned
+    }
+
+    /// Makes the tasks of a session pending again.
+    pub(super) fn abandon(&mut self, started: BTreeSet<u32>, ahead: BTreeSet<u32>) {
+        let end = |&position| task_number(self.plan.tasks, self.epoch, position) + 1;
+        self.abandoned = started.iter().map(end).fold(self.abandoned, u64::max);
+        self.returned.extend(started.into_iter().chain(ahead));
+    }
+
     /// Returns the tasks of a session that leaves, and records how far it has trained them.
     pub(super) fn hand_over(&mut self, session: SessionId, request: &Advance) {
         let (started, ahead) = self.workers.update(session, |leases| {
@@ -46,7 +62,7 @@ impl TaskQueue {
             self.offsets.insert(progress.position, progress.rows);
             self.record_report(progress.position, &request.stream);
         }
-        self.returned.extend(started.into_iter().chain(ahead));
+        self.abandon(started, ahead);
         request.unpushed.iter().for_each(|task| self.reopen(task));
     }
 

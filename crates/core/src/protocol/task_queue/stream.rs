@@ -337,6 +337,17 @@ mod tests {
     }
 
     #[test]
+    fn started_tasks_are_abandoned_when_a_worker_ends_or_leaves() {
+        let mut killed = queue();
+        killed.advance(WORKER, &Advance { started: 1, ahead: 1, ..propose(1, 0, "10", false) });
+        assert_eq!(killed.abandoned(), 0);
+        let mut left = killed.clone();
+        left.advance(WORKER, &Advance { leave: true, ..report(2, &[]) });
+        killed.release(WORKER);
+        assert_eq!((killed.abandoned(), left.abandoned()), (1, 1));
+    }
+
+    #[test]
     fn only_the_first_worker_chooses_the_start() {
         let mut queue = queue();
         for cursor in ["", "10", "20"] {

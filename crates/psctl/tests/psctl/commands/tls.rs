@@ -206,6 +206,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Shard/Scan" ScanRequest
             "Shard/ReadAttachment" ReadAttachmentRequest
             "Shard/WriteAttachment" WriteAttachmentRequest
+            "Shard/ReadMarks" ReadMarksRequest
             "Clock/Advance" AdvanceRequest
             "Clock/EndRound" EndRoundRequest
             "Clock/ReportSlots" ReportSlotsRequest
