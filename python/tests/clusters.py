@@ -151,11 +151,12 @@ class Cluster(ExitStack):
     def describe(self) -> dict[str, Any]:
         return json.loads(self.psctl("job", "describe", JOB, "-o", "json").stdout)
 
-    def evict_workers(self) -> None:
+    def evict_workers(self, *, only_latest: bool = False) -> None:
         """Ends the workers' sessions without a hand-over, as a crash does."""
-        for worker in json.loads(self.psctl("worker", "list", "-o", "json").stdout):
-            if worker["job"] == JOB:
-                self.psctl("worker", "evict", worker["session"], "--yes")
+        workers = json.loads(self.psctl("worker", "list", "-o", "json").stdout)
+        sessions = sorted(worker["session"] for worker in workers if worker["job"] == JOB)
+        for session in sessions[-1:] if only_latest else sessions:
+            self.psctl("worker", "evict", session, "--yes")
 
     def lose_shards(self, servers: list[Process]) -> None:
         """Restarts servers in the middle of a run, and waits until the job has been restored."""

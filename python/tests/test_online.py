@@ -4,6 +4,7 @@ import itertools
 import json
 import shutil
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -110,11 +111,11 @@ def test_a_warm_start_goes_on_in_the_middle_of_a_task(cluster, job, folder, tmp_
     cluster.delete_job(warm.name)
 
 
-def train_until_evicted(cluster, job, stream, schema=SCHEMA):
-    """Trains three steps of a task, of which only the shards know."""
+def train_until_evicted(cluster, job, data, schema=SCHEMA, batch_size=2, steps=3):
+    """Trains some steps of a task, of which only the shards know."""
     counter = Counter(job)
-    with doomed(job.loader(stream, schema, 2, pipeline_depth=1)) as batches:
-        for batch in itertools.islice(batches, 3):
+    with doomed(job.loader(data, schema, batch_size, pipeline_depth=1)) as batches:
+        for batch in itertools.islice(batches, steps):
             counter.push(batch["key"])
         job.save()
         cluster.evict_workers()
@@ -160,16 +161,60 @@ def test_a_warm_start_refuses_shards_that_repeat_steps(tmp_path, folder):
         assert counts(job) == [1] * 16
 
 
-def test_another_condition_repeats_and_loses_no_record(tmp_path, folder):
-    keys = np.arange(96)
+def test_other_conditions_repeat_and_lose_no_record(tmp_path, folder):
+    keys = np.arange(192)
     folder.add(key=keys, kind=keys % 4)
+    narrow = SCHEMA | {"where": "kind = 0"}
+    wide = SCHEMA | {"where": "kind <= 1"}
     with Cluster(tmp_path) as cluster:
         job = cluster.job(tmp_path / "checkpoints")
-        train_until_evicted(cluster, job, folder.new(), SCHEMA | {"where": "kind = 0"})
+        train_until_evicted(cluster, job, folder.new(), narrow, batch_size=8, steps=1)
+        job = cluster.job(tmp_path / "checkpoints")
+        train_until_evicted(cluster, job, folder.new(), wide, batch_size=8, steps=6)
         job = cluster.job()
-        train(job, Counter(job), folder.new(), SCHEMA | {"where": "kind <= 1"})
+        train(job, Counter(job), folder.new(), narrow)
         by_kind = np.reshape(counts(job, keys), (-1, 4)).T
         assert [set(kind) for kind in by_kind] == [{1}, {0, 1}, {0}, {0}]
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_other_batch_sizes_repeat_and_lose_no_record(tmp_path, folder, is_stream):
+    keys = np.arange(99)
+    folder.add(key=keys)
+    data = folder.new() if is_stream else folder.path
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        train_until_evicted(cluster, cluster.job(location), data, batch_size=16, steps=1)
+        train_until_evicted(cluster, cluster.job(location), data, batch_size=5, steps=5)
+        # The queue of a checkpoint does not say which tasks were begun.
+        cluster.psctl("job", "delete", JOB, "--yes")
+        job = cluster.job(location)
+        counter = Counter(job)
+        for batch in job.loader(data, SCHEMA, 11, drop_last=not is_stream):
+            counter.push(batch["key"])
+        assert set(counts(job, keys)) == {1}
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_running_worker_takes_over_from_another_batch_size(tmp_path, folder, is_stream):
+    keys = np.arange(20_000)
+    folder.add(key=keys)
+    data = folder.new() if is_stream else folder.path
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job()
+        other = cluster.job(worker=1)
+        counter = Counter(job)
+        other_counter = Counter(other)
+        with closing(iter(job.loader(data, SCHEMA, 256))) as batches:
+            counter.push(next(batches)["key"])
+            assert sum(counts(job, keys)) == 256
+            with doomed(other.loader(data, SCHEMA, 100)) as others:
+                other_counter.push(next(others)["key"])
+                assert sum(counts(other, keys)) > 256
+                cluster.evict_workers(only_latest=True)
+            for batch in batches:
+                counter.push(batch["key"])
+        assert set(counts(job, keys)) == {1}
 
 
 def test_a_rare_condition_still_fills_the_batches_of_a_stream(job, folder):
@@ -215,8 +260,9 @@ def test_a_hung_worker_loses_its_task_and_goes_on_later(tmp_path, folder, caplog
         with closing(iter(job.loader(folder.new(), SCHEMA, 4))) as batches:
             counter.push(next(batches)["key"])
             late = next(batches)
-            count(other, Counter(other), folder.new())
-            assert counts(other) == [1] * 16
+            # This step ends within the late batch.
+            count(other, Counter(other), folder.new(), batch_size=2, steps=1)
+            assert sum(counts(other)) == 6
             folder.add(key=KEYS)
             counter.push(late["key"])
             for batch in batches:
@@ -287,7 +333,49 @@ def test_a_line_break_in_binary_parquet_is_one_bad_record(job, folder, is_stream
     assert sum(counts(job)) == 1999
 
 
-def test_an_id_that_vanishes_within_the_files_is_named(job, caplog):
+def test_a_field_that_later_files_rename_stops_every_start(job, folder):
+    keys = mixed_keys(1500)
+    nulls = pd.array([None] * len(keys), "Int64")
+    for day in range(6):
+        columns = {"key": keys, "sku": nulls} if day < 4 else {"key": nulls, "sku": keys}
+        pd.DataFrame(columns).to_parquet(folder.path / f"day-{day}.parquet")
+    counter = Counter(job)
+    for _ in range(2):
+        with pytest.raises(DataError, match=r'"key" is missing .*day-5.* `aliases`'):
+            train(job, counter, folder.path)
+    train(job, counter, folder.path, SCHEMA | {"column": [{"name": "key", "aliases": ["sku"]}]})
+    assert counts(job) == [6 * keys.count(key) for key in KEYS]
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_flag_that_vanishes_stops_the_run_but_a_zero_does_not(job, folder, is_stream):
+    schema = SCHEMA | {"number": [{"columns": ["sale", "mobile"]}]}
+    keys = mixed_keys(16_000)
+    flags = np.array(keys) % 2
+    is_late = np.arange(len(keys)) >= 4000
+    folder.add(key=keys, sale=np.where(is_late, 0, flags), mobile=np.where(is_late, np.nan, flags))
+    with pytest.raises(DataError, match=r'"mobile" (is|has been) missing'):
+        train(job, Counter(job), folder.new() if is_stream else folder.path, schema)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("name", ["adult", "census-income"])
+def test_bundled_files_raise_no_alarm_in_any_sorted_order(job, tmp_path, caplog, name, shuffle):
+    path = Path(__file__).parents[2] / "data/datasets" / name
+    rows = pd.read_parquet(path / "train.parquet")
+    schema = downpour.Schema(path.with_suffix(".toml"))
+    job.optimizer(downpour.models.DeepFM(schema), sparse=downpour.optim.SGD(lr=0.1))
+    for column, ascending in itertools.product(rows, [True, False]):
+        file = tmp_path / f"{column}-{ascending}.parquet"
+        rows.sort_values(column, ascending=ascending, kind="stable").to_parquet(file)
+        with torch.no_grad():
+            assert sum(map(len, job.loader(file, schema, 8192, shuffle=shuffle))) == len(rows)
+    assert "whole parts" not in caplog.text
+
+
+def test_a_sorted_id_whose_nulls_come_last_is_only_named(job, caplog):
     train(job, Counter(job), {"key": pd.array([*range(4000), *[None] * 4000], "Int64")})
     assert '"key" is missing in whole parts' in caplog.text
 

@@ -177,6 +177,21 @@ class Lifecycle(RuleBasedStateMachine):
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
 
+    @rule(fault=st.sampled_from(["evict", "restore", "lose a server"]), size=st.integers(2, 7))
+    def change_the_batch_size_after_a_fault(self, fault, size):
+        data = {"key": list(KEYS)}
+        options = {"seed": next(self.numbers), "pipeline_depth": 1}
+        self.join()
+        with doomed(self.job.loader(data, SCHEMA, 5, **options)) as batches:
+            self.counter.push(next(batches)["key"])
+            self.fail(fault)
+        self.join()
+        for batch in self.job.loader(data, SCHEMA, size, **options):
+            self.counter.push(batch["key"])
+        self.change({key: self.live.rows.get(key, 0) + 1 for key in KEYS})
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
     @rule(keys=some_keys)
     def fetch_ahead_and_validate(self, keys):
         validation = downpour.Validation(lambda: {"auc": 0.5})
@@ -314,6 +329,9 @@ class Lifecycle(RuleBasedStateMachine):
     def interrupt(self, batches, fault):
         """Makes the job train the first step of a task again."""
         self.counter.learn(next(batches))
+        self.fail(fault)
+
+    def fail(self, fault):
         name = self.job.save()
         if fault == "evict":
             self.cluster.evict_workers()

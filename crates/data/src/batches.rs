@@ -3,6 +3,17 @@ use std::sync::Arc;
 use crate::split_reader::SplitReader;
 use crate::{Chunk, Dataset, Encoded, Encoder, Finished, Result, Split};
 
+/// Looks at the rows of [`Batches`] in their order, which a shuffle would hide.
+pub(crate) trait Watcher: Send {
+    /// Takes the next rows of the current split, which `batch` has from row `start` on.
+    fn add(&mut self, batch: &Encoded, start: usize);
+
+    fn end_split(&mut self);
+}
+
+/// Creates the watcher of each thread that reads a dataset.
+pub(crate) type NewWatcher = Arc<dyn Fn() -> Box<dyn Watcher> + Send + Sync>;
+
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.
 ///
 /// A batch may span several splits. The last batch may be short, or empty if it only reports splits
@@ -14,6 +25,7 @@ pub struct Batches {
     batch_size: usize,
     reading: Option<OpenSplit>,
     building: Encoded,
+    watcher: Option<Box<dyn Watcher>>,
     failure: Option<crate::Error>,
     failed: bool,
 }
@@ -41,9 +53,14 @@ impl Batches {
             batch_size: batch_size.max(1),
             reading: None,
             building,
+            watcher: None,
             failure: None,
             failed: false,
         }
+    }
+
+    pub(crate) fn watched_by(self, new_watcher: Option<NewWatcher>) -> Self {
+        Self { watcher: new_watcher.map(|create| create()), ..self }
     }
 
     /// Builds the next batch, which is short if the splits run out. Returns `None` if no rows
@@ -79,11 +96,14 @@ impl Batches {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let rows = chunk.rows.len();
         let count = rows.min(self.batch_size - self.building.slots());
+        let first = self.building.rows();
         if count == rows {
-            return reading.reader.append(&mut self.building, &chunk);
+            reading.reader.append(&mut self.building, &chunk)?;
+        } else {
+            reading.reader.append(&mut self.building, &chunk.slice(0, count))?;
+            reading.chunk = Some(chunk.slice(count, rows - count));
         }
-        reading.reader.append(&mut self.building, &chunk.slice(0, count))?;
-        reading.chunk = Some(chunk.slice(count, rows - count));
+        self.watcher.iter_mut().for_each(|watcher| watcher.add(&self.building, first));
         Ok(())
     }
 
@@ -100,6 +120,7 @@ impl Batches {
                 rows: reading.reader.records,
             });
             self.reading = None;
+            self.watcher.iter_mut().for_each(|watcher| watcher.end_split());
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! passed the remaining splits to [`DataCheck::observe`] or [`DataCheck::read_rest`] has read them.
 
 mod columns;
+mod files;
 mod findings;
 mod inputs;
 mod monitor;
@@ -20,10 +21,12 @@ use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Scratch, show};
 use crate::split_reader::SplitReader;
+use crate::tasks::read_watched;
 use crate::{
-    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
-    Split,
+    Chunk, Dataset, Encoded, Encoder, EpochBatches, EpochOptions, Error, LabelRule, Objective,
+    Result, Schema, Source, Spec, Split, TaskLayout, TaskReader,
 };
+use files::FileMonitor;
 use findings::Findings;
 pub use monitor::{InputMonitor, InputPatterns};
 pub use tally::LargeValues;
@@ -41,8 +44,6 @@ const SEARCH_SPLITS: usize = 256;
 const REST_ROWS_FACTOR: u64 = 10;
 /// The number of malformed records that are logged one by one.
 const LOGGED_MAX: usize = 100;
-/// Replaces the `default` of numbers in the sample, to tell missing values from real ones.
-const MISSING: f32 = f32::MIN_POSITIVE / 3.0;
 
 /// What data is used for, which decides what is checked and what is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +90,8 @@ pub struct DataCheck {
     weights_warning: Option<String>,
     row_bytes: u64,
     tally: Mutex<Tally>,
+    /// `None` unless the data is for training.
+    monitor: Option<Arc<FileMonitor>>,
 }
 
 impl DataCheck {
@@ -135,12 +138,26 @@ impl DataCheck {
             }
         }
         let tally = Mutex::new(Tally::new(schema, &splits));
+        let monitor = if options.trains {
+            Some(Arc::new(FileMonitor::new(schema, dataset.fingerprint()?, &splits)))
+        } else {
+            None
+        };
         let schema = schema.clone();
-        let mut check =
-            Self { dataset, schema, options, files, name, weights_warning, row_bytes: 0, tally };
+        let mut check = Self {
+            dataset,
+            schema,
+            options,
+            files,
+            name,
+            weights_warning,
+            row_bytes: 0,
+            tally,
+            monitor,
+        };
 
         let splits = spread(splits);
-        let encoder = check.encoder()?;
+        let encoder = check.encoder();
         let mut sampled = std::collections::HashSet::new();
         let mut rows = 0;
         let mut bytes = 0;
@@ -196,20 +213,48 @@ impl DataCheck {
         self.row_bytes
     }
 
+    /// Like [`crate::read_epoch`] on this data, but also looks for inputs that change. `schema`
+    /// must have the inputs and labels of [`DataCheck::schema`].
+    ///
+    /// # Errors
+    /// Fails if the dataset cannot list its splits.
+    pub fn read_epoch(
+        &self,
+        schema: Schema,
+        splits: Vec<Split>,
+        options: EpochOptions,
+    ) -> Result<EpochBatches> {
+        read_watched(self.dataset.clone(), schema, splits, options, self.new_watcher())
+    }
+
+    /// Like [`TaskReader::new`], but looks for changes as [`DataCheck::read_epoch`] does.
+    #[must_use]
+    pub fn task_reader(
+        &self,
+        schema: Schema,
+        splits: Vec<Split>,
+        layout: TaskLayout,
+        epoch: u64,
+    ) -> TaskReader {
+        TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch)
+            .watched_by(self.new_watcher())
+    }
+
     /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if there may be new
-    /// [warnings](DataCheck::warnings), as when all splits have been seen for the first time.
+    /// [warnings](DataCheck::warnings), as when all splits have been seen for the first time, or if
+    /// an [input has changed](DataCheck::require_steady_inputs).
     pub fn observe(&self, batch: &Encoded) -> bool {
         let mut tally = self.tally();
         let was_complete = tally.is_complete();
-        tally.add(&self.schema, batch);
+        tally.add(batch);
         batch.finished.iter().for_each(|done| tally.finish(&done.split, done.rows));
         for problem in batch.finished.iter().flat_map(|done| &done.malformed) {
             if tally.malformed.insert(salt(problem)) && tally.malformed.len() <= LOGGED_MAX {
                 tracing::warn!("skipped a malformed record: {problem}");
             }
         }
-        let has_vanished = self.options.trains && tally.inputs.watch(batch);
-        has_vanished || (!was_complete && tally.is_complete())
+        let has_changed = self.monitor.as_ref().is_some_and(|monitor| monitor.judge());
+        has_changed || (!was_complete && tally.is_complete())
     }
 
     /// Says how many malformed records the observed batches have left out, if any.
@@ -254,6 +299,7 @@ impl DataCheck {
         }));
         if self.options.trains {
             problems.extend(tally.inputs.warnings(&self.schema));
+            problems.extend(self.possible_changes());
         }
         if tally.is_complete() && tally.rows > 0 && tally.rows_seen == 0 && self.options.trains {
             let reason =
@@ -348,7 +394,7 @@ impl DataCheck {
         is_enough: impl Fn(u64) -> bool,
         mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
-        let encoder = self.encoder()?;
+        let encoder = self.encoder();
         let mut total = 0;
         let is_over = |total| !self.is_open() || is_enough(total);
         for split in splits.iter().filter(|split| !self.tally().has_seen(split)) {
@@ -372,20 +418,21 @@ impl DataCheck {
         Ok(())
     }
 
-    fn encoder(&self) -> Result<Arc<Encoder>> {
-        let mut spec = self.schema.spec().clone();
-        spec.numbers.iter_mut().for_each(|number| number.default = MISSING);
-        let mut schema = Schema::new(spec)?;
-        schema.skips_malformed = self.options.trains || self.schema.skips_malformed;
-        Ok(Encoder::new(schema).into())
+    fn encoder(&self) -> Arc<Encoder> {
+        let mut schema = self.schema.clone();
+        schema.skips_malformed |= self.options.trains;
+        Encoder::new(schema).into()
     }
 
     /// Counts the next chunk, and records the text of labels that have `positive` values.
     fn sample(&self, encoder: &Encoder, reader: &mut SplitReader) -> Result<Option<Encoded>> {
         let Some(chunk) = &reader.read()? else { return Ok(None) };
         let batch = reader.encode(chunk)?;
+        if let Some(monitor) = &self.monitor {
+            monitor.add_sample(encoder, chunk, &batch);
+        }
         let mut tally = self.tally();
-        tally.add(encoder.schema(), &batch);
+        tally.add(&batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);
         let labels = self.schema.labels();
         let mut scratch = Scratch::default();

@@ -86,7 +86,7 @@ impl Encoder {
                 rows.keys(feature, &mut out.features[index])?;
             }
         }
-        rows.numbers(&mut out.numbers)?;
+        rows.numbers(&mut out.numbers, &mut out.missing_numbers)?;
         rows.labels(&mut out.labels)?;
         if let Some(name) = &self.schema.spec().weight {
             rows.weights(name, &mut out.weights)?;
@@ -211,7 +211,7 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    fn numbers(&self, out: &mut Vec<f32>) -> Result<()> {
+    fn numbers(&self, out: &mut Vec<f32>, missing: &mut Vec<bool>) -> Result<()> {
         let start = out.len();
         let width = self.encoder.schema.numbers().len();
         out.resize(start + self.count() * width, 0.0);
@@ -235,6 +235,12 @@ impl<'a> Rows<'a> {
                     }
                 }
                 Some(_) => {}
+            }
+        }
+        missing.extend(out[start..].iter().map(|input| input.is_nan()));
+        for row in out[start..].chunks_mut(width.max(1)) {
+            for (input, number) in row.iter_mut().zip(self.encoder.schema.numbers()) {
+                *input = if input.is_nan() { number.default } else { *input };
             }
         }
         Ok(())
@@ -318,7 +324,7 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// Converts `values`, in which NaN means missing, to model inputs.
+/// Converts `values` to model inputs. In both, NaN means missing.
 fn transform<'o>(
     number: &Number,
     values: &[f64],
@@ -330,7 +336,7 @@ fn transform<'o>(
     let table = LN_1P.as_slice();
     for (at, (&x, input)) in values.iter().zip(inputs).enumerate() {
         if x.is_nan() {
-            *input = number.default;
+            *input = f32::NAN;
             continue;
         }
         let count = x.abs() as u32;

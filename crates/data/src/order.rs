@@ -42,13 +42,18 @@ impl SplitOrder {
         }
     }
 
+    /// Returns the first argument of [`RowOrder::position`] for the rows of `split`.
+    pub(crate) fn index(&self, split: &Split) -> u64 {
+        self.indices.get(&undivided(split)).copied().unwrap_or(0)
+    }
+
     /// Locates the rows of a batch from this dataset.
     #[must_use]
     pub fn of(&self, batch: &Encoded) -> RowOrder {
         // Hashing a file's name for each row would take longer than encoding a narrow row.
         let mut by_address = HashMap::default();
         let position = |Origin { split, row }: &Origin| {
-            let find = || self.indices.get(&undivided(split)).copied().unwrap_or(0);
+            let find = || self.index(split);
             RowOrder::position(*by_address.entry(Arc::as_ptr(split)).or_insert_with(find), *row)
         };
         RowOrder { data: self.data, positions: batch.origins.iter().map(position).collect() }

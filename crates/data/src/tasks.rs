@@ -22,6 +22,7 @@ use std::sync::Arc;
 pub use layout::{TaskLayout, permutation};
 use window::Window;
 
+use crate::batches::NewWatcher;
 use crate::{Batches, Dataset, Encoded, Encoder, Finished, Result, Schema, Split, prefetching};
 
 /// Reads the tasks of one epoch, in any order. It keeps at most two windows in memory.
@@ -42,6 +43,7 @@ pub struct TaskReader {
     unread: Range<usize>,
     /// The number of the task's rows that must still be skipped.
     skip_rows: u64,
+    new_watcher: Option<NewWatcher>,
 }
 
 impl TaskReader {
@@ -66,7 +68,12 @@ impl TaskReader {
             position: 0,
             unread: 0..0,
             skip_rows: 0,
+            new_watcher: None,
         }
+    }
+
+    pub(crate) fn watched_by(self, new_watcher: Option<NewWatcher>) -> Self {
+        Self { new_watcher, ..self }
     }
 
     /// Returns true if this is a reader of `epoch` with `layout`.
@@ -194,13 +201,26 @@ pub fn read_epoch(
     splits: Vec<Split>,
     options: EpochOptions,
 ) -> Result<EpochBatches> {
+    read_watched(dataset, schema, splits, options, None)
+}
+
+/// Like [`read_epoch`], and shows all rows to watchers.
+pub(crate) fn read_watched(
+    dataset: Arc<dyn Dataset>,
+    schema: Schema,
+    splits: Vec<Split>,
+    options: EpochOptions,
+    new_watcher: Option<NewWatcher>,
+) -> Result<EpochBatches> {
     let EpochOptions { batch_size, seed, epoch, row_bytes } = options;
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
-        return Ok(Box::new(Batches::new(dataset, Encoder::new(schema), splits, batch_size)));
+        let batches = Batches::new(dataset, Encoder::new(schema), splits, batch_size);
+        return Ok(Box::new(batches.watched_by(new_watcher)));
     }
     let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
-    let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);
+    let mut reader =
+        TaskReader::new(dataset, schema, splits, layout, epoch).watched_by(new_watcher);
     reader.seek(0, 0)?;
     Ok(Box::new(AllTasks { reader, decoded: Vec::new(), has_ended: false }))
 }

@@ -61,8 +61,8 @@ pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 use sessions::Sessions;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{
-    NextTask, ReadOptions, StepEnd, StreamTask, TaskRows, TaskSource, Tasks, ValidationPlan,
-    data_id,
+    KnownMarks, NextTask, ReadOptions, StepEnd, StreamTask, TaskRows, TaskSource, Tasks,
+    ValidationPlan, data_id,
 };
 pub use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};

@@ -42,7 +42,7 @@ use tokio::task::JoinHandle;
 
 use crate::batch::pull;
 use crate::job::{
-    BestModel, Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
+    BestModel, Every, Job, KnownMarks, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
     with_session_error,
 };
 use crate::spec::{Features, Layout, Paths, Source};
@@ -337,10 +337,11 @@ impl TrainBuilder {
             self.planned_samples(&data, &start_position)?,
         )?;
         let known = KnownInputs::read(&self.job, &layout)?;
+        let marks = KnownMarks::new(&self.job);
         let assignment = match (tasks, self.stream()) {
             (None, _) => Assignment::All(known),
-            (Some(tasks), None) => Assignment::Shared(tasks, known),
-            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, stream, known),
+            (Some(tasks), None) => Assignment::Shared(tasks, marks, known),
+            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, marks, stream, known),
         };
         let options = (self.read_options, self.options);
         Steps::start(self.job, options, (layout, data), Some(metrics), start_position, assignment)
@@ -446,7 +447,7 @@ impl Steps {
     ) -> Result<Self> {
         let tasks = match &assignment {
             Assignment::Splits(_) | Assignment::All(_) => None,
-            Assignment::Shared(tasks, _) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
+            Assignment::Shared(tasks, ..) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
         };
         if read_options.batch_size == 0 {
             return Err(Error::usage("the batch size must be positive"));

@@ -47,7 +47,7 @@ pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-feat
 pub static INPUT_PRESENCE: Label<Vec<u16>> = Label::json("input-presence");
 /// The features that have had hundreds of keys in the job's files.
 pub static ID_FEATURES: Label<BTreeSet<String>> = Label::json("id-features");
-/// How the inputs vary in the job's stream.
+/// How the inputs vary in the job's stream, and which change has stopped a worker.
 pub static INPUT_PATTERNS: Label<InputPatterns> = Label::json("input-patterns");
 /// The latest datasets that the model was trained on, oldest first.
 pub static PHASES: Label<Vec<Phase>> = Label::json("phases");

@@ -1,7 +1,6 @@
 //! Compares the inputs of a sample with those that a model was trained on.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use super::{DataCheck, SAMPLE_SPLITS, spread};
 use crate::split_reader::SplitReader;
@@ -23,13 +22,35 @@ const ID_KEYS_MIN: usize = 400;
 /// A feature or a column of numbers.
 pub(super) struct Input<'a> {
     pub(super) name: &'a str,
-    columns: Vec<&'a str>,
-    place: Place,
+    pub(super) columns: Vec<&'a str>,
+    pub(super) place: Place,
 }
 
-enum Place {
+/// Where a batch has the values of an input or a label.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
     Feature(usize),
-    Number { index: usize, width: usize, default: f32 },
+    Number { index: usize, width: usize },
+    Label { index: usize, width: usize },
+}
+
+impl Place {
+    /// Returns a number that stands for the value in a row, or `None` if it is missing.
+    #[inline]
+    pub(super) fn value(self, batch: &Encoded, row: usize) -> Option<u64> {
+        match self {
+            Self::Feature(index) => {
+                batch.features[index].row(row).iter().copied().reduce(u64::wrapping_add)
+            }
+            Self::Number { index, width } => {
+                let at = row * width + index;
+                (!batch.missing_numbers[at]).then(|| batch.numbers[at].to_bits().into())
+            }
+            Self::Label { index, width } => {
+                Some(batch.labels[row * width + index].to_bits().into())
+            }
+        }
+    }
 }
 
 impl<'a> Input<'a> {
@@ -45,27 +66,9 @@ impl<'a> Input<'a> {
         let numbers = firsts.map(|(index, number)| Self {
             name: &number.column,
             columns: vec![&number.column],
-            place: Place::Number { index, width, default: number.default },
+            place: Place::Number { index, width },
         });
         features.chain(numbers).collect()
-    }
-
-    /// Returns a number that stands for the input's value in a row, or `None` if it is missing.
-    #[inline]
-    pub(super) fn value(&self, batch: &Encoded, row: usize) -> Option<u64> {
-        match self.place {
-            Place::Feature(index) => {
-                batch.features[index].row(row).iter().copied().reduce(u64::wrapping_add)
-            }
-            Place::Number { index, width, default } => {
-                let number = batch.numbers[row * width + index];
-                (number != default).then(|| number.to_bits().into())
-            }
-        }
-    }
-
-    pub(super) fn is_number(&self) -> bool {
-        matches!(self.place, Place::Number { .. })
     }
 
     pub(super) fn is_checked(&self, schema: &Schema) -> bool {
@@ -97,8 +100,6 @@ pub(super) struct InputTally {
     doubts: BTreeMap<usize, Option<&'static str>>,
     /// For each feature, its first [`ID_KEYS_MIN`] keys.
     keys: Vec<BTreeSet<u64>>,
-    /// By ID feature, the number of overdue values in the splits that have none, and such a split.
-    absences: BTreeMap<usize, (u64, String)>,
 }
 
 impl InputTally {
@@ -111,7 +112,6 @@ impl InputTally {
             forms: BTreeMap::new(),
             doubts: BTreeMap::new(),
             keys: vec![BTreeSet::new(); schema.features().len()],
-            absences: BTreeMap::new(),
         }
     }
 
@@ -120,7 +120,8 @@ impl InputTally {
         self.rows_read += chunk.rows.len() as u64;
         self.rows += batch.rows() as u64;
         for (input, present) in Input::all(schema).iter().zip(&mut self.present) {
-            *present += (0..batch.rows()).filter_map(|row| input.value(batch, row)).count() as u64;
+            *present +=
+                (0..batch.rows()).filter_map(|row| input.place.value(batch, row)).count() as u64;
         }
         for (field, values) in chunk.batch.schema_ref().fields().iter().zip(chunk.batch.columns()) {
             if !field.data_type().is_null() {
@@ -146,55 +147,14 @@ impl InputTally {
         self.keys[feature].len() >= ID_KEYS_MIN
     }
 
-    /// Looks for splits in which an ID has no value. Returns true if that adds a warning.
-    pub(super) fn watch(&mut self, block: &Encoded) -> bool {
-        let mut has_news = false;
-        for (index, keys) in block.features.iter().enumerate() {
-            let is_known =
-                self.absences.get(&index).is_some_and(|(overdue, _)| *overdue >= VANISHED_VALUES);
-            // A rare ID may come in bursts.
-            if is_known || !self.is_id(index) || 2 * self.present[index] < self.rows {
-                continue;
-            }
-            let mut lacking = foldhash::HashMap::default();
-            let rows = || block.origins.iter().zip(keys.offsets.windows(2));
-            for (origin, _) in rows().filter(|(_, ends)| ends[0] == ends[1]) {
-                lacking.entry(Arc::as_ptr(&origin.split)).or_insert((0, &origin.split)).0 += 1;
-            }
-            lacking.retain(|_, (rows, _)| *rows >= ROWS_MIN);
-            for (origin, _) in rows().filter(|(_, ends)| ends[0] < ends[1]) {
-                if lacking.is_empty() {
-                    break;
-                }
-                lacking.remove(&Arc::as_ptr(&origin.split));
-            }
-            for (rows, split) in lacking.into_values() {
-                let (overdue, _) =
-                    self.absences.entry(index).or_insert_with(|| (0, split.to_string()));
-                *overdue += rows;
-                has_news |= *overdue >= VANISHED_VALUES;
-            }
-        }
-        has_news
-    }
-
     /// Returns the share of a column's values that are lists, maps or vectors, if it has a type.
     pub(super) fn nested_share(&self, column: &str) -> Option<f64> {
         self.forms.get(column).map(|&[plain, nested]| nested as f64 / (plain + nested) as f64)
     }
 
     pub(super) fn warnings<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = String> {
-        let doubts =
-            self.doubts.iter().filter_map(|(&index, doubt)| Some((index, (*doubt)?.into())));
-        let vanished = self.absences.iter().filter(|(_, (overdue, _))| *overdue >= VANISHED_VALUES);
-        let vanished = vanished.map(|(&index, (_, split))| {
-            let problem = format!(
-                "is missing in whole parts of the data, such as {split}. If the field was renamed, \
-                 give its [[column]] `aliases` in the schema; if that is intended, `check = false`"
-            );
-            (index, problem)
-        });
-        doubts.chain(vanished).filter_map(|(index, problem): (usize, String)| {
+        self.doubts.iter().filter_map(|(&index, &doubt)| {
+            let problem = doubt?;
             let feature = &schema.features()[index];
             schema
                 .checks(&feature.columns())
@@ -248,6 +208,7 @@ impl DataCheck {
     /// # Errors
     /// Fails if an input has vanished.
     pub fn require_presence(&self, usual: &[u16]) -> Result<()> {
+        self.monitor.iter().for_each(|monitor| monitor.expect_presence(usual));
         let tally = self.tally();
         let InputTally { rows, present, .. } = &tally.inputs;
         // The sample may have read some rows twice.
@@ -293,7 +254,7 @@ impl DataCheck {
         let has_one_key = || self.tally().inputs.keys[feature].len() == 1;
         let mut rows = 0;
         if has_one_key() {
-            let encoder = self.encoder()?;
+            let encoder = self.encoder();
             for split in spread(self.dataset.splits()?).into_iter().take(SAMPLE_SPLITS) {
                 let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split)?;
                 while let Some(batch) = self.sample(&encoder, &mut reader)? {

@@ -8,21 +8,22 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::inputs::{Input, PER_MILLE, VANISHED_VALUES};
+use super::files::Change;
+use super::inputs::{Input, PER_MILLE, Place, VANISHED_VALUES};
 use crate::{Encoded, Result, Schema};
 
 /// The number of first records from which the patterns are learned.
 const LEARNED_ROWS: usize = 2048;
 /// The overdue changes that show a collapse. One busy user or item can fill a shorter run.
-const COLLAPSED_CHANGES: u64 = 10_000;
+pub(super) const COLLAPSED_CHANGES: u64 = 10_000;
 /// An input with fewer values, such as a country, may well have only one of them for a while.
-const DISTINCT_MIN: usize = 16;
+pub(super) const DISTINCT_MIN: usize = 16;
 /// In sorted data, a value hardly ever comes back after another one.
 const RETURNS_MIN: usize = 4;
 /// An ID of millions does not come back either, but changes at least at this rate.
 const WIDE_RATE: u64 = 990;
 /// The number of records between two looks at the runs.
-const PART_ROWS: usize = 256;
+pub(super) const PART_ROWS: usize = 256;
 
 /// What a job knows of the inputs of its stream. Its lists follow the order of the schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +39,9 @@ pub struct InputPatterns {
     groups: BTreeMap<usize, Option<u64>>,
     /// The run that has stopped a worker. Each restart would otherwise train another one.
     stop: Option<Stop>,
+    /// The same for files, with a hash of them and of the schema.
+    #[serde(default)]
+    pub(super) stop_in_files: Option<(u64, Change)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,19 +76,36 @@ pub struct InputMonitor<'a> {
     group_starts: Vec<Option<u64>>,
 }
 
-impl InputPatterns {
-    fn learn(&mut self, index: usize, is_number: bool, mut values: Vec<Option<u64>>) {
-        values.dedup();
-        let rate = (values.len() as u64 - 1) * PER_MILLE / LEARNED_ROWS as u64;
+/// How an input varies in some consecutive records.
+pub(super) struct Variation {
+    /// The changes per thousand records.
+    pub(super) rate: u64,
+    pub(super) distinct: usize,
+    /// False if the records may be sorted by the input, or if a long run would prove nothing.
+    pub(super) alternates: bool,
+}
+
+impl Variation {
+    /// Takes the `values` of at least two `rows`, with each run reduced to one value.
+    pub(super) fn new(place: Place, values: &[Option<u64>], rows: usize) -> Self {
+        let rate = (values.len() as u64 - 1) * PER_MILLE / rows as u64;
         let distinct = values.iter().collect::<HashSet<_>>().len();
-        let alternates = if is_number {
-            // Unsorted numbers go up and down. In a flag or a count, the default is a real value.
+        let alternates = if let Place::Number { .. } = place {
+            // Unsorted numbers go up and down. Some formats leave out the zeros of a flag.
             let turns =
                 values.windows(3).filter(|three| (three[0] < three[1]) != (three[1] < three[2]));
-            turns.count() >= RETURNS_MIN && distinct >= DISTINCT_MIN
+            turns.count() >= RETURNS_MIN && (distinct >= DISTINCT_MIN || !values.contains(&None))
         } else {
-            values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE
+            values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE || values.len() == rows
         };
+        Self { rate, distinct, alternates }
+    }
+}
+
+impl InputPatterns {
+    fn learn(&mut self, index: usize, place: Place, mut values: Vec<Option<u64>>) {
+        values.dedup();
+        let Variation { rate, distinct, alternates } = Variation::new(place, &values, LEARNED_ROWS);
         self.rates[index] = Some(if alternates { rate as u16 } else { 0 });
         self.narrow.extend((distinct < DISTINCT_MIN).then_some(index));
     }
@@ -175,9 +196,12 @@ impl<'a> InputMonitor<'a> {
         self.rows += part.len() as u64;
         // Only the run at the end of the part matters, and most such runs are one row long.
         for (input, run) in self.inputs.iter().zip(&mut self.runs) {
-            let value = input.value(block, part[part.len() - 1]);
-            let equal =
-                part.iter().rev().take_while(|&&row| input.value(block, row) == value).count();
+            let value = input.place.value(block, part[part.len() - 1]);
+            let equal = part
+                .iter()
+                .rev()
+                .take_while(|&&row| input.place.value(block, row) == value)
+                .count();
             if equal < part.len() || value != run.value {
                 *run = Run { value, ..Run::default() };
             }
@@ -208,12 +232,12 @@ impl<'a> InputMonitor<'a> {
                 continue;
             }
             let known = first.len();
-            let values = rows.iter().map(|&row| input.value(block, row));
+            let values = rows.iter().map(|&row| input.place.value(block, row));
             first.extend(
                 values.skip_while(|value| known == 0 && value.is_none()).take(LEARNED_ROWS - known),
             );
             if first.len() == LEARNED_ROWS {
-                self.patterns.learn(index, input.is_number(), std::mem::take(first));
+                self.patterns.learn(index, input.place, std::mem::take(first));
                 self.is_stored = false;
             }
         }

@@ -64,7 +64,7 @@ pub(super) struct Tally {
     /// Whether each feature has had a key.
     pub(super) has_keys: Vec<bool>,
     key_weights: Vec<Range>,
-    /// The values of each number other than its default.
+    /// The values of each number that are not missing.
     pub(super) numbers: Vec<Range>,
     pub(super) sample_weights: Range,
     /// Number of rows added, including repetitions.
@@ -113,17 +113,16 @@ impl Tally {
         }
     }
 
-    /// Adds a batch that was encoded with `schema`.
-    pub(super) fn add(&mut self, schema: &Schema, batch: &Encoded) {
+    pub(super) fn add(&mut self, batch: &Encoded) {
         self.rows_seen += batch.rows() as u64;
         for (at, keys) in batch.features.iter().enumerate() {
             self.has_keys[at] |= !keys.keys.is_empty();
             keys.weights.iter().for_each(|&weight| self.key_weights[at].add(weight));
         }
-        for row in batch.numbers.chunks(self.numbers.len().max(1)) {
-            for ((range, number), &value) in self.numbers.iter_mut().zip(schema.numbers()).zip(row)
-            {
-                range.add(if value == number.default { f32::NAN } else { value });
+        let width = self.numbers.len().max(1);
+        for (row, missing) in batch.numbers.chunks(width).zip(batch.missing_numbers.chunks(width)) {
+            for ((range, &value), &is_missing) in self.numbers.iter_mut().zip(row).zip(missing) {
+                range.add(if is_missing { f32::NAN } else { value });
             }
         }
         for row in batch.labels.chunks(self.labels.len().max(1)) {

@@ -11,6 +11,8 @@ pub struct Encoded {
     pub features: Vec<Keys>,
     /// Numeric features, row-major with shape `[rows, schema.numbers().len()]`.
     pub numbers: Vec<f32>,
+    /// For each of `numbers`, whether it is the default of a missing value.
+    pub(crate) missing_numbers: Vec<bool>,
     /// Labels, row-major with shape `[rows, schema.labels().len()]`. A missing label is NaN.
     pub labels: Vec<f32>,
     /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
@@ -171,6 +173,25 @@ impl Encoded {
         self.extend(source, rows);
     }
 
+    /// Divides the rows at the ascending slots `cuts`. Returns each piece that has rows, with the
+    /// slot at which it ends. A piece keeps all slots, so that it is not taken for a leftover.
+    #[must_use]
+    pub fn cut_at(self, cuts: &[usize]) -> Vec<(Self, usize)> {
+        let slots = self.slots();
+        if cuts.is_empty() {
+            return vec![(self, slots)];
+        }
+        let bounds = [&[0], cuts, &[slots]].concat();
+        let pieces = bounds.windows(2).map(|ends| {
+            let mut piece = self.empty_like();
+            piece.gaps.extend(0..ends[0]);
+            piece.extend_slots(&self, ends[0]..ends[1]);
+            piece.gaps.extend(ends[1]..slots);
+            (piece, ends[1])
+        });
+        pieces.filter(|(piece, _)| piece.rows > 0).collect()
+    }
+
     /// Like [`Encoded::reorder`], for slots.
     pub(crate) fn reorder_slots(&mut self, order: &[usize]) {
         let gaps = std::mem::take(&mut self.gaps);
@@ -193,6 +214,7 @@ impl Encoded {
             feature.pad_weights();
         }
         self.numbers.truncate(self.rows * schema.numbers().len());
+        self.missing_numbers.truncate(self.numbers.len());
         self.labels.truncate(self.rows * schema.labels().len());
         self.weights.truncate(self.rows);
         self.users.truncate(self.rows);
@@ -264,6 +286,7 @@ impl Encoded {
             feature.extend(keys, rows.clone());
         }
         self.numbers.extend_from_slice(source.rows_in(&source.numbers, &rows));
+        self.missing_numbers.extend_from_slice(source.rows_in(&source.missing_numbers, &rows));
         self.labels.extend_from_slice(source.rows_in(&source.labels, &rows));
         self.weights.extend_from_slice(source.rows_in(&source.weights, &rows));
         self.users.extend_from_slice(source.rows_in(&source.users, &rows));
@@ -294,6 +317,7 @@ impl Encoded {
             feature.reorder(order);
         }
         reorder(&mut self.numbers, order);
+        reorder(&mut self.missing_numbers, order);
         reorder(&mut self.labels, order);
         reorder(&mut self.weights, order);
         reorder(&mut self.users, order);

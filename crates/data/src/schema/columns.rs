@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
-use downpour_core::hash::{mix64, salt};
 
 use super::{Feature, Schema, Spec, unique};
 use crate::filter::attribute::{Truth, evaluate_rows};
@@ -66,14 +65,6 @@ impl Schema {
     /// Returns a hash of the parsed condition, or 0 if there is none.
     pub(crate) fn condition_id(&self) -> u64 {
         self.condition.as_ref().map_or(0, super::Filter::id)
-    }
-
-    /// Returns a hash of the settings that decide which records meet the condition, or 0 if all do.
-    #[must_use]
-    pub fn selection_id(&self) -> u64 {
-        let columns = self.condition.iter().flat_map(super::Filter::columns);
-        let aliases = columns.filter_map(|column| self.spec.file.aliases.get(column)).flatten();
-        aliases.fold(self.condition_id(), |hash, alias| mix64(hash ^ salt(alias)))
     }
 
     /// Returns the rows of `chunk` that meet the condition, or `None` if the schema has none.

@@ -12,6 +12,7 @@
 mod hold;
 mod leases;
 mod ledger;
+mod marks;
 mod stream;
 mod watchdog;
 
@@ -38,6 +39,7 @@ pub(crate) use hold::ValidationPlan;
 use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
+pub(crate) use marks::KnownMarks;
 use stream::StreamLeases;
 pub(crate) use stream::StreamTask;
 use watchdog::Watchdog;
@@ -138,6 +140,9 @@ struct State {
     /// See [`TaskStep`].
     run: u64,
     floor: u64,
+    /// See [`v1::AdvanceTaskQueueResponse`].
+    abandoned: u64,
+    view_version: u64,
     /// The queue's layout, which may differ from that of this worker's plan.
     layout: TaskLayout,
     /// When the tasks of the last [`RESERVE_TIME`] were completed.
@@ -219,7 +224,8 @@ impl Tasks {
         let mut first_cursor = None;
         let (plan, streaming) = match source {
             TaskSource::Dataset(dataset) => {
-                (with_known_data_id(plan(read_options, dataset)?, known), None)
+                let plan = with_known_data_id(plan(read_options, dataset)?, known);
+                (marks::with_begun_tasks(plan, known, session).await?, None)
             }
             TaskSource::Stream { opened, options, defers_limits, defers_start } => {
                 let ReadOptions { batch_size, seed, shuffle: shuffled, .. } = *read_options;
@@ -244,14 +250,14 @@ impl Tasks {
         let view = with_session_error(session, defined).await?;
         let leases = TaskLeases::new(&view, job.request_seq());
         let layout = layout_of(&view)?;
-        let fits = plan.is_stream() || layout.batch_size().is_multiple_of(plan.batch_size);
+        let batch_size = read_options.batch_size;
+        let fits = plan.is_stream() || (layout.batch_size() as usize).is_multiple_of(batch_size);
         if !leases.is_finished() && !fits {
             tracing::warn!(
                 "the tasks of job {name:?} consist of batches of {} rows, so with a batch size of \
-                 {}, each task may end with a short batch, and a fault may repeat part of a batch; \
-                 keep the job's batch size, or use a divisor of it, until this run is finished",
-                layout.batch_size(),
-                plan.batch_size
+                 {batch_size}, each task may end with a short batch; to avoid that, keep the job's \
+                 batch size, or use a divisor of it, until this run is finished",
+                layout.batch_size()
             );
         }
         let start = StartPosition {
@@ -276,6 +282,8 @@ impl Tasks {
                 .map(|options| StreamLeases::new(options.clone(), job.tracker().clone())),
             run: view.run,
             floor: view.floor,
+            abandoned: 0,
+            view_version: 0,
             ledger: Ledger::default(),
             layout,
             completions: VecDeque::new(),
@@ -375,6 +383,10 @@ impl Tasks {
     pub(crate) fn end_step(&self, end: StepEnd, clock: u64) {
         let mut state = self.state();
         state.hold.end_step();
+        // A step after a stall is not applied, and the last report may not have been sent yet.
+        if state.watchdog.outcome().is_err() {
+            return;
+        }
         let done = state.ledger.end_step(end, clock);
         self.record_progress(&mut state, done);
     }
@@ -612,6 +624,8 @@ impl Tasks {
             state.stream.iter_mut().for_each(|stream| stream.apply_response(response));
             state.run = view.run;
             state.floor = view.floor;
+            state.abandoned = response.abandoned;
+            state.view_version = response.view_version;
         }
         drop(state);
         self.wake_caller.notify_one();

@@ -376,10 +376,13 @@ impl TrainPipeline {
                         let span = Span::client(&step.span.traceparent(), "push");
                         // The mark of a step would make the shards drop the steps before it.
                         let task_step = push.step.filter(|_| !scheduler.has_open_before(push.clock));
-                        let sent = push.send(&self.session, round, task_step, step.pulled.clone(), &span).await;
+                        let kept_tasks = self.progress.keep_for_push();
+                        let is_too_late = task_step.is_some() && kept_tasks.is_none();
+                        let push = if is_too_late { push.without_gradients().into() } else { push };
+                        let sent = push.send(&self.session, round, task_step.filter(|_| !is_too_late), step.pulled.clone(), &span).await;
                         let ticket = step.span.check(span.check(sent))?;
                         let receipt = predicts.then(|| push.receipt.clone());
-                        pushes.push(acknowledged((ticket, span), step, receipt, in_flight));
+                        pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));
                     }
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
                         let session = self.session.clone();
@@ -440,6 +443,10 @@ impl TrainPipeline {
 }
 
 impl Push {
+    fn without_gradients(&self) -> Self {
+        Self { clock: self.clock, receipt: self.receipt.clone(), ..Self::default() }
+    }
+
     /// Queues the gradients of the variables that are not frozen. A `retry` includes only those of
     /// `round`, because the others were already applied.
     pub(super) async fn send(
@@ -567,6 +574,7 @@ async fn acknowledged(
     step: OpenStep,
     receipt: Option<Arc<Receipt>>,
     in_flight: InFlightGuard,
+    _kept_tasks: Option<Arc<()>>,
 ) -> Result<AckedStep> {
     let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_predicted } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);

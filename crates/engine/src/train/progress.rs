@@ -63,6 +63,11 @@ impl Progress {
         self.tasks.as_ref().is_some_and(|tasks| tasks.is_suspended())
     }
 
+    /// See [`Tasks::keep_for_push`]. Returns `None` also if the loop has no tasks.
+    pub(crate) fn keep_for_push(&self) -> Option<Arc<()>> {
+        self.tasks.as_ref()?.keep_for_push()
+    }
+
     /// Returns true if tasks are shared with other workers.
     pub(crate) fn is_shared(&self) -> bool {
         self.tasks.is_some()

@@ -13,14 +13,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{
-    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_epoch,
-};
+use downpour_data::{DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
 use crate::batch::PreparedBatch;
-use crate::job::{NextTask, ReadOptions, TaskRows, Tasks, Warnings};
+use crate::job::{KnownMarks, NextTask, ReadOptions, TaskRows, Tasks, Warnings};
 use crate::spec::{Layout, StreamSource};
 use crate::{Error, Result};
 pub(crate) use known_inputs::KnownInputs;
@@ -49,9 +47,9 @@ pub(crate) enum Assignment {
     /// The whole dataset.
     All(Box<KnownInputs>),
     /// The dataset's tasks that the job assigns to this worker.
-    Shared(Arc<Tasks>, Box<KnownInputs>),
+    Shared(Arc<Tasks>, KnownMarks, Box<KnownInputs>),
     /// The stream's tasks that the job assigns to this worker.
-    Stream(Arc<Tasks>, Arc<StreamSource>, Box<KnownInputs>),
+    Stream(Arc<Tasks>, KnownMarks, Arc<StreamSource>, Box<KnownInputs>),
 }
 
 /// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
@@ -73,10 +71,12 @@ pub(crate) fn start(
         downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
             Assignment::Splits(range) => reader.read_splits(&range, &reader.layout.schema),
-            Assignment::All(known) => reader.read_splits(&(0..usize::MAX), &known.schema),
-            Assignment::Shared(tasks, known) => reader.read_shared(&tasks, &known.schema),
-            Assignment::Stream(tasks, source, known) => {
-                StreamReader::new(&reader, &tasks, &source, &known).run()
+            Assignment::All(known) => known
+                .watch_files(&reader.check, || reader.read_splits(&(0..usize::MAX), &known.schema)),
+            Assignment::Shared(tasks, marks, known) => known
+                .watch_files(&reader.check, || reader.read_shared(&tasks, marks, &known.schema)),
+            Assignment::Stream(tasks, marks, source, known) => {
+                StreamReader::new(&reader, &tasks, marks, &source, &known).run()
             }
         });
         if let Err(ReaderExit::Failed(error)) = ended {
@@ -153,7 +153,7 @@ impl Reader {
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let splits = splits.into_iter().take(range.end).skip(range.start).collect();
-            for encoded in read_epoch(self.dataset.clone(), schema, splits, options)? {
+            for encoded in self.check.read_epoch(schema, splits, options)? {
                 let encoded = encoded?;
                 if self.check.observe(&encoded) {
                     self.report_check()?;
@@ -165,16 +165,21 @@ impl Reader {
     }
 
     /// Reads the tasks that the job's task queue assigns to this worker.
-    fn read_shared(&self, shared: &Tasks, schema: &Schema) -> std::result::Result<(), ReaderExit> {
+    fn read_shared(
+        &self,
+        shared: &Tasks,
+        mut marks: KnownMarks,
+        schema: &Schema,
+    ) -> std::result::Result<(), ReaderExit> {
         let mut next = shared.next();
         while let Some(first @ NextTask { layout, .. }) = next {
             let (epoch, _) = first.origin();
             let schema = schema.clone();
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
-            let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch);
+            let mut reader = self.check.task_reader(schema, splits, layout, epoch);
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
-                self.read_task(&mut reader, &order, task, shared)?;
+                self.read_task(&mut reader, &order, task, &mut marks, shared)?;
                 next = self.next_task(shared)?;
             }
         }
@@ -213,10 +218,12 @@ impl Reader {
         reader: &mut TaskReader,
         order: &SplitOrder,
         task: NextTask,
+        marks: &mut KnownMarks,
         shared: &Tasks,
     ) -> std::result::Result<(), ReaderExit> {
         let NextTask { epoch, position, mut offset, .. } = task;
         reader.seek(task.origin().1, offset)?;
+        let marks = marks.of(shared, task, None)?;
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
             let mut has_news = false;
@@ -232,11 +239,18 @@ impl Reader {
             if let Some(upcoming) = shared.upcoming(task) {
                 reader.prefetch(upcoming)?;
             }
-            let rows = offset..offset + encoded.slots() as u64;
-            offset = rows.end;
-            let batch = TaskRows { epoch, position, rows, ends_task: !has_more };
-            let step = self.admit(shared, batch)?;
-            self.batch(epoch, encoded, order, Some(shared), step)?;
+            let start = offset;
+            let end = start + encoded.slots() as u64;
+            let cuts = marks.range(start + 1..end).map(|mark| (mark - start) as usize);
+            let mut pieces = encoded.cut_at(&Vec::from_iter(cuts)).into_iter().peekable();
+            while let Some((piece, piece_end)) = pieces.next() {
+                let rows = offset..start + piece_end as u64;
+                offset = rows.end;
+                let ends_task = !has_more && pieces.peek().is_none();
+                let step = self.admit(shared, TaskRows { epoch, position, rows, ends_task })?;
+                self.batch(epoch, piece, order, Some(shared), step)?;
+            }
+            offset = end;
             if !has_more {
                 return Ok(());
             }
@@ -245,6 +259,7 @@ impl Reader {
 
     /// Reports what the checks of the data have found so far.
     fn report_check(&self) -> std::result::Result<(), ReaderExit> {
+        self.check.require_steady_inputs()?;
         self.warnings.report(&self.check).map_err(ReaderExit::Failed)
     }
 

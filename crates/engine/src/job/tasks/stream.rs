@@ -4,7 +4,6 @@
 //! its proposals to the coordinators.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroUsize;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -30,14 +29,9 @@ const HEARTBEAT_MS: u64 = 5000;
 /// With a quality limit, the number of batches in a row that may go without scores.
 const UNSCORED_BATCHES_MAX: u64 = 256;
 
-/// A task of a stream. Its definition in the queue is `BATCH_SIZE[/SELECTION] RECORDS`.
+/// A task of a stream.
 pub(crate) struct StreamTask {
     pub(crate) position: u32,
-    /// The batch size of the worker that cut the task. A worker with another one still ends a step
-    /// at each multiple, because that is where a shard's mark can be.
-    pub(crate) batch_size: NonZeroUsize,
-    /// The [selection](Schema::selection_id) of that worker's schema.
-    pub(crate) selection: u64,
     /// Says which records the task has, in the words of the source.
     pub(crate) records: String,
     pub(crate) is_replay: bool,
@@ -52,18 +46,12 @@ impl StreamTask {
         TaskStep { run, task, floor: 0, ..step }
     }
 
-    fn parse(task: &v1::StreamTask) -> Result<Self> {
+    fn parse(task: &v1::StreamTask) -> Self {
         let v1::StreamTask { position, is_replay, origin, .. } = *task;
-        let (batch_size, records) = task.definition.split_once(' ').unwrap_or_default();
-        let (batch_size, selection) = batch_size.split_once('/').unwrap_or((batch_size, ""));
-        let selection = selection.parse().unwrap_or(0);
-        let batch_size = batch_size.parse().map_err(|_| {
-            Error::usage(format!(
-                "task {position} of the stream has no batch size; use the version of Downpour that \
-                 created it"
-            ))
-        })?;
-        Ok(Self { position, batch_size, selection, records: records.into(), is_replay, origin })
+        // In older checkpoints, a batch size and a hash precede the source's JSON.
+        let is_prefix = |letter: char| matches!(letter, '0'..='9' | '/' | ' ');
+        let records = task.definition.trim_start_matches(is_prefix).into();
+        Self { position, records, is_replay, origin }
     }
 }
 
@@ -266,13 +254,7 @@ impl Tasks {
                 let start = source.next_cursor(&opened, schema, &cursor, skip_until_ms)?;
                 opened.stream.cut(&start, end.as_deref(), limits)
             };
-            let mut cut = wait_for_source(cut, || self.is_closed())?;
-            for task in &mut cut.tasks {
-                *task = match schema.selection_id() {
-                    0 => format!("{} {task}", self.plan.batch_size),
-                    selection => format!("{}/{selection} {task}", self.plan.batch_size),
-                };
-            }
+            let cut = wait_for_source(cut, || self.is_closed())?;
             self.with_stream(|stream| stream.offer(&cursor, skip_until_ms, cut));
             self.wake_lease_loop.notify_one();
         }
@@ -302,10 +284,10 @@ impl Tasks {
     }
 
     /// Returns a task that this worker has started.
-    pub(crate) fn definition(&self, position: u32) -> Result<Option<StreamTask>> {
+    pub(crate) fn definition(&self, position: u32) -> Option<StreamTask> {
         let state = self.state();
         let mut tasks = state.stream.iter().flat_map(|stream| &stream.definitions);
-        tasks.find(|task| task.position == position).map(StreamTask::parse).transpose()
+        tasks.find(|task| task.position == position).map(StreamTask::parse)
     }
 
     /// Returns the ranges of time that an operator has left out.

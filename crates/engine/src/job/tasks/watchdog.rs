@@ -2,10 +2,11 @@
 //!
 //! Background threads keep such a worker's session open. So it is the lease loop that notices, and
 //! it leaves the queue as if the program had ended. The session stays usable, because the worker
-//! may only be compiling its model or waiting in a debugger. If its step is still pushed, the marks
-//! of the shards keep the batch from counting twice.
+//! may only be compiling its model or waiting in a debugger. Its late step is not applied, because
+//! the next worker trains those rows, perhaps in other batches.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub(super) struct Watchdog {
     /// Whether other workers could take the tasks, and have a reason to.
     is_awaited: bool,
     stalled: Option<Duration>,
+    /// Each unacknowledged push holds a clone.
+    pushes: Arc<()>,
 }
 
 impl Watchdog {
@@ -42,7 +45,8 @@ impl Watchdog {
         let factor = if is_stream { 1 } else { SLOW_FACTOR };
         let patience =
             session_timeout * (factor << STALLS.load(Ordering::Relaxed).min(DOUBLINGS_MAX));
-        Self { patience, step: None, read: None, is_awaited: false, stalled: None }
+        let pushes = Arc::default();
+        Self { patience, step: None, read: None, is_awaited: false, stalled: None, pushes }
     }
 
     pub(super) fn apply_response(&mut self, view: &v1::TaskQueueView) {
@@ -56,6 +60,9 @@ impl Watchdog {
     }
 
     fn overdue(&self) -> Option<Duration> {
+        if Arc::strong_count(&self.pushes) > 1 {
+            return None;
+        }
         let waits = [(self.step, self.patience), (self.read, self.patience * SLOW_FACTOR)];
         let mut times =
             waits.into_iter().filter_map(|(since, limit)| Some((since?.elapsed(), limit)));
@@ -74,6 +81,13 @@ impl Tasks {
         let watchdog = &mut self.state().watchdog;
         watchdog.step = None;
         watchdog.stalled.is_none()
+    }
+
+    /// Keeps the tasks for as long as the result lives, so that a push does not move a mark that
+    /// the next worker has read. Returns `None` if they are already given up.
+    pub(crate) fn keep_for_push(&self) -> Option<Arc<()>> {
+        let watchdog = &self.state().watchdog;
+        watchdog.stalled.is_none().then(|| watchdog.pushes.clone())
     }
 
     /// Runs a wait of the reader for the records of a task.

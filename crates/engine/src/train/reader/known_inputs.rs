@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_core::id::JobId;
-use downpour_data::{InputPatterns, Schema};
+use downpour_data::{DataCheck, InputPatterns, Schema};
 use downpour_model::labels::{INPUT_PATTERNS, LIST_FEATURES};
 
+use super::ReaderExit;
 use crate::Result;
 use crate::job::{Cluster, Job};
 use crate::spec::Layout;
@@ -33,13 +34,29 @@ impl KnownInputs {
         }))
     }
 
+    /// Runs `read`, unless a changed input of these files has stopped a worker. Each restart would
+    /// otherwise train some more of the changed rows, until it has seen enough of them.
+    pub(super) fn watch_files(
+        &self,
+        files: &DataCheck,
+        read: impl FnOnce() -> std::result::Result<(), ReaderExit>,
+    ) -> std::result::Result<(), ReaderExit> {
+        let mut patterns = self.patterns.clone().unwrap_or_default();
+        files.recall_change(&patterns)?;
+        read().inspect_err(|_| {
+            if files.record_change(&mut patterns) {
+                self.store(&patterns);
+            }
+        })
+    }
+
     /// Stores the patterns for later workers. A failure is only logged, because this one has them.
     pub(super) fn store(&self, patterns: &InputPatterns) {
         let Some((cluster, job)) = &self.owner else { return };
         let text = INPUT_PATTERNS.print(Some(patterns));
         let request = cluster.coordinators().label_job(*job, INPUT_PATTERNS.key(), &text, None);
         if let Err(error) = cluster.block_on_interruptible(request) {
-            tracing::warn!("cannot store how the stream's inputs vary: {error}");
+            tracing::warn!("cannot store how the inputs vary: {error}");
         }
     }
 }

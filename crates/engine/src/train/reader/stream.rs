@@ -14,7 +14,7 @@ use downpour_data::{
 
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit};
 use crate::batch::PreparedBatch;
-use crate::job::{NextTask, StreamTask, TaskRows, Tasks};
+use crate::job::{KnownMarks, NextTask, StreamTask, TaskRows, Tasks};
 use crate::spec::{StreamSource, wait_for_source};
 use crate::{Error, Result};
 
@@ -39,8 +39,6 @@ struct Shuffled {
     slots: Vec<usize>,
     /// The index of each row's record.
     indices: Vec<usize>,
-    /// The slots of the records that the schema's condition has not excluded.
-    selected: Vec<usize>,
     /// The number of the task's slots in earlier blocks.
     slots_before: u64,
 }
@@ -54,11 +52,7 @@ impl Shuffled {
         let mut order = Vec::new();
         let mut slots = Vec::new();
         let mut indices = Vec::new();
-        let mut selected = Vec::new();
         for (slot, index) in shuffle.into_iter().enumerate() {
-            if !matches!(block.records[index].content, Content::Excluded) {
-                selected.push(slot);
-            }
             if let Content::Row(row) = &mut block.records[index].content {
                 order.push(std::mem::replace(row, order.len()));
                 slots.push(slot);
@@ -66,7 +60,7 @@ impl Shuffled {
             }
         }
         block.rows.reorder(&order);
-        Self { block, slots, indices, selected, slots_before: number * BLOCK_ROWS as u64 }
+        Self { block, slots, indices, slots_before: number * BLOCK_ROWS as u64 }
     }
 }
 
@@ -96,6 +90,7 @@ impl MalformedShare {
 pub(super) struct StreamReader<'a> {
     reader: &'a Reader,
     tasks: &'a Arc<Tasks>,
+    marks: KnownMarks,
     source: &'a Arc<StreamSource>,
     prefetched: Option<Fetch>,
     malformed: MalformedShare,
@@ -107,6 +102,7 @@ impl<'a> StreamReader<'a> {
     pub(super) fn new(
         reader: &'a Reader,
         tasks: &'a Arc<Tasks>,
+        marks: KnownMarks,
         source: &'a Arc<StreamSource>,
         known: &'a KnownInputs,
     ) -> Self {
@@ -114,6 +110,7 @@ impl<'a> StreamReader<'a> {
         Self {
             reader,
             tasks,
+            marks,
             source,
             known,
             monitor,
@@ -153,19 +150,16 @@ impl<'a> StreamReader<'a> {
             Some(fetch) => fetch,
             None => self.fetch(position)?.ok_or(ReaderExit::LoopEnded)?,
         };
-        let is_scored = self.tasks.definition(position)?.is_some_and(|task| !task.is_replay);
+        let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
-        let step_rows = fetch.task.batch_size.get();
-        // With another selection, this worker cannot tell at which steps the shards have marks.
-        let merges =
-            batch_size >= step_rows && fetch.task.selection == self.known.schema.selection_id();
+        let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
-        while let Some((Shuffled { block, slots, indices, selected, slots_before }, kept)) = next {
+        while let Some((Shuffled { block, slots, indices, slots_before }, kept)) = next {
             next = self.next_rows(&fetch)?;
-            let ends = merged_ends(&selected, step_rows);
-            let mut start = offset.saturating_sub(slots_before) as usize;
-            let mut unread = &kept[kept.partition_point(|&row| slots[row] < start)..];
+            let slot = |row: usize| slots_before + slots[row] as u64;
+            let mut start = offset.max(slots_before);
+            let mut unread = &kept[kept.partition_point(|&row| slot(row) < start)..];
             while let Some(&first) = unread.first() {
                 if next.is_none()
                     && self.prefetched.is_none()
@@ -173,16 +167,14 @@ impl<'a> StreamReader<'a> {
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let end = if merges {
-                    ends[ends.partition_point(|&end| end <= slots[first])]
-                } else {
-                    batch_end(slots[first], step_rows, batch_size)
-                };
-                let end = end.min(block.records.len());
+                let mark = marks.range(slot(first) + 1..).next().copied().unwrap_or(u64::MAX);
+                let available = unread.partition_point(|&row| slot(row) < mark);
                 let batch;
-                (batch, unread) = unread.split_at(unread.partition_point(|&row| slots[row] < end));
+                (batch, unread) = unread.split_at(batch_rows(available, batch_size));
+                let block_end = slots_before + block.records.len() as u64;
+                let end = unread.first().map_or(block_end, |&row| slot(row)).min(mark);
                 let encoded = block.rows.select(&self.reader.layout.schema, batch);
-                let rows = slots_before + start as u64..slots_before + end as u64;
+                let rows = start..end;
                 let ends_task = unread.is_empty() && next.is_none();
                 let step =
                     self.reader.admit(self.tasks, TaskRows { epoch, position, rows, ends_task })?;
@@ -291,7 +283,7 @@ impl<'a> StreamReader<'a> {
 
     /// Starts to read the task at `position`, if this worker has started it.
     fn fetch(&self, position: u32) -> Result<Option<Fetch>> {
-        let Some(task) = self.tasks.definition(position)? else { return Ok(None) };
+        let Some(task) = self.tasks.definition(position) else { return Ok(None) };
         let definition = task.records.clone();
         let schema = self.known.schema.clone();
         let stream = self.source.open(&schema)?.stream;
@@ -323,25 +315,11 @@ impl<'a> StreamReader<'a> {
     }
 }
 
-/// Returns where the batch from row `start` ends. Each of the task's steps of `step_rows` is
-/// divided evenly, because a remainder of one row could not be trained with BatchNorm.
-fn batch_end(start: usize, step_rows: usize, batch_size: usize) -> usize {
-    let batches = step_rows.div_ceil(batch_size);
-    let index = start * batches / step_rows;
-    ((index + 1) * step_rows).div_ceil(batches)
-}
-
-/// Returns where the batches end, if each takes as many whole steps as fit with their `selected`
-/// slots. A rare condition would otherwise leave tiny batches.
-fn merged_ends(mut selected: &[usize], step_rows: usize) -> Vec<usize> {
-    let mut ends = Vec::new();
-    while let Some(surplus) = selected.get(step_rows) {
-        let end = surplus / step_rows * step_rows;
-        selected = &selected[selected.partition_point(|&slot| slot < end)..];
-        ends.push(end);
-    }
-    ends.push(usize::MAX);
-    ends
+/// Returns how many of the `available` rows the next batch takes. It avoids a remainder of one row,
+/// which could not be trained with BatchNorm.
+fn batch_rows(available: usize, batch_size: usize) -> usize {
+    let leaves_one = available.saturating_sub(batch_size) == 1;
+    if leaves_one && batch_size > 2 { batch_size - 1 } else { available.min(batch_size) }
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
@@ -388,20 +366,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_steps_with_excluded_records_are_merged() {
-        assert_eq!(merged_ends(&[0, 1, 2, 3, 4], 2), [2, 4, usize::MAX]);
-        assert_eq!(merged_ends(&[1, 4, 7, 8, 9, 20], 2), [6, 8, 20, usize::MAX]);
-    }
-
-    #[test]
-    fn batches_divide_the_steps_of_a_task_evenly() {
-        let ends = |batch_size| {
-            let ends = std::iter::successors(Some(0), |&at| Some(batch_end(at, 100, batch_size)));
-            Vec::from_iter(ends.skip(1).take(5))
-        };
-        assert_eq!(ends(33), [25, 50, 75, 100, 125]);
-        assert_eq!(ends(34), [34, 67, 100, 134, 167]);
-        assert_eq!(ends(100), [100, 200, 300, 400, 500]);
-        assert_eq!(ends(999), ends(100));
+    fn a_batch_leaves_no_single_row_behind() {
+        assert_eq!([1, 8, 9, 10].map(|available| batch_rows(available, 8)), [1, 8, 7, 8]);
+        assert_eq!(batch_rows(2, 1), 1);
     }
 }

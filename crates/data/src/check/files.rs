@@ -1,0 +1,171 @@
+//! Notices when an input vanishes or collapses to one value in some of the files.
+//!
+//! The limits are those of a [stream](super::monitor), but a worker reads only some splits, and in
+//! any order. So it collects *stretches*, in which an input that usually varies has one value.
+//!
+//! Sorted data has such stretches too: in the *group* of all rows of one country, the state may be
+//! missing. A stretch therefore proves a change only if the input has varied in each of its groups,
+//! and earlier in the data. Otherwise it gives at most a warning.
+
+mod evidence;
+mod scanner;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use downpour_core::hash::{mix64, salt};
+use parking_lot::Mutex;
+
+use super::inputs::{Input, PER_MILLE, Place};
+use super::{DataCheck, InputPatterns};
+use crate::batches::{NewWatcher, Watcher as _};
+use crate::encode::column::{Column, Scratch};
+use crate::{Chunk, Encoded, Encoder, Result, Schema, Split, SplitOrder};
+pub(super) use evidence::Change;
+use evidence::Evidence;
+use scanner::Scanner;
+
+/// Fewer values may be in order by chance.
+const SORTED_VALUES_MIN: usize = 16;
+
+/// What the threads of one worker have seen of a dataset.
+pub(super) struct FileMonitor {
+    /// The inputs, followed by the labels, which can only form groups.
+    places: Vec<Place>,
+    order: SplitOrder,
+    /// A hash of the data and the schema. `None` if it would not tell that the data was repaired.
+    id: Option<u64>,
+    evidence: Mutex<Evidence>,
+}
+
+impl FileMonitor {
+    pub(super) fn new(schema: &Schema, fingerprint: u64, splits: &[Split]) -> Self {
+        let inputs = Input::all(schema).into_iter();
+        let inputs = inputs.map(|input| (input.place, input.is_checked(schema)));
+        let width = schema.labels().len();
+        let labels = (0..width).map(|index| (Place::Label { index, width }, false));
+        let (places, checked): (Vec<_>, Vec<_>) = inputs.chain(labels).unzip();
+        let id = mix64(fingerprint) ^ salt(&format!("{:?}", schema.spec()));
+        Self {
+            places,
+            order: SplitOrder::new(fingerprint, splits),
+            id: (fingerprint != 0).then_some(id),
+            evidence: Evidence::new(&checked).into(),
+        }
+    }
+
+    /// Learns from a chunk of the sample, and from the `batch` that `encoder` has made of it.
+    pub(super) fn add_sample(self: &Arc<Self>, encoder: &Encoder, chunk: &Chunk, batch: &Encoded) {
+        for (index, input) in Input::all(encoder.schema()).iter().enumerate() {
+            if input.columns.iter().any(|name| is_sorted(encoder, chunk, name)) {
+                self.evidence.lock().set_sorted(index);
+            }
+        }
+        let mut scanner = Scanner::new(self.clone());
+        scanner.add(batch, 0);
+        scanner.end_part();
+    }
+
+    /// Takes the [presence](DataCheck::presence) of the inputs in a model's first data.
+    pub(super) fn expect_presence(&self, usual: &[u16]) {
+        self.evidence.lock().set_established(usual.iter().map(|&share| share == PER_MILLE as u16));
+    }
+
+    /// Returns true if there is a new warning, or if an input has changed.
+    pub(super) fn judge(&self) -> bool {
+        self.evidence.lock().judge()
+    }
+}
+
+/// Returns true if the values of a column rise or fall, as texts or as whole numbers. The hashed
+/// keys of an ID that never repeats do not show that.
+fn is_sorted(encoder: &Encoder, chunk: &Chunk, name: &str) -> bool {
+    let Some((at, field)) = chunk.batch.schema_ref().fields().find(name) else { return false };
+    let Ok(column) = Column::new(field, chunk.batch.column(at), encoder.rules(name)) else {
+        return false;
+    };
+    let mut scratch = Scratch::default();
+    let mut texts: Vec<Vec<u8>> = Vec::new();
+    for row in 0..chunk.rows.len() {
+        let Ok(text) = column.text(row, &mut scratch) else { return false };
+        if text != texts.last().map(Vec::as_slice) {
+            texts.extend(text.map(Vec::from));
+        }
+        // Most columns show at once that they are not sorted.
+        if texts.len() == SORTED_VALUES_MIN && !is_monotonic(&texts) {
+            return false;
+        }
+    }
+    texts.len() >= SORTED_VALUES_MIN && is_monotonic(&texts)
+}
+
+fn is_monotonic(texts: &[Vec<u8>]) -> bool {
+    rises(texts.iter()) || rises(texts.iter().rev())
+}
+
+fn rises<'a>(texts: impl Iterator<Item = &'a Vec<u8>> + Clone) -> bool {
+    texts.clone().is_sorted() || texts.is_sorted_by_key(|text| (text.len(), text))
+}
+
+impl DataCheck {
+    /// Checks the rows that were [read](DataCheck::read_epoch) before the last
+    /// [`DataCheck::observe`].
+    ///
+    /// # Errors
+    /// Fails if an input has vanished or collapsed to one value in a part of the data.
+    pub fn require_steady_inputs(&self) -> Result<()> {
+        self.refuse(self.change().as_ref())
+    }
+
+    /// Adds the cause of that error to a job's `patterns`. Returns true if they should be stored.
+    pub fn record_change(&self, patterns: &mut InputPatterns) -> bool {
+        patterns.stop_in_files = self.monitor_id().zip(self.change());
+        patterns.stop_in_files.is_some()
+    }
+
+    /// Repeats the error of a [recorded](DataCheck::record_change) change.
+    ///
+    /// # Errors
+    /// Fails if neither the data nor the schema has changed since.
+    pub fn recall_change(&self, patterns: &InputPatterns) -> Result<()> {
+        let stop = patterns.stop_in_files.as_ref();
+        self.refuse(stop.filter(|(id, _)| Some(*id) == self.monitor_id()).map(|(_, change)| change))
+    }
+
+    /// Returns a warning for each change that the order of the data may explain.
+    pub(super) fn possible_changes(&self) -> Vec<String> {
+        let Some(monitor) = &self.monitor else { return Vec::new() };
+        let inputs = Input::all(&self.schema);
+        let describe = |change: &Change| {
+            format!(
+                "feature {:?} {change}. If the field was renamed, give its [[column]] `aliases` in \
+                 the schema; if that is intended, `check = false`",
+                inputs[change.input].name
+            )
+        };
+        monitor.evidence.lock().possible_changes().map(describe).collect()
+    }
+
+    pub(super) fn new_watcher(&self) -> Option<NewWatcher> {
+        let monitor = self.monitor.clone()?;
+        Some(Arc::new(move || Box::new(Scanner::new(monitor.clone()))))
+    }
+
+    fn monitor_id(&self) -> Option<u64> {
+        self.monitor.as_ref()?.id
+    }
+
+    fn change(&self) -> Option<Change> {
+        self.monitor.as_ref()?.evidence.lock().change().cloned()
+    }
+
+    fn refuse(&self, change: Option<&Change>) -> Result<()> {
+        if let Some(change) = change
+            && let Some(input) = Input::all(&self.schema).get(change.input)
+        {
+            return Err(input.changed(&self.name, &format!("{change}, unlike in earlier rows")));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,265 @@
+//! Decides whether the stretches of an input prove a change. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Split;
+use crate::check::inputs::{Place, VANISHED_VALUES};
+use crate::check::monitor::{COLLAPSED_CHANGES, DISTINCT_MIN, Variation};
+
+/// A column *varies* in a part in which it changes this often.
+const CHANGES_MIN: usize = 8;
+/// The rows of such parts that show how a column varies. Half of them suffice for a judgment.
+const LEARNED_ROWS: u64 = 4096;
+/// An input is rare if it varies in fewer than one of this many parts. It may then come in bursts.
+const RARE_PARTS: u64 = 20;
+/// Splits do not lack this many changes by chance.
+const SPLIT_CHANGES: u64 = 64;
+/// A feature with this many values in one part is an ID.
+const ID_VALUES: usize = 64;
+/// The stretches that are kept for each input. That many of the shortest ones prove a collapse.
+const STRETCHES_MAX: usize = 256;
+/// The groups that are kept, which is enough for the hours of a year.
+const GROUPS_MAX: usize = 1 << 14;
+
+/// The rows that have one value in one column.
+type Group = (usize, Option<u64>);
+
+/// Consecutive rows in which an input has one value.
+#[derive(Clone)]
+pub(super) struct Stretch {
+    pub(super) value: Option<u64>,
+    pub(super) rows: u64,
+    /// The place of the first row.
+    position: u64,
+    split: Arc<Split>,
+    groups: BTreeSet<Group>,
+}
+
+/// An input that has vanished or collapsed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Change {
+    pub(super) input: usize,
+    is_missing: bool,
+    split: String,
+}
+
+/// What is known of an input or a label.
+#[derive(Default)]
+struct Column {
+    is_checked: bool,
+    is_sorted: bool,
+    /// Whether all of the model's earlier data had it.
+    is_established: bool,
+    /// The number of parts in which it varies, and the position of the earliest.
+    varying_parts: u64,
+    first_position: Option<u64>,
+    /// The rows that it was learned from, those of them that alternate, and their changes.
+    learned_rows: u64,
+    alternating_rows: u64,
+    changes: u64,
+    /// The most values in one part.
+    distinct: usize,
+    stretches: VecDeque<Stretch>,
+    possible_change: Option<Change>,
+}
+
+#[derive(Default)]
+pub(super) struct Evidence {
+    columns: Vec<Column>,
+    parts: u64,
+    /// For each group, whether each column has varied in it.
+    groups: BTreeMap<Group, Vec<bool>>,
+    /// Whether a stretch or a group's column was added since the last judgment.
+    has_news: bool,
+    change: Option<Change>,
+}
+
+impl Stretch {
+    pub(super) fn new(value: Option<u64>, position: u64, split: Arc<Split>) -> Self {
+        Self { value, rows: 0, position, split, groups: BTreeSet::new() }
+    }
+
+    pub(super) fn extend(&mut self, rows: u64, groups: &[Group]) {
+        self.rows += rows;
+        self.groups.extend(groups);
+    }
+
+    /// Returns the number of overdue changes that is an error.
+    fn limit(&self) -> u64 {
+        if self.value.is_none() { VANISHED_VALUES } else { COLLAPSED_CHANGES }
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = if self.is_missing { "is missing" } else { "has the same value" };
+        write!(formatter, "{state} in whole parts of the data, such as {}", self.split)
+    }
+}
+
+impl Column {
+    fn alternates(&self) -> bool {
+        !self.is_sorted && 2 * self.alternating_rows > self.learned_rows
+    }
+
+    fn overdue(&self, stretch: &Stretch) -> u64 {
+        stretch.rows * self.changes / self.learned_rows.max(1)
+    }
+
+    /// Returns the change that the stretches which `count` add up to.
+    fn change(&self, input: usize, counts: impl Fn(&Stretch) -> bool) -> Option<Change> {
+        let mut by_value = BTreeMap::<Option<u64>, u64>::new();
+        let last = self.stretches.iter().filter(|stretch| counts(stretch)).find(|stretch| {
+            let overdue = by_value.entry(stretch.value).or_default();
+            *overdue += self.overdue(stretch);
+            *overdue >= stretch.limit()
+        })?;
+        Some(Change { input, is_missing: last.value.is_none(), split: last.split.to_string() })
+    }
+}
+
+impl Evidence {
+    /// Takes, for each column, whether its changes matter.
+    pub(super) fn new(checked: &[bool]) -> Self {
+        let columns = checked.iter().map(|&is_checked| Column { is_checked, ..Column::default() });
+        Self { columns: columns.collect(), ..Self::default() }
+    }
+
+    pub(super) fn set_sorted(&mut self, column: usize) {
+        self.columns[column].is_sorted = true;
+    }
+
+    pub(super) fn set_established(&mut self, flags: impl Iterator<Item = bool>) {
+        for (column, is_established) in self.columns.iter_mut().zip(flags) {
+            column.is_established = is_established;
+        }
+    }
+
+    /// Returns how many of each column's values the next part must show.
+    pub(super) fn wanted_values(&self) -> Vec<usize> {
+        let wanted = |column: &Column| {
+            if column.learned_rows < LEARNED_ROWS { usize::MAX } else { CHANGES_MIN + 1 }
+        };
+        self.columns.iter().map(wanted).collect()
+    }
+
+    /// Takes all `values` of a column in a part, as [`Variation::new`] does.
+    pub(super) fn learn(
+        &mut self,
+        column: usize,
+        place: Place,
+        values: &[Option<u64>],
+        rows: usize,
+    ) {
+        if values.len() > CHANGES_MIN {
+            let Variation { distinct, alternates, .. } = Variation::new(place, values, rows);
+            let column = &mut self.columns[column];
+            column.learned_rows += rows as u64;
+            column.alternating_rows += if alternates { rows as u64 } else { 0 };
+            column.changes += values.len() as u64 - 1;
+            column.distinct = column.distinct.max(distinct);
+        }
+    }
+
+    /// Takes the first values of each column in a part. Returns the part's groups.
+    pub(super) fn add_part(&mut self, position: u64, values: &[Vec<Option<u64>>]) -> Vec<Group> {
+        self.parts += 1;
+        let varying = Vec::from_iter(values.iter().map(|values| values.len() > CHANGES_MIN));
+        let mut groups = Vec::new();
+        for (index, (column, values)) in self.columns.iter_mut().zip(values).enumerate() {
+            if varying[index] {
+                column.varying_parts += 1;
+                column.first_position =
+                    Some(column.first_position.unwrap_or(position).min(position));
+            } else if values.len() == 1 && !column.alternates() {
+                groups.push((index, values[0]));
+            }
+        }
+        for group in &groups {
+            if let Some(known) = self.groups.get_mut(group) {
+                for (has_varied, &varies) in known.iter_mut().zip(&varying) {
+                    self.has_news |= varies & !*has_varied;
+                    *has_varied |= varies;
+                }
+            } else if self.groups.len() < GROUPS_MAX {
+                self.groups.insert(*group, varying.clone());
+            }
+        }
+        groups
+    }
+
+    /// Returns true if a stretch of `value` could count.
+    pub(super) fn is_watched(&self, column: usize, value: Option<u64>) -> bool {
+        let column = &self.columns[column];
+        let can_collapse = column.alternates() && column.distinct >= DISTINCT_MIN;
+        column.is_checked && column.changes > 0 && (value.is_none() || can_collapse)
+    }
+
+    /// Takes an `open` stretch if it counts. A burst within a split must reach the limit by itself.
+    pub(super) fn take_if_long(
+        &mut self,
+        column: usize,
+        open: &mut Option<Stretch>,
+        fills_split: bool,
+    ) {
+        let column = &mut self.columns[column];
+        let is_long = |stretch: &mut Stretch| {
+            column.overdue(stretch) >= if fills_split { SPLIT_CHANGES } else { stretch.limit() }
+        };
+        let Some(stretch) = open.take_if(is_long) else { return };
+        // Every epoch finds it again.
+        column.stretches.retain(|known| known.position != stretch.position);
+        if column.stretches.len() == STRETCHES_MAX {
+            column.stretches.pop_front();
+        }
+        column.stretches.push_back(stretch);
+        self.has_news = true;
+    }
+
+    /// Returns true if there is a change, or a new possible one.
+    pub(super) fn judge(&mut self) -> bool {
+        let mut has_warning = false;
+        if std::mem::take(&mut self.has_news) {
+            for input in 0..self.columns.len() {
+                let column = &self.columns[input];
+                let is_rare = column.varying_parts * RARE_PARTS < self.parts
+                    || column.learned_rows < LEARNED_ROWS / 2;
+                if is_rare && !column.is_established {
+                    continue;
+                }
+                if self.change.is_none() && column.alternates() {
+                    self.change =
+                        column.change(input, |stretch| !self.is_explained(input, stretch));
+                }
+                if column.possible_change.is_none() {
+                    let is_id = column.distinct >= ID_VALUES;
+                    let found = column.change(input, |stretch| is_id || stretch.value.is_none());
+                    has_warning |= found.is_some();
+                    self.columns[input].possible_change = found;
+                }
+            }
+        }
+        has_warning || self.change.is_some()
+    }
+
+    /// Returns true if the stretch may be older than the input, or in a group that never has it.
+    fn is_explained(&self, input: usize, stretch: &Stretch) -> bool {
+        let column = &self.columns[input];
+        let is_expected = column.is_established && stretch.value.is_none();
+        let is_older = column.first_position > Some(stretch.position) && !is_expected;
+        let has_varied = |group| self.groups.get(group).is_some_and(|varied| varied[input]);
+        is_older || !stretch.groups.iter().all(has_varied)
+    }
+
+    pub(super) fn change(&self) -> Option<&Change> {
+        self.change.as_ref()
+    }
+
+    pub(super) fn possible_changes(&self) -> impl Iterator<Item = &Change> {
+        self.columns.iter().filter_map(|column| column.possible_change.as_ref())
+    }
+}

@@ -1,0 +1,94 @@
+//! Finds the stretches in the splits that one thread reads.
+
+use std::sync::Arc;
+
+use super::FileMonitor;
+use super::evidence::Stretch;
+use crate::batches::Watcher;
+use crate::check::monitor::PART_ROWS;
+use crate::{Encoded, Origin, RowOrder};
+
+/// Looks at the rows in parts of up to [`PART_ROWS`], which end with their split.
+pub(super) struct Scanner {
+    monitor: Arc<FileMonitor>,
+    /// The first row of the current part.
+    first: Option<Origin>,
+    part_rows: usize,
+    /// The rows of the current split before that part.
+    split_rows: u64,
+    /// For each column, its values in the part, with each run reduced to one value.
+    values: Vec<Vec<Option<u64>>>,
+    /// For each column, the number of those after which the rest of the part does not matter.
+    wanted: Vec<usize>,
+    /// For each column, the stretch that reaches up to the part.
+    stretches: Vec<Option<Stretch>>,
+}
+
+impl Scanner {
+    pub(super) fn new(monitor: Arc<FileMonitor>) -> Self {
+        let wanted = monitor.evidence.lock().wanted_values();
+        let values = vec![Vec::new(); wanted.len()];
+        let stretches = vec![None; wanted.len()];
+        Self { monitor, first: None, part_rows: 0, split_rows: 0, values, wanted, stretches }
+    }
+
+    pub(super) fn end_part(&mut self) {
+        let Some(Origin { split, row }) = self.first.take() else { return };
+        let position = RowOrder::position(self.monitor.order.index(&split), row);
+        let rows = std::mem::take(&mut self.part_rows);
+        self.split_rows += rows as u64;
+        let mut evidence = self.monitor.evidence.lock();
+        for (column, (&place, values)) in self.monitor.places.iter().zip(&self.values).enumerate() {
+            if self.wanted[column] >= rows {
+                evidence.learn(column, place, values, rows);
+            }
+        }
+        let groups = evidence.add_part(position, &self.values);
+        for (column, (values, open)) in self.values.iter().zip(&mut self.stretches).enumerate() {
+            open.take_if(|stretch| values[..] != [stretch.value]);
+            if let [value] = values[..]
+                && evidence.is_watched(column, value)
+            {
+                let new = || Stretch::new(value, position, split.clone());
+                open.get_or_insert_with(new).extend(rows as u64, &groups);
+                evidence.take_if_long(column, open, false);
+            }
+        }
+        self.values.iter_mut().for_each(Vec::clear);
+        self.wanted = evidence.wanted_values();
+    }
+}
+
+impl Watcher for Scanner {
+    fn add(&mut self, batch: &Encoded, mut start: usize) {
+        while start < batch.rows() {
+            let end = batch.rows().min(start + PART_ROWS - self.part_rows);
+            self.first.get_or_insert_with(|| batch.origins[start].clone());
+            let columns = self.monitor.places.iter().zip(&mut self.values).zip(&self.wanted);
+            for ((place, values), &wanted) in columns {
+                let mut rest = (start..end).map(|row| place.value(batch, row));
+                while values.len() < wanted {
+                    let last = values.last().copied();
+                    let Some(next) = rest.find(|&value| Some(value) != last) else { break };
+                    values.push(next);
+                }
+            }
+            self.part_rows += end - start;
+            start = end;
+            if self.part_rows == PART_ROWS {
+                self.end_part();
+            }
+        }
+    }
+
+    /// A stretch that is too short to count goes on if it fills the split.
+    fn end_split(&mut self) {
+        self.end_part();
+        let split_rows = std::mem::take(&mut self.split_rows);
+        let mut evidence = self.monitor.evidence.lock();
+        for (column, open) in self.stretches.iter_mut().enumerate() {
+            open.take_if(|stretch| stretch.rows < split_rows);
+            evidence.take_if_long(column, open, true);
+        }
+    }
+}

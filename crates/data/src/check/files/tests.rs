@@ -1,0 +1,110 @@
+use std::fmt::Write as _;
+
+use super::*;
+use crate::{CheckOptions, Dataset, EpochOptions};
+
+const ROWS: u64 = 24_000;
+const HALF: u64 = ROWS / 2;
+const KEY: &str = "[[key]]\ncolumns = ['group', 'x']";
+const NUMBER: &str = "[[key]]\ncolumn = 'group'\n[[number]]\ncolumn = 'x'";
+
+/// Returns the group and the value of `x` in a row.
+type Row = fn(u64) -> (u64, Option<u64>);
+
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Silent,
+    Warns,
+    Stops,
+}
+
+fn open(inputs: &str, file_rows: u64, row: Row) -> (tempfile::TempDir, DataCheck) {
+    let directory = tempfile::tempdir().unwrap();
+    for first in (0..ROWS).step_by(file_rows as usize) {
+        let mut text = String::from("group,x\n");
+        for (group, x) in (first..first + file_rows).map(row) {
+            writeln!(text, "{group},{}", x.map_or(String::new(), |x| x.to_string())).unwrap();
+        }
+        std::fs::write(directory.path().join(format!("{first:05}.csv")), text).unwrap();
+    }
+    let schema = Schema::parse(&format!("dim = 1\n{inputs}")).unwrap();
+    let open = |schema: &Schema| -> Result<Arc<dyn Dataset>> {
+        Ok(Arc::new(crate::open(&[directory.path().to_str().unwrap()], schema)?))
+    };
+    let check = DataCheck::run(&schema, CheckOptions::TRAINING, open, |_| Ok(())).unwrap();
+    (directory, check)
+}
+
+fn read(check: &DataCheck, seed: Option<u64>) -> Outcome {
+    let options = EpochOptions { batch_size: 100, seed, epoch: 0, row_bytes: 0 };
+    let splits = check.dataset().splits().unwrap();
+    for batch in check.read_epoch(check.schema().clone(), splits, options).unwrap() {
+        if check.observe(&batch.unwrap())
+            && let Err(error) = check.require_steady_inputs()
+        {
+            assert!(error.to_string().contains("feature \"x\""), "{error}");
+            return Outcome::Stops;
+        }
+    }
+    if check.warnings().unwrap().is_empty() { Outcome::Silent } else { Outcome::Warns }
+}
+
+#[track_caller]
+fn expect(outcome: &Outcome, inputs: &str, row: Row) {
+    for (file_rows, seed) in [(50, Some(0)), (3000, None), (ROWS, Some(0))] {
+        let (_directory, check) = open(inputs, file_rows, row);
+        assert_eq!(&read(&check, seed), outcome, "files of {file_rows} rows");
+    }
+}
+
+#[test]
+fn any_kind_of_input_that_vanishes_or_collapses_stops() {
+    for inputs in [KEY, NUMBER] {
+        expect(&Outcome::Stops, inputs, |at| (0, (at < HALF).then(|| mix64(at) % 5_000_000)));
+        expect(&Outcome::Stops, inputs, |at| (0, (at < HALF).then(|| mix64(at) % 2)));
+        expect(&Outcome::Stops, inputs, |at| (0, Some(mix64(at.min(6000)) % 1000)));
+    }
+    expect(&Outcome::Stops, KEY, |at| (0, (at / 6000 != 1).then(|| mix64(at) % 50)));
+}
+
+#[test]
+fn a_group_that_has_had_the_input_explains_nothing() {
+    expect(&Outcome::Stops, KEY, |at| (at / 3000 % 3, (at < HALF).then(|| mix64(at) % 50)));
+    expect(&Outcome::Stops, KEY, |at| (at / 9000, (at < HALF).then(|| mix64(at) % 50)));
+}
+
+#[test]
+fn sorted_data_and_a_newer_input_only_give_a_warning() {
+    expect(&Outcome::Warns, KEY, |at| (at / HALF, (at < HALF).then(|| mix64(at) % 50)));
+    expect(&Outcome::Warns, KEY, |at| (0, (at < HALF).then(|| HALF - at)));
+    expect(&Outcome::Warns, NUMBER, |at| (0, (at < HALF).then_some(at)));
+    expect(&Outcome::Warns, KEY, |at| (0, (at >= HALF).then(|| mix64(at) % 50)));
+}
+
+#[test]
+fn rare_inputs_and_inputs_with_few_values_raise_no_alarm() {
+    expect(&Outcome::Silent, KEY, |at| (0, mix64(at).is_multiple_of(100).then(|| mix64(at))));
+    expect(&Outcome::Silent, KEY, |at| (0, (at < ROWS / 100).then(|| mix64(at) % 50)));
+    expect(&Outcome::Silent, NUMBER, |at| (0, Some(mix64(at.min(3000)) % 5)));
+    let unchecked = format!("{KEY}\n[[column]]\nname = 'x'\ncheck = false");
+    expect(&Outcome::Silent, &unchecked, |at| (0, (at < HALF).then(|| mix64(at) % 50)));
+}
+
+#[test]
+fn an_input_that_the_model_has_always_had_is_not_a_newer_one() {
+    let (_directory, check) = open(KEY, 3000, |at| (0, (at >= HALF).then(|| mix64(at) % 50)));
+    check.require_presence(&[1000, 1000]).unwrap();
+    assert_eq!(read(&check, None), Outcome::Stops);
+}
+
+#[test]
+fn a_recorded_change_holds_until_the_data_or_the_schema_changes() {
+    let broken: Row = |at| (0, (at < HALF).then(|| mix64(at) % 50));
+    let (_directory, check) = open(KEY, 3000, broken);
+    let mut patterns = InputPatterns::default();
+    assert_eq!(read(&check, None), Outcome::Stops);
+    assert!(check.record_change(&mut patterns));
+    let stops = |inputs, row| open(inputs, 3000, row).1.recall_change(&patterns).is_err();
+    assert!(stops(KEY, broken));
+    assert!(!stops(NUMBER, broken) && !stops(KEY, |at| (0, Some(mix64(at) % 50))));
+}
