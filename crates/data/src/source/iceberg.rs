@@ -53,13 +53,22 @@ pub(crate) fn open(
             format!("the Iceberg table has no manifest list for snapshot {version}; {fix}");
         return Err(Error::file(path, reason));
     };
-    let manifests = read_avro(storage, list, &["manifest_path", "partition_spec_id"])?;
+    let time = |snapshot: &Value| {
+        Some((snapshot["snapshot-id"].to_string(), snapshot["timestamp-ms"].as_u64()?))
+    };
+    let times: HashMap<_, _> = items(&metadata["snapshots"]).iter().filter_map(time).collect();
+    let manifests =
+        read_avro(storage, list, &["manifest_path", "partition_spec_id", "added_snapshot_id"])?;
     let files = in_parallel(&manifests, |manifest| {
-        let [Some(uri), Some(spec)] = &manifest[..] else { return Err(incomplete(list)) };
+        let [Some(uri), Some(spec), added_by] = &manifest[..] else { return Err(incomplete(list)) };
         let spec = spec.parse().unwrap_or_default();
         let spec = find(&metadata["partition-specs"], "spec-id", &spec);
         let fields = spec.get("fields").unwrap_or_else(|| &metadata["partition-spec"]);
-        live_files(storage, uri, items(fields), &schema)
+        // An entry can inherit its snapshot, and one that has expired is older than all others.
+        let snapshot_ms = |own: Option<&String>| {
+            own.or(added_by.as_ref()).and_then(|id| times.get(id)).copied().unwrap_or(0)
+        };
+        live_files(storage, uri, items(fields), &schema, snapshot_ms)
     })?;
     Ok(Table::without_log(path, version, schema, files.into_iter().flatten().collect()))
 }
@@ -208,9 +217,11 @@ fn live_files(
     manifest: &str,
     spec: &[Value],
     schema: &TableSchema,
+    snapshot_ms: impl Fn(Option<&String>) -> u64,
 ) -> Result<Vec<LiveFile>> {
-    const COLUMNS: [&str; 5] = [
+    const COLUMNS: [&str; 6] = [
         "status",
+        "snapshot_id",
         "data_file.content",
         "data_file.file_path",
         "data_file.file_format",
@@ -218,8 +229,15 @@ fn live_files(
     ];
     let mut files = Vec::new();
     for entry in read_avro(storage, manifest, &COLUMNS)? {
-        let [Some(status), content, Some(location), Some(format), Some(size), values @ ..] =
-            &entry[..]
+        let [
+            Some(status),
+            snapshot,
+            content,
+            Some(location),
+            Some(format),
+            Some(size),
+            values @ ..,
+        ] = &entry[..]
         else {
             return Err(incomplete(manifest));
         };
@@ -240,7 +258,11 @@ fn live_files(
         let size = size.parse().ok().filter(|&size| size > 0 && values.len() == spec.len());
         let size = size.ok_or_else(|| incomplete(manifest))?;
         let object = Object { path, size, ..Object::default() };
-        files.push(LiveFile::new(object, partitions(spec, values, schema)));
+        files.push(LiveFile::new(
+            object,
+            partitions(spec, values, schema),
+            snapshot_ms(snapshot.as_ref()),
+        ));
     }
     Ok(files)
 }
