@@ -306,8 +306,9 @@ class Job:
             epochs: The number of passes over the data, by all workers together.
             train: With `False`, this worker reads all of the data once, in order, for predictions.
             shuffle: Whether to shuffle the rows, in windows that are drawn from all over the data.
-            drop_last: Whether to skip the short last batch of each window. A leftover single
-                sample is always skipped if the model has BatchNorm, which cannot train on it.
+            drop_last: Whether to skip the short last batch of each window. It keeps the short
+                batches that come from resuming with another batch size. A leftover single sample is
+                always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
             device: Where to deliver the numbers, labels and weights, in one transfer with the rows.
                 IDs stay on the CPU, where lookups need them (docs/guides/gpus.md).

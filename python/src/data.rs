@@ -219,7 +219,7 @@ pub(crate) fn hash<'py>(
 pub(crate) struct Columns {
     size: usize,
     /// The size with the malformed records that were skipped.
-    slots: usize,
+    is_leftover: bool,
     epoch: u64,
     values: Vec<u64>,
     lengths: Vec<i64>,
@@ -254,7 +254,7 @@ impl Columns {
         }
         Self {
             size: batch.rows(),
-            slots: batch.slots(),
+            is_leftover: batch.is_leftover,
             epoch,
             values,
             lengths,
@@ -271,7 +271,7 @@ impl Columns {
     pub(crate) fn into_dict(self, py: Python<'_>) -> PyResult<Bound<'_, PyDict>> {
         let dict = PyDict::new(py);
         dict.set_item("size", self.size)?;
-        dict.set_item("slots", self.slots)?;
+        dict.set_item("is_leftover", self.is_leftover)?;
         dict.set_item("epoch", self.epoch)?;
         dict.set_item("values", key_array(py, self.values))?;
         dict.set_item("lengths", array(py, self.lengths))?;

@@ -190,7 +190,8 @@ def test_other_batch_sizes_repeat_and_lose_no_record(tmp_path, folder, is_stream
         cluster.psctl("job", "delete", JOB, "--yes")
         job = cluster.job(location)
         counter = Counter(job)
-        for batch in job.loader(data, SCHEMA, 11, drop_last=not is_stream):
+        for batch in job.loader(data, SCHEMA, 13, drop_last=not is_stream):
+            assert len(batch) > 1
             counter.push(batch["key"])
         assert set(counts(job, keys)) == {1}
 

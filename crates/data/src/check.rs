@@ -138,11 +138,8 @@ impl DataCheck {
             }
         }
         let tally = Mutex::new(Tally::new(schema, &splits));
-        let monitor = if options.trains {
-            Some(Arc::new(FileMonitor::new(schema, dataset.fingerprint()?, &splits)))
-        } else {
-            None
-        };
+        let monitor =
+            options.trains.then(|| Arc::new(FileMonitor::new(schema, &*dataset, &splits)));
         let schema = schema.clone();
         let mut check = Self {
             dataset,
@@ -428,12 +425,12 @@ impl DataCheck {
     fn sample(&self, encoder: &Encoder, reader: &mut SplitReader) -> Result<Option<Encoded>> {
         let Some(chunk) = &reader.read()? else { return Ok(None) };
         let batch = reader.encode(chunk)?;
-        if let Some(monitor) = &self.monitor {
-            monitor.add_sample(encoder, chunk, &batch);
-        }
         let mut tally = self.tally();
         tally.add(&batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);
+        if let Some(monitor) = &self.monitor {
+            monitor.add_sample(encoder, chunk, &batch, &tally.inputs);
+        }
         let labels = self.schema.labels();
         let mut scratch = Scratch::default();
         for feature in self.schema.features() {

@@ -160,6 +160,21 @@ impl TaskReader {
         Ok(false)
     }
 
+    /// Returns the number of the task's unread slots in the next block that has any.
+    ///
+    /// # Errors
+    /// Fails as [`TaskReader::fill`] does, which also describes `observe`.
+    pub fn available(&mut self, mut observe: impl FnMut(&Encoded)) -> Result<usize> {
+        while self.unread.is_empty()
+            && let Some(window) = &mut self.current
+            && window.advance()?
+        {
+            observe(&window.block);
+            self.select_rows();
+        }
+        Ok(self.unread.len())
+    }
+
     fn select_rows(&mut self) {
         let block_rows = self.current.as_ref().map_or(0, |window| window.block.slots());
         self.unread = self.layout.rows_of(self.position, block_rows);

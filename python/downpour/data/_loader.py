@@ -359,7 +359,7 @@ class Loader:
                     continue
                 if not bar.disable:
                     _advance(bar, arrays, step.last_loss if trains else None)
-                is_leftover = arrays["slots"] < self.options.batch_size
+                is_leftover = arrays["is_leftover"]
                 if arrays["size"] < smallest or (is_leftover and self.options.drop_last):
                     _log.info("skipped a batch of %d samples", arrays["size"])
                     if warns_of_skip:

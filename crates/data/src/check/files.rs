@@ -5,7 +5,7 @@
 //!
 //! Sorted data has such stretches too: in the *group* of all rows of one country, the state may be
 //! missing. A stretch therefore proves a change only if the input has varied in each of its groups,
-//! and earlier in the data. Otherwise it gives at most a warning.
+//! and earlier in the data. Otherwise, it gives at most a warning.
 
 mod evidence;
 mod scanner;
@@ -14,25 +14,28 @@ mod tests;
 
 use std::sync::Arc;
 
-use downpour_core::hash::{mix64, salt};
+use downpour_core::hash::salt;
 use parking_lot::Mutex;
 
-use super::inputs::{Input, PER_MILLE, Place};
+use super::inputs::{Input, InputTally, PER_MILLE, Place};
 use super::{DataCheck, InputPatterns};
 use crate::batches::{NewWatcher, Watcher as _};
 use crate::encode::column::{Column, Scratch};
-use crate::{Chunk, Encoded, Encoder, Result, Schema, Split, SplitOrder};
+use crate::{Chunk, Dataset, Encoded, Encoder, Result, Schema, Split, SplitOrder};
 pub(super) use evidence::Change;
 use evidence::Evidence;
 use scanner::Scanner;
 
 /// Fewer values may be in order by chance.
 const SORTED_VALUES_MIN: usize = 16;
+/// The number of first values of a chunk that show whether it is sorted.
+const SORTED_VALUES_MAX: usize = 64;
 
 /// What the threads of one worker have seen of a dataset.
 pub(super) struct FileMonitor {
     /// The inputs, followed by the labels, which can only form groups.
     places: Vec<Place>,
+    /// The splits, oldest first.
     order: SplitOrder,
     /// A hash of the data and the schema. `None` if it would not tell that the data was repaired.
     id: Option<u64>,
@@ -40,27 +43,33 @@ pub(super) struct FileMonitor {
 }
 
 impl FileMonitor {
-    pub(super) fn new(schema: &Schema, fingerprint: u64, splits: &[Split]) -> Self {
+    pub(super) fn new(schema: &Schema, dataset: &dyn Dataset, splits: &[Split]) -> Self {
         let inputs = Input::all(schema).into_iter();
         let inputs = inputs.map(|input| (input.place, input.is_checked(schema)));
         let width = schema.labels().len();
         let labels = (0..width).map(|index| (Place::Label { index, width }, false));
         let (places, checked): (Vec<_>, Vec<_>) = inputs.chain(labels).unzip();
-        let id = mix64(fingerprint) ^ salt(&format!("{:?}", schema.spec()));
+        let mut files = Vec::from_iter(splits.chunk_by(|split, next| split.file == next.file));
+        files.sort_by_cached_key(|file| (dataset.added_ms(&file[0].file), padded(&file[0].file)));
         Self {
             places,
-            order: SplitOrder::new(fingerprint, splits),
-            id: (fingerprint != 0).then_some(id),
+            order: SplitOrder::new(0, &files.concat()),
+            id: dataset.revision().map(|revision| revision ^ salt(&format!("{:?}", schema.spec()))),
             evidence: Evidence::new(&checked).into(),
         }
     }
 
     /// Learns from a chunk of the sample, and from the `batch` that `encoder` has made of it.
-    pub(super) fn add_sample(self: &Arc<Self>, encoder: &Encoder, chunk: &Chunk, batch: &Encoded) {
+    pub(super) fn add_sample(
+        self: &Arc<Self>,
+        encoder: &Encoder,
+        chunk: &Chunk,
+        batch: &Encoded,
+        tally: &InputTally,
+    ) {
         for (index, input) in Input::all(encoder.schema()).iter().enumerate() {
-            if input.columns.iter().any(|name| is_sorted(encoder, chunk, name)) {
-                self.evidence.lock().set_sorted(index);
-            }
+            let is_sorted = input.columns.iter().any(|name| is_sorted(encoder, chunk, name));
+            self.evidence.lock().describe(index, is_sorted, tally.is_id(index));
         }
         let mut scanner = Scanner::new(self.clone());
         scanner.add(batch, 0);
@@ -78,34 +87,46 @@ impl FileMonitor {
     }
 }
 
-/// Returns true if the values of a column rise or fall, as texts or as whole numbers. The hashed
-/// keys of an ID that never repeats do not show that.
+/// Returns a key by which `day-9` sorts before `day-10`.
+fn padded(text: impl AsRef<[u8]>) -> Vec<u8> {
+    const DIGITS: usize = 20;
+    let mut key = Vec::new();
+    for run in text.as_ref().chunk_by(|byte, next| byte.is_ascii_digit() && next.is_ascii_digit()) {
+        if run[0].is_ascii_digit() {
+            key.resize(key.len() + DIGITS.saturating_sub(run.len()), b'0');
+        }
+        key.extend(run);
+    }
+    key
+}
+
+/// Returns true if the values of a column rise or fall. The hashed keys of an ID that never repeats
+/// do not show that.
 fn is_sorted(encoder: &Encoder, chunk: &Chunk, name: &str) -> bool {
     let Some((at, field)) = chunk.batch.schema_ref().fields().find(name) else { return false };
     let Ok(column) = Column::new(field, chunk.batch.column(at), encoder.rules(name)) else {
         return false;
     };
-    let mut scratch = Scratch::default();
-    let mut texts: Vec<Vec<u8>> = Vec::new();
-    for row in 0..chunk.rows.len() {
-        let Ok(text) = column.text(row, &mut scratch) else { return false };
-        if text != texts.last().map(Vec::as_slice) {
-            texts.extend(text.map(Vec::from));
+    let rows = || 0..chunk.rows.len();
+    let text = |row| Some(column.text(row, &mut Scratch::default()).ok()?.map(Vec::from));
+    is_monotonic(rows().map_while(|row| column.comparable(row).ok()).flatten())
+        || is_monotonic(rows().map_while(text).flatten())
+        || is_monotonic(rows().map_while(text).flatten().map(padded))
+}
+
+/// One step of ten may go back, because a second sort key starts over with each value of the first.
+fn is_monotonic<T: PartialOrd>(values: impl Iterator<Item = T>) -> bool {
+    let mut first = Vec::new();
+    for value in values {
+        if first.len() == SORTED_VALUES_MAX {
+            break;
         }
-        // Most columns show at once that they are not sorted.
-        if texts.len() == SORTED_VALUES_MIN && !is_monotonic(&texts) {
-            return false;
+        if first.last() != Some(&value) {
+            first.push(value);
         }
     }
-    texts.len() >= SORTED_VALUES_MIN && is_monotonic(&texts)
-}
-
-fn is_monotonic(texts: &[Vec<u8>]) -> bool {
-    rises(texts.iter()) || rises(texts.iter().rev())
-}
-
-fn rises<'a>(texts: impl Iterator<Item = &'a Vec<u8>> + Clone) -> bool {
-    texts.clone().is_sorted() || texts.is_sorted_by_key(|text| (text.len(), text))
+    let rises = first.windows(2).filter(|pair| pair[0] < pair[1]).count();
+    first.len() >= SORTED_VALUES_MIN && 10 * rises.min(first.len() - 1 - rises) <= first.len()
 }
 
 impl DataCheck {

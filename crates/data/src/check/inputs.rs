@@ -143,8 +143,8 @@ impl InputTally {
         }
     }
 
-    fn is_id(&self, feature: usize) -> bool {
-        self.keys[feature].len() >= ID_KEYS_MIN
+    pub(super) fn is_id(&self, input: usize) -> bool {
+        self.keys.get(input).is_some_and(|keys| keys.len() >= ID_KEYS_MIN)
     }
 
     /// Returns the share of a column's values that are lists, maps or vectors, if it has a type.

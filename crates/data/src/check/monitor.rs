@@ -24,8 +24,12 @@ const RETURNS_MIN: usize = 4;
 const WIDE_RATE: u64 = 990;
 /// The number of records between two looks at the runs.
 pub(super) const PART_ROWS: usize = 256;
+/// An input that changes at this rate is missing in a part even if that has a few stray values, as
+/// it does when one of many producers keeps a field's old name.
+pub(super) const DENSE_RATE: u64 = 250;
+pub(super) const STRAY_VALUES_MAX: usize = 2;
 
-/// What a job knows of the inputs of its stream. Its lists follow the order of the schema.
+/// What a job knows of how its inputs vary. Its lists follow the order of the schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InputPatterns {
     /// The changes per thousand records, or 0 for an input whose values do not alternate. `None`
@@ -195,7 +199,15 @@ impl<'a> InputMonitor<'a> {
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
         self.rows += part.len() as u64;
         // Only the run at the end of the part matters, and most such runs are one row long.
-        for (input, run) in self.inputs.iter().zip(&mut self.runs) {
+        let strays = (STRAY_VALUES_MAX * part.len() + PART_ROWS / 2) / PART_ROWS;
+        for ((input, run), rate) in self.inputs.iter().zip(&mut self.runs).zip(&self.patterns.rates)
+        {
+            let mut present = part.iter().filter_map(|&row| input.place.value(block, row));
+            let is_dense = rate.map(u64::from) >= Some(DENSE_RATE);
+            if is_dense && run.value.is_none() && present.nth(strays).is_none() {
+                run.rows += part.len() as u64;
+                continue;
+            }
             let value = input.place.value(block, part[part.len() - 1]);
             let equal = part
                 .iter()
@@ -217,8 +229,15 @@ impl<'a> InputMonitor<'a> {
         for (run, known) in self.runs.iter_mut().zip(&mut self.group_starts) {
             for &rows in &groups {
                 let start = Some(self.rows - rows);
+                // A stray value may have hidden the first records of a run of missing ones.
+                let hidden = if run.value.is_none() {
+                    (PART_ROWS as u64).min(rows - PART_ROWS as u64)
+                } else {
+                    0
+                };
+                let lengths = rows - hidden..rows + PART_ROWS as u64;
                 // A group may have a few exceptions, each of which starts another run.
-                if *known == start || (rows..rows + PART_ROWS as u64).contains(&run.rows) {
+                if *known == start || lengths.contains(&run.rows) {
                     run.is_group = true;
                     *known = start;
                 }
@@ -294,6 +313,19 @@ mod tests {
             let restarted = || InputMonitor::new(&schema, monitor.patterns.clone());
             assert_eq!(feed(&mut restarted(), end..50_000, record), Some((start, message)));
             assert_eq!(feed(&mut restarted(), end..50_000, |at| record(2500 + at % 2500)), None);
+        }
+    }
+
+    #[test]
+    fn stray_values_do_not_hide_that_a_feature_has_vanished() {
+        let schema = schema();
+        for is_group in [false, true] {
+            let record = |at| {
+                let brand = (at < 5100 || at % 500 == 150).then(|| mix64(at) % 50);
+                [Some((is_group && at >= 5100).into()), brand]
+            };
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            assert_eq!(feed(&mut monitor, 0..10_000, record).is_none(), is_group);
         }
     }
 

@@ -25,6 +25,8 @@ pub struct Encoded {
     /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
     /// once.
     pub finished: Vec<Finished>,
+    /// Whether it is the short last batch of a window or an epoch, which a loop may drop.
+    pub is_leftover: bool,
     /// The ascending [slots](Encoded::slots) that have no row.
     pub(crate) gaps: Vec<usize>,
 }
@@ -174,7 +176,7 @@ impl Encoded {
     }
 
     /// Divides the rows at the ascending slots `cuts`. Returns each piece that has rows, with the
-    /// slot at which it ends. A piece keeps all slots, so that it is not taken for a leftover.
+    /// slot at which it ends.
     #[must_use]
     pub fn cut_at(self, cuts: &[usize]) -> Vec<(Self, usize)> {
         let slots = self.slots();
@@ -184,9 +186,7 @@ impl Encoded {
         let bounds = [&[0], cuts, &[slots]].concat();
         let pieces = bounds.windows(2).map(|ends| {
             let mut piece = self.empty_like();
-            piece.gaps.extend(0..ends[0]);
             piece.extend_slots(&self, ends[0]..ends[1]);
-            piece.gaps.extend(ends[1]..slots);
             (piece, ends[1])
         });
         pieces.filter(|(piece, _)| piece.rows > 0).collect()

@@ -73,8 +73,9 @@ pub(crate) fn start(
             Assignment::Splits(range) => reader.read_splits(&range, &reader.layout.schema),
             Assignment::All(known) => known
                 .watch_files(&reader.check, || reader.read_splits(&(0..usize::MAX), &known.schema)),
-            Assignment::Shared(tasks, marks, known) => known
-                .watch_files(&reader.check, || reader.read_shared(&tasks, marks, &known.schema)),
+            Assignment::Shared(tasks, marks, known) => {
+                known.watch_files(&reader.check, || reader.read_shared(&tasks, marks, &known))
+            }
             Assignment::Stream(tasks, marks, source, known) => {
                 StreamReader::new(&reader, &tasks, marks, &source, &known).run()
             }
@@ -154,7 +155,8 @@ impl Reader {
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let splits = splits.into_iter().take(range.end).skip(range.start).collect();
             for encoded in self.check.read_epoch(schema, splits, options)? {
-                let encoded = encoded?;
+                let mut encoded = encoded?;
+                encoded.is_leftover = encoded.slots() < batch_size;
                 if self.check.observe(&encoded) {
                     self.report_check()?;
                 }
@@ -169,16 +171,19 @@ impl Reader {
         &self,
         shared: &Tasks,
         mut marks: KnownMarks,
-        schema: &Schema,
+        known: &KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
         let mut next = shared.next();
         while let Some(first @ NextTask { layout, .. }) = next {
             let (epoch, _) = first.origin();
-            let schema = schema.clone();
+            let schema = Schema::clone(&known.schema);
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let mut reader = self.check.task_reader(schema, splits, layout, epoch);
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
+                if shared.may_be_abandoned(task) {
+                    known.recall_stop_of_others(&self.check)?;
+                }
                 self.read_task(&mut reader, &order, task, &mut marks, shared)?;
                 next = self.next_task(shared)?;
             }
@@ -224,11 +229,25 @@ impl Reader {
         let NextTask { epoch, position, mut offset, .. } = task;
         reader.seek(task.origin().1, offset)?;
         let marks = marks.of(shared, task, None)?;
+        let batch_size = self.read_options.batch_size;
+        // In a regular task, every batch is full, except for the last one of a window.
+        let is_aligned = |slot: u64| slot.is_multiple_of(batch_size as u64);
+        let is_regular = is_aligned(task.layout.batch_size().into())
+            && is_aligned(offset)
+            && marks.iter().copied().all(is_aligned);
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
             let mut has_news = false;
-            let observe = |block: &Encoded| has_news |= self.check.observe(block);
-            let has_more = reader.fill(&mut encoded, self.read_options.batch_size, observe)?;
+            let mut observe = |block: &Encoded| has_news |= self.check.observe(block);
+            let size = if is_regular {
+                batch_size
+            } else {
+                let mark = marks.range(offset + 1..).next().copied().unwrap_or(u64::MAX);
+                let available = reader.available(&mut observe)?.clamp(1, (mark - offset) as usize);
+                batch_rows(available, batch_size)
+            };
+            let has_more = reader.fill(&mut encoded, size, observe)?;
+            encoded.is_leftover = is_regular && encoded.slots() < batch_size;
             if has_news {
                 self.report_check()?;
             }
@@ -239,6 +258,7 @@ impl Reader {
             if let Some(upcoming) = shared.upcoming(task) {
                 reader.prefetch(upcoming)?;
             }
+            // A batch grows beyond its size, and perhaps beyond a mark, to take skipped records.
             let start = offset;
             let end = start + encoded.slots() as u64;
             let cuts = marks.range(start + 1..end).map(|mark| (mark - start) as usize);
@@ -285,5 +305,23 @@ impl Reader {
         self.send.blocking_send(Ok(read)).map_err(|_| ReaderExit::LoopEnded)?;
         self.started.set(SystemTime::now());
         Ok(())
+    }
+}
+
+/// Returns how many of the `available` rows the next batch takes. It avoids a remainder of one row,
+/// which could not be trained with BatchNorm.
+fn batch_rows(available: usize, batch_size: usize) -> usize {
+    let leaves_one = available.saturating_sub(batch_size) == 1;
+    if leaves_one && batch_size > 2 { batch_size - 1 } else { available.min(batch_size) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_leaves_no_single_row_behind() {
+        assert_eq!([1, 8, 9, 10].map(|available| batch_rows(available, 8)), [1, 8, 7, 8]);
+        assert_eq!(batch_rows(2, 1), 1);
     }
 }

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
+use downpour_core::hash::salt;
 use serde::{Deserialize, Serialize};
 
 use crate::Split;
-use crate::check::inputs::{Place, VANISHED_VALUES};
-use crate::check::monitor::{COLLAPSED_CHANGES, DISTINCT_MIN, Variation};
+use crate::check::inputs::{PER_MILLE, Place, VANISHED_VALUES};
+use crate::check::monitor::{
+    COLLAPSED_CHANGES, DENSE_RATE, DISTINCT_MIN, STRAY_VALUES_MAX, Variation,
+};
 
 /// A column *varies* in a part in which it changes this often.
 const CHANGES_MIN: usize = 8;
@@ -18,8 +21,6 @@ const LEARNED_ROWS: u64 = 4096;
 const RARE_PARTS: u64 = 20;
 /// Splits do not lack this many changes by chance.
 const SPLIT_CHANGES: u64 = 64;
-/// A feature with this many values in one part is an ID.
-const ID_VALUES: usize = 64;
 /// The stretches that are kept for each input. That many of the shortest ones prove a collapse.
 const STRETCHES_MAX: usize = 256;
 /// The groups that are kept, which is enough for the hours of a year.
@@ -27,6 +28,11 @@ const GROUPS_MAX: usize = 1 << 14;
 
 /// The rows that have one value in one column.
 type Group = (usize, Option<u64>);
+
+/// Returns the group of all rows of a file.
+fn file_group(split: &Split) -> Group {
+    (usize::MAX, Some(salt(&split.file)))
+}
 
 /// Consecutive rows in which an input has one value.
 #[derive(Clone)]
@@ -52,6 +58,7 @@ pub(crate) struct Change {
 struct Column {
     is_checked: bool,
     is_sorted: bool,
+    is_id: bool,
     /// Whether all of the model's earlier data had it.
     is_established: bool,
     /// The number of parts in which it varies, and the position of the earliest.
@@ -106,6 +113,26 @@ impl Column {
         !self.is_sorted && 2 * self.alternating_rows > self.learned_rows
     }
 
+    fn is_learned(&self) -> bool {
+        2 * self.learned_rows >= LEARNED_ROWS
+    }
+
+    fn is_dense(&self) -> bool {
+        self.alternates() && self.changes * PER_MILLE >= DENSE_RATE * self.learned_rows
+    }
+
+    fn can_collapse(&self) -> bool {
+        self.alternates() && self.distinct >= DISTINCT_MIN
+    }
+
+    /// Inputs that vanish or collapse together must not explain each other.
+    fn can_form_group(&self, value: Option<u64>) -> bool {
+        match value {
+            Some(_) => !self.alternates(),
+            None => self.is_sorted || !(self.is_learned() || self.alternates()),
+        }
+    }
+
     fn overdue(&self, stretch: &Stretch) -> u64 {
         stretch.rows * self.changes / self.learned_rows.max(1)
     }
@@ -129,8 +156,10 @@ impl Evidence {
         Self { columns: columns.collect(), ..Self::default() }
     }
 
-    pub(super) fn set_sorted(&mut self, column: usize) {
-        self.columns[column].is_sorted = true;
+    /// Takes what a chunk of the sample has shown of a column.
+    pub(super) fn describe(&mut self, column: usize, is_sorted: bool, is_id: bool) {
+        self.columns[column].is_sorted |= is_sorted;
+        self.columns[column].is_id |= is_id;
     }
 
     pub(super) fn set_established(&mut self, flags: impl Iterator<Item = bool>) {
@@ -166,7 +195,12 @@ impl Evidence {
     }
 
     /// Takes the first values of each column in a part. Returns the part's groups.
-    pub(super) fn add_part(&mut self, position: u64, values: &[Vec<Option<u64>>]) -> Vec<Group> {
+    pub(super) fn add_part(
+        &mut self,
+        split: &Split,
+        position: u64,
+        values: &[Vec<Option<u64>>],
+    ) -> Vec<Group> {
         self.parts += 1;
         let varying = Vec::from_iter(values.iter().map(|values| values.len() > CHANGES_MIN));
         let mut groups = Vec::new();
@@ -175,11 +209,12 @@ impl Evidence {
                 column.varying_parts += 1;
                 column.first_position =
                     Some(column.first_position.unwrap_or(position).min(position));
-            } else if values.len() == 1 && !column.alternates() {
+            } else if values.len() == 1 && column.can_form_group(values[0]) {
                 groups.push((index, values[0]));
             }
         }
-        for group in &groups {
+        let file = self.columns.iter().any(|column| column.is_sorted).then(|| file_group(split));
+        for group in groups.iter().chain(&file) {
             if let Some(known) = self.groups.get_mut(group) {
                 for (has_varied, &varies) in known.iter_mut().zip(&varying) {
                     self.has_news |= varies & !*has_varied;
@@ -192,11 +227,21 @@ impl Evidence {
         groups
     }
 
+    /// Returns the `values` of a part, without the stray ones of an input that is missing.
+    pub(super) fn without_strays<'a>(
+        &self,
+        column: usize,
+        values: &'a [Option<u64>],
+    ) -> &'a [Option<u64>] {
+        let has_few = values.iter().flatten().count() <= STRAY_VALUES_MAX;
+        let is_missing = has_few && values.contains(&None) && self.columns[column].is_dense();
+        if is_missing { &[None] } else { values }
+    }
+
     /// Returns true if a stretch of `value` could count.
     pub(super) fn is_watched(&self, column: usize, value: Option<u64>) -> bool {
         let column = &self.columns[column];
-        let can_collapse = column.alternates() && column.distinct >= DISTINCT_MIN;
-        column.is_checked && column.changes > 0 && (value.is_none() || can_collapse)
+        column.is_checked && column.changes > 0 && (value.is_none() || column.can_collapse())
     }
 
     /// Takes an `open` stretch if it counts. A burst within a split must reach the limit by itself.
@@ -226,17 +271,15 @@ impl Evidence {
         if std::mem::take(&mut self.has_news) {
             for input in 0..self.columns.len() {
                 let column = &self.columns[input];
-                let is_rare = column.varying_parts * RARE_PARTS < self.parts
-                    || column.learned_rows < LEARNED_ROWS / 2;
-                if is_rare && !column.is_established {
-                    continue;
-                }
-                if self.change.is_none() && column.alternates() {
+                let is_rare = column.varying_parts * RARE_PARTS < self.parts;
+                let is_common = column.is_established || (column.is_learned() && !is_rare);
+                if self.change.is_none() && is_common && column.alternates() {
                     self.change =
                         column.change(input, |stretch| !self.is_explained(input, stretch));
                 }
-                if column.possible_change.is_none() {
-                    let is_id = column.distinct >= ID_VALUES;
+                let was_common = is_common || (column.is_learned() && column.is_dense());
+                if column.possible_change.is_none() && was_common {
+                    let is_id = column.is_id;
                     let found = column.change(input, |stretch| is_id || stretch.value.is_none());
                     has_warning |= found.is_some();
                     self.columns[input].possible_change = found;
@@ -251,8 +294,10 @@ impl Evidence {
         let column = &self.columns[input];
         let is_expected = column.is_established && stretch.value.is_none();
         let is_older = column.first_position > Some(stretch.position) && !is_expected;
-        let has_varied = |group| self.groups.get(group).is_some_and(|varied| varied[input]);
-        is_older || !stretch.groups.iter().all(has_varied)
+        let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[input]);
+        // In a sorted file, the input may depend on a range of the sort key.
+        let is_range = has_varied(&file_group(&stretch.split));
+        is_older || is_range || !stretch.groups.iter().all(has_varied)
     }
 
     pub(super) fn change(&self) -> Option<&Change> {

@@ -43,8 +43,11 @@ impl Scanner {
                 evidence.learn(column, place, values, rows);
             }
         }
-        let groups = evidence.add_part(position, &self.values);
+        let groups = evidence.add_part(&split, position, &self.values);
         for (column, (values, open)) in self.values.iter().zip(&mut self.stretches).enumerate() {
+            // In a part of a few rows, every value would seem to be a stray one.
+            let is_long = 4 * rows >= PART_ROWS;
+            let values = if is_long { evidence.without_strays(column, values) } else { values };
             open.take_if(|stretch| values[..] != [stretch.value]);
             if let [value] = values[..]
                 && evidence.is_watched(column, value)

@@ -1,7 +1,9 @@
 use std::fmt::Write as _;
 
+use downpour_core::hash::mix64;
+
 use super::*;
-use crate::{CheckOptions, Dataset, EpochOptions};
+use crate::{CheckOptions, EpochOptions};
 
 const ROWS: u64 = 24_000;
 const HALF: u64 = ROWS / 2;
@@ -25,14 +27,18 @@ fn open(inputs: &str, file_rows: u64, row: Row) -> (tempfile::TempDir, DataCheck
         for (group, x) in (first..first + file_rows).map(row) {
             writeln!(text, "{group},{}", x.map_or(String::new(), |x| x.to_string())).unwrap();
         }
-        std::fs::write(directory.path().join(format!("{first:05}.csv")), text).unwrap();
+        std::fs::write(directory.path().join(format!("{first}.csv")), text).unwrap();
     }
+    let check = check(&directory, inputs);
+    (directory, check)
+}
+
+fn check(directory: &tempfile::TempDir, inputs: &str) -> DataCheck {
     let schema = Schema::parse(&format!("dim = 1\n{inputs}")).unwrap();
     let open = |schema: &Schema| -> Result<Arc<dyn Dataset>> {
         Ok(Arc::new(crate::open(&[directory.path().to_str().unwrap()], schema)?))
     };
-    let check = DataCheck::run(&schema, CheckOptions::TRAINING, open, |_| Ok(())).unwrap();
-    (directory, check)
+    DataCheck::run(&schema, CheckOptions::TRAINING, open, |_| Ok(())).unwrap()
 }
 
 fn read(check: &DataCheck, seed: Option<u64>) -> Outcome {
@@ -99,12 +105,33 @@ fn an_input_that_the_model_has_always_had_is_not_a_newer_one() {
 
 #[test]
 fn a_recorded_change_holds_until_the_data_or_the_schema_changes() {
-    let broken: Row = |at| (0, (at < HALF).then(|| mix64(at) % 50));
-    let (_directory, check) = open(KEY, 3000, broken);
+    let (directory, first) = open(KEY, 3000, |at| (0, (at < HALF).then(|| mix64(at) % 50)));
     let mut patterns = InputPatterns::default();
-    assert_eq!(read(&check, None), Outcome::Stops);
-    assert!(check.record_change(&mut patterns));
-    let stops = |inputs, row| open(inputs, 3000, row).1.recall_change(&patterns).is_err();
-    assert!(stops(KEY, broken));
-    assert!(!stops(NUMBER, broken) && !stops(KEY, |at| (0, Some(mix64(at) % 50))));
+    assert_eq!(read(&first, None), Outcome::Stops);
+    assert!(first.record_change(&mut patterns));
+    let stops = |inputs| check(&directory, inputs).recall_change(&patterns).is_err();
+    assert!(stops(KEY) && !stops(NUMBER));
+    let file = std::fs::File::open(directory.path().join("0.csv")).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(!stops(KEY));
+}
+
+#[test]
+fn inputs_that_vanish_together_do_not_explain_each_other() {
+    let inputs = format!("{KEY}\n[[column]]\nname = 'group'\nmissing = ['0']");
+    let session = |at| if at < HALF { (mix64(at / 4), Some(mix64(at) % 50)) } else { (0, None) };
+    expect(&Outcome::Stops, &inputs, session);
+}
+
+#[test]
+fn stray_values_do_not_hide_a_change() {
+    let row = |at| (0, (at < HALF || at % 500 == 7).then(|| mix64(at) % 50));
+    expect(&Outcome::Stops, KEY, row);
+}
+
+#[test]
+fn a_range_of_a_sorted_file_may_lack_an_input_but_no_file_may() {
+    let row: Row = |at| (at / 20, (at < HALF).then(|| mix64(at) % 50));
+    assert_eq!(read(&open(KEY, ROWS, row).1, None), Outcome::Warns);
+    assert_eq!(read(&open(KEY, 3000, row).1, None), Outcome::Stops);
 }

@@ -36,11 +36,10 @@ impl KnownMarks {
         task: NextTask,
         origin: Option<v1::TaskOrigin>,
     ) -> Result<BTreeSet<u64>> {
-        let State { run, abandoned, view_version, .. } = *tasks.state();
+        let State { run, view_version, .. } = *tasks.state();
         let number = task_number(task.layout.tasks(), task.epoch, task.position);
-        let may_be_begun = number < abandoned;
         let (run, number) = origin.map_or((run, number), |origin| (origin.run, origin.task));
-        if may_be_begun || self.run != Some(run) {
+        if tasks.may_be_abandoned(task) || self.run != Some(run) {
             self.by_task = self.cluster.block_on(async {
                 tokio::select! {
                     marks = read(&self.session, run, view_version) => marks,
@@ -50,6 +49,13 @@ impl KnownMarks {
             self.run = Some(run);
         }
         Ok(self.by_task.get(&number).cloned().unwrap_or_default())
+    }
+}
+
+impl Tasks {
+    /// Returns false if no worker of this queue has begun `task` and given it up.
+    pub(crate) fn may_be_abandoned(&self, task: NextTask) -> bool {
+        task_number(task.layout.tasks(), task.epoch, task.position) < self.state().abandoned
     }
 }
 

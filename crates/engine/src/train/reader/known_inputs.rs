@@ -18,7 +18,7 @@ pub(crate) struct KnownInputs {
     pub(super) schema: Arc<Schema>,
     pub(super) patterns: Option<InputPatterns>,
     /// Where the patterns are stored, if the schema is the job's.
-    owner: Option<(Cluster, JobId)>,
+    owner: Option<(Cluster, JobId, String)>,
 }
 
 impl KnownInputs {
@@ -30,7 +30,7 @@ impl KnownInputs {
         Ok(Box::new(Self {
             schema: layout.schema.for_training(single.collect()).into(),
             patterns: INPUT_PATTERNS.get(&labels)?,
-            owner: is_checked.then(|| (job.cluster().clone(), job.session().job())),
+            owner: is_checked.then(|| (job.cluster().clone(), job.session().job(), job.job_name())),
         }))
     }
 
@@ -50,9 +50,18 @@ impl KnownInputs {
         })
     }
 
+    /// Fails if such a change has stopped another worker since this one started.
+    pub(super) fn recall_stop_of_others(&self, files: &DataCheck) -> Result<()> {
+        let Some((cluster, _, name)) = &self.owner else { return Ok(()) };
+        let status =
+            cluster.block_on_interruptible(cluster.coordinators().brief_status(name, false))?;
+        let patterns = INPUT_PATTERNS.get(&status.unwrap_or_default().labels)?;
+        Ok(files.recall_change(&patterns.unwrap_or_default())?)
+    }
+
     /// Stores the patterns for later workers. A failure is only logged, because this one has them.
     pub(super) fn store(&self, patterns: &InputPatterns) {
-        let Some((cluster, job)) = &self.owner else { return };
+        let Some((cluster, job, _)) = &self.owner else { return };
         let text = INPUT_PATTERNS.print(Some(patterns));
         let request = cluster.coordinators().label_job(*job, INPUT_PATTERNS.key(), &text, None);
         if let Err(error) = cluster.block_on_interruptible(request) {

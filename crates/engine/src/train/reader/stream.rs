@@ -12,7 +12,7 @@ use downpour_data::{
     Encoded, InputMonitor, LabelUse, Objective, Origin, RowOrder, Schema, permutation,
 };
 
-use super::{KnownInputs, Reader, ReaderEvent, ReaderExit};
+use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
 use crate::job::{KnownMarks, NextTask, StreamTask, TaskRows, Tasks};
 use crate::spec::{StreamSource, wait_for_source};
@@ -315,13 +315,6 @@ impl<'a> StreamReader<'a> {
     }
 }
 
-/// Returns how many of the `available` rows the next batch takes. It avoids a remainder of one row,
-/// which could not be trained with BatchNorm.
-fn batch_rows(available: usize, batch_size: usize) -> usize {
-    let leaves_one = available.saturating_sub(batch_size) == 1;
-    if leaves_one && batch_size > 2 { batch_size - 1 } else { available.min(batch_size) }
-}
-
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
     let thread = std::thread::Builder::new().name("downpour-stream".into());
     thread.spawn(work).map(drop).map_err(Error::Runtime)
@@ -359,15 +352,4 @@ fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
         }
     }
     *block = Block::gather(schema, rows, std::mem::take(&mut block.records));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_batch_leaves_no_single_row_behind() {
-        assert_eq!([1, 8, 9, 10].map(|available| batch_rows(available, 8)), [1, 8, 7, 8]);
-        assert_eq!(batch_rows(2, 1), 1);
-    }
 }
