@@ -135,7 +135,9 @@ impl TaskReader {
         batch_size: usize,
         mut observe: impl FnMut(&Encoded),
     ) -> Result<bool> {
-        while let Some(window) = &mut self.current {
+        while self.available(&mut observe)? > 0
+            && let Some(window) = &self.current
+        {
             // No batch may consist only of skipped records.
             let used = if batch.rows() == 0 { batch.slots() % batch_size } else { batch.slots() };
             let room = batch_size.saturating_sub(used);
@@ -145,17 +147,9 @@ impl TaskReader {
             }
             batch.extend_slots(&window.block, self.unread.start..end);
             self.unread.start = end;
-            if !self.unread.is_empty() {
-                if batch.rows() > 0 {
-                    return Ok(true);
-                }
-                continue;
+            if !self.unread.is_empty() && batch.rows() > 0 {
+                return Ok(true);
             }
-            if !window.advance()? {
-                break;
-            }
-            observe(&window.block);
-            self.select_rows();
         }
         Ok(false)
     }

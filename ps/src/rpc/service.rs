@@ -99,10 +99,8 @@ impl Shard for Service {
             request.into_inner();
         let keys = Keys::new("keys", &keys)?;
         let count = count.map(Storage::try_from).transpose()?;
-        let server = self.current.load_full();
+        let (host, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
         let page = || {
-            let host = server.as_ref().filter(|_| is_addressed_to(server.as_ref(), incarnation))?;
-            let hosted = host.hosted(ShardKey { job: JobId(job), shard: ShardId(shard) })?;
             let shard = hosted.shard.lock();
             let state = shard.read(PrimaryEpoch(epoch), host.lease.contact()).ok()?;
             let Some(storage) = count else {

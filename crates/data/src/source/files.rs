@@ -562,6 +562,7 @@ impl Dataset for Files {
         Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
     }
 
+    /// Unlike [`Listed::revision`], it survives another mount point or owner, as a new pod may set.
     fn revision(&self) -> Option<u64> {
         let add = |sum, file: &DataFile| {
             let object = &file.found.object;

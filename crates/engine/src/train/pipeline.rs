@@ -372,14 +372,18 @@ impl TrainPipeline {
                     Some(Command::Push(push, in_flight)) => {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Submit pushes one at a time to keep them in step order.
-                        let round = step.round.as_ref().map_or((None, false), |contribution| (Some(&contribution.round), contribution.retry));
+                        let round = step.round.as_ref().map_or((None, false), |contribution| {
+                            (Some(&contribution.round), contribution.retry)
+                        });
                         let span = Span::client(&step.span.traceparent(), "push");
                         // The mark of a step would make the shards drop the steps before it.
                         let task_step = push.step.filter(|_| !scheduler.has_open_before(push.clock));
                         let kept_tasks = self.progress.keep_for_push();
                         let is_too_late = task_step.is_some() && kept_tasks.is_none();
                         let push = if is_too_late { push.without_gradients().into() } else { push };
-                        let sent = push.send(&self.session, round, task_step.filter(|_| !is_too_late), step.pulled.clone(), &span).await;
+                        let task_step = task_step.filter(|_| !is_too_late);
+                        let pulled = step.pulled.clone();
+                        let sent = push.send(&self.session, round, task_step, pulled, &span).await;
                         let ticket = step.span.check(span.check(sent))?;
                         let receipt = predicts.then(|| push.receipt.clone());
                         pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));

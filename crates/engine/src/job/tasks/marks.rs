@@ -39,6 +39,7 @@ impl KnownMarks {
         let State { run, view_version, .. } = *tasks.state();
         let number = task_number(task.layout.tasks(), task.epoch, task.position);
         let (run, number) = origin.map_or((run, number), |origin| (origin.run, origin.task));
+        // Once per value of `abandoned` would not do: a second fault need not raise it.
         if tasks.may_be_abandoned(task) || self.run != Some(run) {
             self.by_task = self.cluster.block_on(async {
                 tokio::select! {
