@@ -253,7 +253,9 @@ def test_an_operator_skips_leaves_and_repeats(cluster, job, folder):
     assert counts(job) == [2] * 4 + before[4:12] + [1] * 4
 
 
-def test_a_hung_worker_loses_its_task_and_goes_on_later(tmp_path, folder, caplog):
+# One step of the other worker ends within the late batch.
+@pytest.mark.parametrize(("options", "rows"), [({}, 16), ({"batch_size": 2, "steps": 1}, 6)])
+def test_a_hung_worker_loses_its_task_and_goes_on_later(tmp_path, folder, caplog, options, rows):
     folder.add(key=KEYS)
     with Cluster(tmp_path, coordinator_flags=["--session-timeout-ms=4000"]) as cluster:
         job, other = (cluster.job(worker=index) for index in range(2))
@@ -261,9 +263,8 @@ def test_a_hung_worker_loses_its_task_and_goes_on_later(tmp_path, folder, caplog
         with closing(iter(job.loader(folder.new(), SCHEMA, 4))) as batches:
             counter.push(next(batches)["key"])
             late = next(batches)
-            # This step ends within the late batch.
-            count(other, Counter(other), folder.new(), batch_size=2, steps=1)
-            assert sum(counts(other)) == 6
+            count(other, Counter(other), folder.new(), **options)
+            assert sorted(counts(other)) == [0] * (16 - rows) + [1] * rows
             folder.add(key=KEYS)
             counter.push(late["key"])
             for batch in batches:
@@ -348,6 +349,24 @@ def test_a_field_that_later_files_rename_stops_every_start(job, folder):
     assert counts(job) == [6 * keys.count(key) for key in KEYS]
 
 
+def test_a_stop_reaches_a_worker_that_sees_too_few_changed_rows(tmp_path, folder):
+    keys = mixed_keys(1500)
+    # One changed file proves nothing, and the fast worker finishes the window of the first.
+    for day in range(300):
+        values = pd.array([None] * len(keys) if day in (150, 299) else keys, "Int64")
+        pd.DataFrame({"key": values}).to_parquet(folder.path / f"day-{day:03}.parquet")
+    with Cluster(tmp_path) as cluster:
+        jobs = [cluster.job(worker=index) for index in range(2)]
+        for job in jobs:
+            Counter(job)
+        slow, fast = (job.loader(folder.path, SCHEMA, 2000, shuffle=False) for job in jobs)
+        with torch.no_grad(), closing(iter(slow)) as batches:
+            next(batches)
+            for rest in (fast, batches):
+                with pytest.raises(DataError, match='"key" is missing'):
+                    sum(map(len, rest))
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_flag_that_vanishes_stops_the_run_but_a_zero_does_not(job, folder, is_stream):
     schema = SCHEMA | {"number": [{"columns": ["sale", "mobile"]}]}
@@ -357,6 +376,22 @@ def test_a_flag_that_vanishes_stops_the_run_but_a_zero_does_not(job, folder, is_
     folder.add(key=keys, sale=np.where(is_late, 0, flags), mobile=np.where(is_late, np.nan, flags))
     with pytest.raises(DataError, match=r'"mobile" (is|has been) missing'):
         train(job, Counter(job), folder.new() if is_stream else folder.path, schema)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_lost_user_hour_or_rating_is_named(job, folder, caplog, is_stream):
+    keys = np.array(mixed_keys(12_000))
+    rows = np.arange(len(keys))
+    inputs = {"user": rows // 20 * 7919 % 1009, "hour": 9, "rating": keys % 6}
+    data = pd.DataFrame(inputs, dtype="Int64").replace({"rating": {0: pd.NA}})
+    data.loc[5000:] = pd.NA
+    folder.add(key=keys, **data)
+    features = [*SCHEMA["key"], {"columns": ["user", "hour"], "table": "t", "raw": True}]
+    schema = SCHEMA | {"key": features, "number": [{"column": "rating"}]}
+    train(job, Counter(job), folder.new() if is_stream else folder.path, schema)
+    assert sum(counts(job)) == len(keys)
+    for name in inputs:
+        assert caplog.text.count(f'"{name}" {"has been" if is_stream else "is"} missing') == 1
 
 
 @pytest.mark.full

@@ -250,8 +250,7 @@ impl DataCheck {
                 tracing::warn!("skipped a malformed record: {problem}");
             }
         }
-        let has_changed = self.monitor.as_ref().is_some_and(|monitor| monitor.judge());
-        has_changed || (!was_complete && tally.is_complete())
+        self.judge_inputs() || (!was_complete && tally.is_complete())
     }
 
     /// Says how many malformed records the observed batches have left out, if any.

@@ -23,7 +23,7 @@ use crate::batches::{NewWatcher, Watcher as _};
 use crate::encode::column::{Column, Scratch};
 use crate::{Chunk, Dataset, Encoded, Encoder, Result, Schema, Split, SplitOrder};
 pub(super) use evidence::Change;
-use evidence::Evidence;
+use evidence::{Evidence, Judgment};
 use scanner::Scanner;
 
 /// Fewer values may be in order by chance.
@@ -68,7 +68,9 @@ impl FileMonitor {
         tally: &InputTally,
     ) {
         for (index, input) in Input::all(encoder.schema()).iter().enumerate() {
-            let is_sorted = input.columns.iter().any(|name| is_sorted(encoder, chunk, name));
+            let is_known = self.evidence.lock().is_sorted(index);
+            let is_sorted =
+                is_known || input.columns.iter().any(|name| is_sorted(encoder, chunk, name));
             self.evidence.lock().describe(index, is_sorted, tally.is_id(index));
         }
         let mut scanner = Scanner::new(self.clone());
@@ -79,11 +81,6 @@ impl FileMonitor {
     /// Takes the [presence](DataCheck::presence) of the inputs in a model's first data.
     pub(super) fn expect_presence(&self, usual: &[u16]) {
         self.evidence.lock().set_established(usual.iter().map(|&share| share == PER_MILLE as u16));
-    }
-
-    /// Returns true if there is a new warning, or if an input has changed.
-    pub(super) fn judge(&self) -> bool {
-        self.evidence.lock().judge()
     }
 }
 
@@ -154,17 +151,22 @@ impl DataCheck {
         self.refuse(stop.filter(|(id, _)| Some(*id) == self.monitor_id()).map(|(_, change)| change))
     }
 
+    /// Returns true if there is a new warning, or if an input has changed.
+    pub(super) fn judge_inputs(&self) -> bool {
+        let Some(monitor) = &self.monitor else { return false };
+        let Judgment { has_alarm, notices } = monitor.evidence.lock().judge();
+        for change in notices {
+            let input = &Input::all(&self.schema)[change.input];
+            tracing::info!("{}: {}", self.name, input.possibly_changed(change));
+        }
+        has_alarm
+    }
+
     /// Returns a warning for each change that the order of the data may explain.
     pub(super) fn possible_changes(&self) -> Vec<String> {
         let Some(monitor) = &self.monitor else { return Vec::new() };
         let inputs = Input::all(&self.schema);
-        let describe = |change: &Change| {
-            format!(
-                "feature {:?} {change}. If the field was renamed, give its [[column]] `aliases` in \
-                 the schema; if that is intended, `check = false`",
-                inputs[change.input].name
-            )
-        };
+        let describe = |change: &Change| inputs[change.input].possibly_changed(change);
         monitor.evidence.lock().possible_changes().map(describe).collect()
     }
 

@@ -1,6 +1,7 @@
 //! Compares the inputs of a sample with those that a model was trained on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use super::{DataCheck, SAMPLE_SPLITS, spread};
 use crate::split_reader::SplitReader;
@@ -17,7 +18,7 @@ const LIST_SHARE_MIN: f64 = 0.01;
 
 /// A feature with this many keys is an ID. One with fewer, such as the hour or the country, may
 /// well be constant or missing in some files.
-const ID_KEYS_MIN: usize = 400;
+pub(super) const ID_KEYS_MIN: usize = 400;
 
 /// A feature or a column of numbers.
 pub(super) struct Input<'a> {
@@ -73,6 +74,15 @@ impl<'a> Input<'a> {
 
     pub(super) fn is_checked(&self, schema: &Schema) -> bool {
         schema.checks(&self.columns)
+    }
+
+    /// Describes a change that the order of the data may explain.
+    pub(super) fn possibly_changed(&self, how: impl Display) -> String {
+        format!(
+            "feature {:?} {how}. If the field was renamed, give its [[column]] `aliases` in the \
+             schema; if that is intended, `check = false`",
+            self.name
+        )
     }
 
     /// Returns the error that stops a run because this input has changed.

@@ -15,6 +15,7 @@ fn bundled_data_raises_no_alarm_in_any_sorted_order() {
                 let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
                 let checked = monitor.check(&feature.name, 0, &rows, &order);
                 alarms.extend(checked.err().map(|error| error.to_string()));
+                alarms.extend(monitor.take_warnings());
                 order.reverse();
             }
         }

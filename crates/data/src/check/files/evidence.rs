@@ -8,9 +8,10 @@ use downpour_core::hash::salt;
 use serde::{Deserialize, Serialize};
 
 use crate::Split;
-use crate::check::inputs::{PER_MILLE, Place, VANISHED_VALUES};
+use crate::check::inputs::{PER_MILLE, Place};
 use crate::check::monitor::{
-    COLLAPSED_CHANGES, DENSE_RATE, DISTINCT_MIN, STRAY_VALUES_MAX, Variation,
+    DENSE_RATE, DISTINCT_MIN, PART_ROWS, SESSION_CHANGES_MIN, STRAY_VALUES_MAX, Variation,
+    overdue_limit,
 };
 
 /// A column *varies* in a part in which it changes this often.
@@ -53,6 +54,15 @@ pub(crate) struct Change {
     split: String,
 }
 
+/// What has become known since the last judgment.
+#[derive(Default)]
+pub(super) struct Judgment {
+    /// Whether there is a change, or a new possible one.
+    pub(super) has_alarm: bool,
+    /// The changes that are too common in sound data for a warning.
+    pub(super) notices: Vec<Change>,
+}
+
 /// What is known of an input or a label.
 #[derive(Default)]
 struct Column {
@@ -70,8 +80,13 @@ struct Column {
     changes: u64,
     /// The most values in one part.
     distinct: usize,
+    /// Until it is learned, the rows of the parts in which it is never missing, and of those in
+    /// which it is [wide](Variation::is_wide).
+    complete_rows: u64,
+    wide_rows: u64,
     stretches: VecDeque<Stretch>,
     possible_change: Option<Change>,
+    has_notice: bool,
 }
 
 #[derive(Default)]
@@ -93,11 +108,6 @@ impl Stretch {
     pub(super) fn extend(&mut self, rows: u64, groups: &[Group]) {
         self.rows += rows;
         self.groups.extend(groups);
-    }
-
-    /// Returns the number of overdue changes that is an error.
-    fn limit(&self) -> u64 {
-        if self.value.is_none() { VANISHED_VALUES } else { COLLAPSED_CHANGES }
     }
 }
 
@@ -121,8 +131,13 @@ impl Column {
         self.alternates() && self.changes * PER_MILLE >= DENSE_RATE * self.learned_rows
     }
 
-    fn can_collapse(&self) -> bool {
-        self.alternates() && self.distinct >= DISTINCT_MIN
+    fn is_complete(&self) -> bool {
+        2 * self.complete_rows >= LEARNED_ROWS
+    }
+
+    /// In data that is sorted by an ID, a popular one fills many rows.
+    fn is_wide(&self) -> bool {
+        !self.is_sorted && (self.is_id || 2 * self.wide_rows >= LEARNED_ROWS)
     }
 
     /// Inputs that vanish or collapse together must not explain each other.
@@ -134,7 +149,15 @@ impl Column {
     }
 
     fn overdue(&self, stretch: &Stretch) -> u64 {
-        stretch.rows * self.changes / self.learned_rows.max(1)
+        match stretch.value {
+            // The hour seldom changes, and yet every row should have one.
+            None if !self.alternates() && self.is_complete() => stretch.rows,
+            // Long sessions change too seldom to be learned.
+            Some(_) if self.changes == 0 && self.is_wide() => {
+                stretch.rows * SESSION_CHANGES_MIN as u64 / PART_ROWS as u64
+            }
+            _ => stretch.rows * self.changes / self.learned_rows.max(1),
+        }
     }
 
     /// Returns the change that the stretches which `count` add up to.
@@ -143,7 +166,7 @@ impl Column {
         let last = self.stretches.iter().filter(|stretch| counts(stretch)).find(|stretch| {
             let overdue = by_value.entry(stretch.value).or_default();
             *overdue += self.overdue(stretch);
-            *overdue >= stretch.limit()
+            *overdue >= overdue_limit(stretch.value)
         })?;
         Some(Change { input, is_missing: last.value.is_none(), split: last.split.to_string() })
     }
@@ -160,6 +183,10 @@ impl Evidence {
     pub(super) fn describe(&mut self, column: usize, is_sorted: bool, is_id: bool) {
         self.columns[column].is_sorted |= is_sorted;
         self.columns[column].is_id |= is_id;
+    }
+
+    pub(super) fn is_sorted(&self, column: usize) -> bool {
+        self.columns[column].is_sorted
     }
 
     pub(super) fn set_established(&mut self, flags: impl Iterator<Item = bool>) {
@@ -184,9 +211,11 @@ impl Evidence {
         values: &[Option<u64>],
         rows: usize,
     ) {
+        let Variation { distinct, alternates, is_wide, .. } = Variation::new(place, values, rows);
+        let column = &mut self.columns[column];
+        column.complete_rows += if values.contains(&None) { 0 } else { rows as u64 };
+        column.wide_rows += if is_wide { rows as u64 } else { 0 };
         if values.len() > CHANGES_MIN {
-            let Variation { distinct, alternates, .. } = Variation::new(place, values, rows);
-            let column = &mut self.columns[column];
             column.learned_rows += rows as u64;
             column.alternating_rows += if alternates { rows as u64 } else { 0 };
             column.changes += values.len() as u64 - 1;
@@ -241,7 +270,8 @@ impl Evidence {
     /// Returns true if a stretch of `value` could count.
     pub(super) fn is_watched(&self, column: usize, value: Option<u64>) -> bool {
         let column = &self.columns[column];
-        column.is_checked && column.changes > 0 && (value.is_none() || column.can_collapse())
+        let is_unusual = if value.is_none() { column.is_complete() } else { column.is_wide() };
+        column.is_checked && (column.changes > 0 || is_unusual)
     }
 
     /// Takes an `open` stretch if it counts. A burst within a split must reach the limit by itself.
@@ -253,7 +283,8 @@ impl Evidence {
     ) {
         let column = &mut self.columns[column];
         let is_long = |stretch: &mut Stretch| {
-            column.overdue(stretch) >= if fills_split { SPLIT_CHANGES } else { stretch.limit() }
+            let limit = if fills_split { SPLIT_CHANGES } else { overdue_limit(stretch.value) };
+            column.overdue(stretch) >= limit
         };
         let Some(stretch) = open.take_if(is_long) else { return };
         // Every epoch finds it again.
@@ -265,39 +296,51 @@ impl Evidence {
         self.has_news = true;
     }
 
-    /// Returns true if there is a change, or a new possible one.
-    pub(super) fn judge(&mut self) -> bool {
-        let mut has_warning = false;
+    pub(super) fn judge(&mut self) -> Judgment {
+        let mut judgment = Judgment::default();
         if std::mem::take(&mut self.has_news) {
             for input in 0..self.columns.len() {
-                let column = &self.columns[input];
-                let is_rare = column.varying_parts * RARE_PARTS < self.parts;
-                let is_common = column.is_established || (column.is_learned() && !is_rare);
-                if self.change.is_none() && is_common && column.alternates() {
-                    self.change =
-                        column.change(input, |stretch| !self.is_explained(input, stretch));
-                }
-                let was_common = is_common || (column.is_learned() && column.is_dense());
-                if column.possible_change.is_none() && was_common {
-                    let is_id = column.is_id;
-                    let found = column.change(input, |stretch| is_id || stretch.value.is_none());
-                    has_warning |= found.is_some();
-                    self.columns[input].possible_change = found;
-                }
+                self.judge_input(input, &mut judgment);
             }
         }
-        has_warning || self.change.is_some()
+        judgment.has_alarm |= self.change.is_some();
+        judgment
     }
 
-    /// Returns true if the stretch may be older than the input, or in a group that never has it.
+    fn judge_input(&mut self, input: usize, judgment: &mut Judgment) {
+        let column = &self.columns[input];
+        let is_rare = column.varying_parts * RARE_PARTS < self.parts;
+        let is_common = column.is_established || (column.is_learned() && !is_rare);
+        if self.change.is_none() && is_common && column.alternates() {
+            self.change = column.change(input, |stretch| !self.is_explained(input, stretch));
+        }
+        let column = &mut self.columns[input];
+        let was_dense = column.is_complete() || (column.is_learned() && column.is_dense());
+        if column.possible_change.is_none() && (is_common || was_dense) {
+            column.possible_change =
+                column.change(input, |stretch| stretch.value.is_none() || column.is_wide());
+            judgment.has_alarm |= column.possible_change.is_some();
+        }
+        if column.possible_change.is_none()
+            && !column.has_notice
+            && let Some(change) = column.change(input, |_| true)
+        {
+            column.has_notice = true;
+            judgment.notices.push(change);
+        }
+    }
+
+    /// Returns true if the stretch may be older than the input, in a group that never has it, or
+    /// one of its few values.
     fn is_explained(&self, input: usize, stretch: &Stretch) -> bool {
         let column = &self.columns[input];
+        let has_few_values = stretch.value.is_some() && column.distinct < DISTINCT_MIN;
         let is_expected = column.is_established && stretch.value.is_none();
         let is_older = column.first_position > Some(stretch.position) && !is_expected;
         let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[input]);
         // In a sorted file, the input may depend on a range of the sort key.
         let is_range = has_varied(&file_group(&stretch.split));
-        is_older || is_range || !stretch.groups.iter().all(has_varied)
+        has_few_values || is_older || is_range || !stretch.groups.iter().all(has_varied)
     }
 
     pub(super) fn change(&self) -> Option<&Change> {

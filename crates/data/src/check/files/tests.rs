@@ -88,6 +88,14 @@ fn sorted_data_and_a_newer_input_only_give_a_warning() {
 }
 
 #[test]
+fn sessions_hours_and_prices_do_not_change_without_a_warning() {
+    expect(&Outcome::Warns, KEY, |at| (0, (at < HALF).then(|| mix64(at / 100))));
+    expect(&Outcome::Warns, KEY, |at| (0, Some(mix64(at.min(5000) * 3 / 4))));
+    expect(&Outcome::Warns, KEY, |at| (0, (at < HALF).then_some(9)));
+    expect(&Outcome::Warns, NUMBER, |at| (at / 6000, Some(mix64(at.min(6000)) % 1000)));
+}
+
+#[test]
 fn rare_inputs_and_inputs_with_few_values_raise_no_alarm() {
     expect(&Outcome::Silent, KEY, |at| (0, mix64(at).is_multiple_of(100).then(|| mix64(at))));
     expect(&Outcome::Silent, KEY, |at| (0, (at < ROWS / 100).then(|| mix64(at) % 50)));

@@ -278,6 +278,9 @@ impl<'a> StreamReader<'a> {
         if let Some(patterns) = self.monitor.news() {
             self.known.store(patterns);
         }
+        for warning in self.monitor.take_warnings() {
+            self.reader.warnings.warn(&warning, &warning);
+        }
         Ok(checked?)
     }
 
