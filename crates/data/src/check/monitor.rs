@@ -76,7 +76,7 @@ struct Run {
     rows: u64,
     /// Whether it began with a new value of a column by which the records seem to be sorted.
     is_group: bool,
-    /// Whether it directly follows another long run of a wide input, as sorted popular items do.
+    /// Whether this run of a wide input directly follows another long run, as in sorted data.
     #[serde(default)]
     is_sort_key: bool,
 }
@@ -106,7 +106,7 @@ pub(super) struct Variation {
     pub(super) distinct: usize,
     /// False if the records may be sorted by the input, or if a long run would prove nothing.
     pub(super) alternates: bool,
-    /// Whether it has so many values, as an ID or a price does, that no sort key would fix it.
+    /// Whether the input has a high cardinality, as an ID or a price does.
     pub(super) is_wide: bool,
 }
 
