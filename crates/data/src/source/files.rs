@@ -562,7 +562,7 @@ impl Dataset for Files {
         Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
     }
 
-    /// Unlike [`Listed::revision`], it survives another mount point or owner, as a new pod may set.
+    /// Unlike `Listed::revision`, this hash survives the mount point and owner of a new pod.
     fn revision(&self) -> Option<u64> {
         let add = |sum, file: &DataFile| {
             let object = &file.found.object;
