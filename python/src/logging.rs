@@ -19,8 +19,17 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 /// Events beyond this many are dropped until Python calls into the module again.
 const QUEUE_MAX: usize = 4096;
 
-/// A level of Python's `logging`, and a message.
-type Record = (u8, String);
+/// Levels of Python's `logging`.
+const DEBUG: u8 = 10;
+const INFO: u8 = 20;
+const WARNING: u8 = 30;
+const ERROR: u8 = 40;
+
+struct Record {
+    level: u8,
+    message: String,
+    is_note: bool,
+}
 
 static QUEUE: OnceLock<Mutex<Receiver<Record>>> = OnceLock::new();
 
@@ -37,16 +46,18 @@ impl<S: Subscriber> Layer<S> for Queue {
             name => _ = write!(fields, " {name}={value:?}"),
         });
         let level = match *event.metadata().level() {
-            Level::ERROR => 40,
-            Level::WARN => 30,
-            Level::INFO => 20,
-            _ => 10,
+            Level::ERROR => ERROR,
+            Level::WARN => WARNING,
+            Level::INFO => INFO,
+            _ => DEBUG,
         };
         message += &fields;
-        let is_about_data = level == 30 && event.metadata().target().starts_with("downpour_data");
+        let target = event.metadata().target();
+        let is_note = target == downpour_data::NOTE_TARGET;
+        let is_about_data = is_note || (level == WARNING && target.starts_with("downpour_data"));
         // After a fork, the lock may belong to a thread that no longer exists.
         if !is_about_data || self.1.try_lock().is_none_or(|mut seen| seen.insert(message.clone())) {
-            _ = self.0.try_send((level, message));
+            _ = self.0.try_send(Record { level, message, is_note });
         }
     }
 }
@@ -63,9 +74,20 @@ pub(crate) fn flush(py: Python<'_>) -> PyResult<()> {
         Mutex::new(receiver)
     });
     let records = queue.try_lock().map(|queue| Vec::from_iter(queue.try_iter()));
-    for record in records.unwrap_or_default() {
+    for Record { level, message, is_note } in records.unwrap_or_default() {
         let logger = py.import("logging")?.call_method1("getLogger", ("downpour",))?;
-        logger.call_method1("log", record)?;
+        logger.call_method1("log", (level, &message))?;
+        if is_note && shows_only_warnings(&logger)? {
+            let stderr = py.import("sys")?.getattr("stderr")?;
+            // As in `logging`, a closed stream must not end the program.
+            _ = stderr.call_method1("write", (format!("note: {message}\n"),));
+        }
     }
     Ok(())
+}
+
+fn shows_only_warnings(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
+    let is_enabled = |level: u8| logger.call_method1("isEnabledFor", (level,))?.is_truthy();
+    let shows_info = is_enabled(INFO)? && logger.call_method0("hasHandlers")?.is_truthy()?;
+    Ok(is_enabled(WARNING)? && !shows_info)
 }

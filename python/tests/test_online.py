@@ -394,6 +394,33 @@ def test_a_lost_user_hour_or_rating_is_named(job, folder, caplog, is_stream):
         assert caplog.text.count(f'"{name}" {"has been" if is_stream else "is"} missing') == 1
 
 
+@pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.parametrize("is_list", [False, True])
+def test_nulls_and_list_lengths_do_not_hide_a_collapse(job, folder, is_stream, is_list):
+    keys = np.array(mixed_keys(20_000))
+    items = np.where(np.arange(len(keys)) < 5000, keys * keys[::-1], 7)
+    if is_list:
+        column = [[item] * (1 + key % 3) for item, key in zip(items, keys, strict=True)]
+    else:
+        column = pd.Series(items, dtype="Int64").mask(keys % 10 == 0)
+    folder.add(key=keys, item=column)
+    schema = SCHEMA | {"key": [*SCHEMA["key"], {"column": "item", "table": "t", "raw": True}]}
+    with pytest.raises(DataError, match=r'"item" has (had )?the same value'):
+        train(job, Counter(job), folder.new() if is_stream else folder.path, schema)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_collapse_within_a_group_gives_a_note_by_default(job, folder, capsys, is_stream):
+    keys = np.array(mixed_keys(20_000))
+    days = np.arange(len(keys)) // 5000
+    folder.add(key=keys, day=days, brand=np.where(days == 0, keys, 7))
+    features = [*SCHEMA["key"], {"columns": ["day", "brand"], "table": "t", "raw": True}]
+    train(job, Counter(job), folder.new() if is_stream else folder.path, SCHEMA | {"key": features})
+    (note,) = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note:")]
+    assert '"brand"' in note
+    assert not job.warnings
+
+
 @pytest.mark.full
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("shuffle", [False, True])

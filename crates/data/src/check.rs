@@ -10,6 +10,7 @@ mod files;
 mod findings;
 mod inputs;
 mod monitor;
+mod rules;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ use crate::{
 };
 use files::FileMonitor;
 use findings::Findings;
+pub use inputs::NOTE_TARGET;
 pub use monitor::{InputMonitor, InputPatterns};
 pub use tally::LargeValues;
 use tally::Tally;

@@ -47,7 +47,9 @@ mod vectors;
 pub use arrow_array::RecordBatch;
 pub use batches::Batches;
 pub use catalog::Catalog;
-pub use check::{CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues};
+pub use check::{
+    CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues, NOTE_TARGET,
+};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;

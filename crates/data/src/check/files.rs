@@ -1,6 +1,6 @@
 //! Notices when an input vanishes or collapses to one value in some of the files.
 //!
-//! The limits are those of a [stream](super::monitor), but a worker reads only some splits, and in
+//! The [rules](super::rules) are those of a stream, but a worker reads only some splits, and in
 //! any order. So it collects *stretches*, in which an input that usually varies has one value.
 //!
 //! Sorted data has such stretches too: in the *group* of all rows of one country, the state may be
@@ -18,6 +18,7 @@ use downpour_core::hash::salt;
 use parking_lot::Mutex;
 
 use super::inputs::{Input, InputTally, PER_MILLE, Place};
+use super::rules::{Series, Severity};
 use super::{DataCheck, InputPatterns};
 use crate::batches::{NewWatcher, Watcher as _};
 use crate::encode::column::{Column, Scratch};
@@ -33,8 +34,8 @@ const SORTED_VALUES_MAX: usize = 64;
 
 /// What the threads of one worker have seen of a dataset.
 pub(super) struct FileMonitor {
-    /// The inputs, followed by the labels, which can only form groups.
-    places: Vec<Place>,
+    /// The series of the inputs, followed by the labels, which can only form groups.
+    series: Vec<Series>,
     /// The splits, oldest first.
     order: SplitOrder,
     /// A hash of the data and the schema. `None` if it would not tell that the data was repaired.
@@ -44,18 +45,22 @@ pub(super) struct FileMonitor {
 
 impl FileMonitor {
     pub(super) fn new(schema: &Schema, dataset: &dyn Dataset, splits: &[Split]) -> Self {
-        let inputs = Input::all(schema).into_iter();
-        let inputs = inputs.map(|input| (input.place, input.is_checked(schema)));
+        let inputs = Input::all(schema).len();
         let width = schema.labels().len();
-        let labels = (0..width).map(|index| (Place::Label { index, width }, false));
-        let (places, checked): (Vec<_>, Vec<_>) = inputs.chain(labels).unzip();
+        let mut series = Series::all(schema);
+        series.extend((0..width).map(|index| Series {
+            input: inputs + index,
+            place: Place::Label { index, width },
+            is_checked: false,
+            skips_missing: false,
+        }));
         let mut files = Vec::from_iter(splits.chunk_by(|split, next| split.file == next.file));
         files.sort_by_cached_key(|file| (dataset.added_ms(&file[0].file), padded(&file[0].file)));
         Self {
-            places,
             order: SplitOrder::new(0, &files.concat()),
             id: dataset.revision().map(|revision| revision ^ salt(&format!("{:?}", schema.spec()))),
-            evidence: Evidence::new(&checked).into(),
+            evidence: Evidence::new(&series).into(),
+            series,
         }
     }
 
@@ -80,7 +85,7 @@ impl FileMonitor {
 
     /// Takes the [presence](DataCheck::presence) of the inputs in a model's first data.
     pub(super) fn expect_presence(&self, usual: &[u16]) {
-        self.evidence.lock().set_established(usual.iter().map(|&share| share == PER_MILLE as u16));
+        self.evidence.lock().set_established(|input| usual.get(input) == Some(&(PER_MILLE as u16)));
     }
 }
 
@@ -154,10 +159,9 @@ impl DataCheck {
     /// Returns true if there is a new warning, or if an input has changed.
     pub(super) fn judge_inputs(&self) -> bool {
         let Some(monitor) = &self.monitor else { return false };
-        let Judgment { has_alarm, notices } = monitor.evidence.lock().judge();
-        for change in notices {
-            let input = &Input::all(&self.schema)[change.input];
-            tracing::info!("{}: {}", self.name, input.possibly_changed(change));
+        let Judgment { has_alarm, notes } = monitor.evidence.lock().judge();
+        for change in notes {
+            Input::all(&self.schema)[change.input].note(&self.name, change);
         }
         has_alarm
     }
@@ -167,7 +171,7 @@ impl DataCheck {
         let Some(monitor) = &self.monitor else { return Vec::new() };
         let inputs = Input::all(&self.schema);
         let describe = |change: &Change| inputs[change.input].possibly_changed(change);
-        monitor.evidence.lock().possible_changes().map(describe).collect()
+        monitor.evidence.lock().changes(Severity::Warning).map(describe).collect()
     }
 
     pub(super) fn new_watcher(&self) -> Option<NewWatcher> {

@@ -7,6 +7,10 @@ use super::{DataCheck, SAMPLE_SPLITS, spread};
 use crate::split_reader::SplitReader;
 use crate::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
 
+/// The `tracing` target of notes about data. A note has the level `INFO`, because sound data causes
+/// it too, but a program should show it by default.
+pub const NOTE_TARGET: &str = "downpour_data::note";
+
 /// An input has vanished once this many of its values are overdue.
 pub(super) const VANISHED_VALUES: u64 = 2000;
 /// The unit of stored shares and rates.
@@ -41,7 +45,11 @@ impl Place {
     pub(super) fn value(self, batch: &Encoded, row: usize) -> Option<u64> {
         match self {
             Self::Feature(index) => {
-                batch.features[index].row(row).iter().copied().reduce(u64::wrapping_add)
+                let keys = batch.features[index].row(row);
+                let (&first, rest) = keys.split_first()?;
+                // Lists that have collapsed to one key still differ in length.
+                let others = rest.iter().copied().filter(|&key| key != first);
+                Some(others.fold(first, u64::wrapping_add))
             }
             Self::Number { index, width } => {
                 let at = row * width + index;
@@ -74,6 +82,15 @@ impl<'a> Input<'a> {
 
     pub(super) fn is_checked(&self, schema: &Schema) -> bool {
         schema.checks(&self.columns)
+    }
+
+    /// Logs a change that most sorted data has.
+    pub(super) fn note(&self, data: &str, how: impl Display) {
+        tracing::info!(
+            target: NOTE_TARGET,
+            "{data}: feature {:?} {how}. That is normal for sorted or grouped data",
+            self.name
+        );
     }
 
     /// Describes a change that the order of the data may explain.

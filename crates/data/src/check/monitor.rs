@@ -5,35 +5,28 @@
 //! tied to the time of day changes seldom, so it can have long runs. A run that the order of the
 //! records may explain is only reported.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::files::Change;
-use super::inputs::{ID_KEYS_MIN, Input, PER_MILLE, Place, VANISHED_VALUES};
+use super::inputs::{Input, PER_MILLE, Place, VANISHED_VALUES};
+use super::rules::{
+    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX, Series, Severity,
+    Variation, overdue_limit,
+};
 use crate::{Encoded, Result, Schema};
 
 /// The number of first records from which the patterns are learned.
 const LEARNED_ROWS: usize = 2048;
-/// The overdue changes that show a collapse. One busy user or item can fill a shorter run.
-const COLLAPSED_CHANGES: u64 = 10_000;
-/// An input with fewer values, such as a country, may well have only one of them for a while.
-pub(super) const DISTINCT_MIN: usize = 16;
-/// In sorted data, a value hardly ever comes back after another one.
-const RETURNS_MIN: usize = 4;
-/// An ID of millions does not come back either, but changes at least at this rate.
-const WIDE_RATE: u64 = 990;
-/// The changes that tell the sessions of users from the start of another hour.
-pub(super) const SESSION_CHANGES_MIN: usize = 2;
-/// The number of records between two looks at the runs.
-pub(super) const PART_ROWS: usize = 256;
-/// An input that changes at this rate is missing in a part even if that has a few stray values, as
-/// it does when one of many producers keeps a field's old name.
-pub(super) const DENSE_RATE: u64 = 250;
-pub(super) const STRAY_VALUES_MAX: usize = 2;
+/// An input that has been sound for this many records is reported again.
+const RECOVERED_ROWS: u64 = 1_000_000;
+/// The consecutive long runs that show a sort key. A single one may be a busy user's.
+const SORTED_RUNS_MIN: u8 = 2;
 
-/// What a job knows of how its inputs vary. Its lists follow the order of the schema.
+/// What a job knows of how its inputs vary.
+// Every index refers to `Series::all`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InputPatterns {
     /// The changes per thousand records. `None` while an input has had too few records since its
@@ -48,7 +41,7 @@ pub struct InputPatterns {
     /// The [wide](Variation::is_wide) inputs.
     #[serde(default)]
     wide: BTreeSet<usize>,
-    /// The inputs that have too few values to collapse.
+    /// The inputs that have fewer than [`DISTINCT_MIN`] values.
     narrow: BTreeSet<usize>,
     /// By input, the value of a [group](Run::is_group) that has not ended. A worker that starts
     /// within it has not seen it begin.
@@ -64,8 +57,9 @@ pub struct InputPatterns {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stop {
     block: u64,
-    input: usize,
-    /// The input's run before that block.
+    #[serde(alias = "input")]
+    series: usize,
+    /// The series' run before that block.
     run: Run,
 }
 
@@ -74,74 +68,69 @@ struct Stop {
 struct Run {
     value: Option<u64>,
     rows: u64,
-    /// Whether it began with a new value of a column by which the records seem to be sorted.
-    is_group: bool,
-    /// Whether this run of a wide input directly follows another long run, as in sorted data.
+    /// The rows among them that the series [skips](Series::skips_missing).
     #[serde(default)]
-    is_sort_key: bool,
+    skipped: u64,
+    /// Whether the run began with a new value of a column by which the records seem to be sorted.
+    is_group: bool,
+    /// For a wide input, the number of long runs directly before this one, as in sorted data.
+    #[serde(default)]
+    long_runs_before: u8,
 }
 
 /// Watches the records that one worker reads. It does no I/O.
 pub struct InputMonitor<'a> {
-    schema: &'a Schema,
     inputs: Vec<Input<'a>>,
+    series: Vec<Series>,
     patterns: InputPatterns,
     is_stored: bool,
     /// The number of records that have been checked.
     rows: u64,
-    /// The first values of each input, until it has a rate.
+    /// The first values of each series, until it has a rate.
     first: Vec<Vec<Option<u64>>>,
     runs: Vec<Run>,
-    /// For each input, the first record of the latest group that began together with a run of it.
+    /// For each series, the first record of the latest group that began with one of its runs.
     group_starts: Vec<Option<u64>>,
-    /// The inputs whose runs were reported, each with whether it was missing.
-    reported: BTreeSet<(usize, bool)>,
+    /// By input and by whether it was missing, the worst report and the last record with the cause.
+    reported: BTreeMap<(usize, bool), (Severity, u64)>,
     warnings: Vec<String>,
 }
 
-/// How an input varies in some consecutive records.
-pub(super) struct Variation {
-    /// The changes per thousand records.
-    pub(super) rate: u64,
-    pub(super) distinct: usize,
-    /// False if the records may be sorted by the input, or if a long run would prove nothing.
-    pub(super) alternates: bool,
-    /// Whether the input has a high cardinality, as an ID or a price does.
-    pub(super) is_wide: bool,
-}
-
-impl Variation {
-    /// Takes the `values` of some `rows`, with each run reduced to one value.
-    pub(super) fn new(place: Place, values: &[Option<u64>], rows: usize) -> Self {
-        let rate = (values.len() as u64 - 1) * PER_MILLE / rows as u64;
-        let distinct = values.iter().collect::<HashSet<_>>().len();
-        let alternates = if let Place::Number { .. } = place {
-            // Unsorted numbers go up and down. Some formats leave out the zeros of a flag.
-            let turns =
-                values.windows(3).filter(|three| (three[0] < three[1]) != (three[1] < three[2]));
-            turns.count() >= RETURNS_MIN && (distinct >= DISTINCT_MIN || !values.contains(&None))
-        } else {
-            values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE || values.len() == rows
-        };
-        let is_wide = if alternates {
-            distinct >= (rows / 2).clamp(DISTINCT_MIN, ID_KEYS_MIN)
-        } else {
-            // Nearly every session has another user. A sorted number often ends in many zeros.
-            let are_new = distinct > SESSION_CHANGES_MIN && 10 * distinct >= 9 * values.len();
-            are_new && matches!(place, Place::Feature(_))
-        };
-        Self { rate, distinct, alternates, is_wide }
+impl Run {
+    fn values(self) -> u64 {
+        self.rows - self.skipped
     }
-}
 
-/// Returns the number of overdue changes from which a run of `value` counts.
-pub(super) fn overdue_limit(value: Option<u64>) -> u64 {
-    if value.is_none() { VANISHED_VALUES } else { COLLAPSED_CHANGES }
+    /// Returns the run at the end of the next `part`. Most such runs are one row long.
+    fn after(self, series: Series, is_wide: bool, block: &Encoded, part: &[usize]) -> Self {
+        let mut values = series.values(block, part.iter().rev().copied()).peekable();
+        let value = values.peek().map_or(self.value, |&(_, value)| value);
+        let mut rows = 0;
+        let mut equal = 0;
+        while let Some((later_rows, _)) = values.next_if(|&(_, other)| other == value) {
+            rows = later_rows as u64 + 1;
+            equal += 1;
+        }
+        if value == self.value && values.peek().is_none() {
+            let added = part.len() as u64;
+            return Self { rows: self.rows + added, skipped: self.skipped + added - equal, ..self };
+        }
+        let is_group = is_wide
+            && self.values() >= PART_ROWS as u64
+            && self.value.and(value).is_some()
+            && values.all(|(_, other)| other == self.value);
+        let long_runs_before = if is_group { self.long_runs_before.saturating_add(1) } else { 0 };
+        Self { value, rows, skipped: rows - equal, is_group, long_runs_before }
+    }
 }
 
 impl fmt::Display for Run {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = if self.value.is_some() { "had the same value" } else { "been missing" };
+        let state = match self.value {
+            None => "been missing",
+            Some(_) if self.skipped > 0 => "had the same value or none",
+            Some(_) => "had the same value",
+        };
         let rows = self.rows;
         write!(formatter, "has {state} in the last {rows} records, unlike earlier in the stream")
     }
@@ -158,28 +147,39 @@ impl InputPatterns {
         self.narrow.extend((variation.distinct < DISTINCT_MIN).then_some(index));
     }
 
-    /// Returns the rate of an input that alternates, and 0 for another one.
-    fn alternation(&self, input: usize) -> Option<u64> {
-        self.rates[input].map(|rate| if self.ordered.contains(&input) { 0 } else { rate.into() })
+    /// Returns the rate of a series that alternates, and 0 for another one.
+    fn alternation(&self, index: usize) -> Option<u64> {
+        self.rates[index].map(|rate| if self.ordered.contains(&index) { 0 } else { rate.into() })
     }
 
-    fn is_overdue(&self, input: usize, run: Run) -> bool {
-        let rate = u64::from(self.rates[input].unwrap_or(0));
-        run.rows * rate >= overdue_limit(run.value) * PER_MILLE
-    }
-
-    /// Returns true if sound records may have `run`, however long it is.
-    fn explains(&self, input: usize, run: Run) -> bool {
-        let has_few_values = run.value.is_some() && self.narrow.contains(&input);
-        run.is_group || has_few_values || self.ordered.contains(&input)
+    /// Returns `None` if `run` is too short to mean anything.
+    fn anomaly(&self, index: usize, run: Run) -> Option<Anomaly> {
+        let rate = u64::from(self.rates[index]?);
+        let is_overdue = run.values() * rate >= overdue_limit(run.value) * PER_MILLE;
+        if !is_overdue && !self.has_lost(index, run) {
+            return None;
+        }
+        let explanation = if run.long_runs_before >= SORTED_RUNS_MIN {
+            Explanation::Likely
+        } else if !is_overdue || run.is_group || self.ordered.contains(&index) {
+            Explanation::Possible
+        } else {
+            Explanation::None
+        };
+        Some(Anomaly {
+            is_missing: run.value.is_none(),
+            is_narrow: self.narrow.contains(&index),
+            is_wide: self.wide.contains(&index),
+            explanation,
+        })
     }
 
     /// Returns true if an input that seldom changes, such as the hour, has long been missing.
-    fn has_lost(&self, input: usize, run: Run) -> bool {
+    fn has_lost(&self, index: usize, run: Run) -> bool {
         run.value.is_none()
-            && run.rows >= VANISHED_VALUES
-            && self.complete.contains(&input)
-            && self.alternation(input) < Some(DENSE_RATE)
+            && run.values() >= VANISHED_VALUES
+            && self.complete.contains(&index)
+            && self.alternation(index) < Some(DENSE_RATE)
     }
 }
 
@@ -187,22 +187,22 @@ impl<'a> InputMonitor<'a> {
     /// Starts with the job's `patterns`, and learns what they lack.
     #[must_use]
     pub fn new(schema: &'a Schema, mut patterns: InputPatterns) -> Self {
-        let inputs = Input::all(schema);
-        let count = inputs.len();
+        let series = Series::all(schema);
+        let count = series.len();
         patterns.rates.resize(count, None);
         let group = |&value| Run { value, is_group: true, ..Run::default() };
-        let runs = (0..count).map(|input| patterns.groups.get(&input).map(group));
+        let runs = (0..count).map(|index| patterns.groups.get(&index).map(group));
         let runs = runs.map(Option::unwrap_or_default).collect();
         Self {
-            schema,
-            inputs,
+            inputs: Input::all(schema),
+            series,
             patterns,
             is_stored: true,
             rows: 0,
             first: vec![Vec::new(); count],
             runs,
             group_starts: vec![None; count],
-            reported: BTreeSet::new(),
+            reported: BTreeMap::new(),
             warnings: Vec::new(),
         }
     }
@@ -224,7 +224,7 @@ impl<'a> InputMonitor<'a> {
     /// Fails if an input has vanished or collapsed.
     pub fn check(&mut self, stream: &str, id: u64, block: &Encoded, rows: &[usize]) -> Result<()> {
         if let Some(stop) = self.patterns.stop.filter(|stop| stop.block == id && !rows.is_empty())
-            && let Some(run) = self.runs.get_mut(stop.input)
+            && let Some(run) = self.runs.get_mut(stop.series)
         {
             *run = stop.run;
         }
@@ -232,78 +232,72 @@ impl<'a> InputMonitor<'a> {
         for part in rows.chunks(PART_ROWS) {
             self.learn(block, part);
             self.extend_runs(block, part);
+            self.find_groups();
             for (index, &earlier) in before.iter().enumerate() {
-                let input = &self.inputs[index];
+                let Series { input, is_checked, .. } = self.series[index];
                 let run = self.runs[index];
-                let is_overdue = self.patterns.is_overdue(index, run);
-                let is_long = is_overdue || self.patterns.has_lost(index, run);
-                if !is_long || !input.is_checked(self.schema) {
-                    continue;
+                let anomaly = self.patterns.anomaly(index, run).filter(|_| is_checked);
+                match anomaly.as_ref().map(Anomaly::severity) {
+                    None => {}
+                    Some(Severity::Error) => {
+                        self.patterns.stop = Some(Stop { block: id, series: index, run: earlier });
+                        self.is_stored = false;
+                        let how = format!("{run}; `psctl stream skip` can leave them out");
+                        return Err(self.inputs[input].changed(stream, &how));
+                    }
+                    Some(severity) => self.report(stream, input, run, severity),
                 }
-                if is_overdue && !self.patterns.explains(index, run) {
-                    self.patterns.stop = Some(Stop { block: id, input: index, run: earlier });
-                    self.is_stored = false;
-                    let how = format!("{run}; `psctl stream skip` can leave them out");
-                    return Err(input.changed(stream, &how));
-                }
-                self.report(stream, index, run);
             }
         }
         self.record_groups();
         Ok(())
     }
 
-    fn report(&mut self, stream: &str, input: usize, run: Run) {
-        if self.reported.insert((input, run.value.is_none())) {
-            let message = format!("{stream}: {}", self.inputs[input].possibly_changed(run));
-            if run.value.is_none() || (self.patterns.wide.contains(&input) && !run.is_sort_key) {
-                self.warnings.push(message);
-            } else {
-                // Most sorted data has such runs.
-                tracing::info!("{message}");
-            }
+    fn report(&mut self, stream: &str, input: usize, run: Run, severity: Severity) {
+        let subject = (input, run.value.is_none());
+        let recent =
+            self.reported.get(&subject).filter(|(_, row)| self.rows - row < RECOVERED_ROWS);
+        let worst = recent.map(|&(worst, _)| worst);
+        self.reported.insert(subject, (worst.unwrap_or(severity).max(severity), self.rows));
+        if worst >= Some(severity) {
+            return;
+        }
+        if severity == Severity::Note {
+            self.inputs[input].note(stream, run);
+        } else {
+            self.warnings.push(format!("{stream}: {}", self.inputs[input].possibly_changed(run)));
         }
     }
 
     fn record_groups(&mut self) {
         let runs = self.runs.iter().enumerate();
         let open =
-            runs.filter(|(input, run)| run.is_group && self.patterns.alternation(*input) > Some(0));
-        let groups = open.map(|(input, run)| (input, run.value)).collect();
+            runs.filter(|(index, run)| run.is_group && self.patterns.alternation(*index) > Some(0));
+        let groups = open.map(|(index, run)| (index, run.value)).collect();
         self.is_stored &= groups == self.patterns.groups;
         self.patterns.groups = groups;
     }
 
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
         self.rows += part.len() as u64;
-        // Only the run at the end of the part matters, and most such runs are one row long.
         let strays = (STRAY_VALUES_MAX * part.len() + PART_ROWS / 2) / PART_ROWS;
-        for (index, (input, run)) in self.inputs.iter().zip(&mut self.runs).enumerate() {
-            let mut present = part.iter().filter_map(|&row| input.place.value(block, row));
+        for (index, (&series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
+            let mut present = part.iter().filter_map(|&row| series.place.value(block, row));
+            let is_missing = run.value.is_none() && !series.skips_missing;
             let is_dense = self.patterns.alternation(index) >= Some(DENSE_RATE);
-            if is_dense && run.value.is_none() && present.nth(strays).is_none() {
+            if is_missing && is_dense && present.nth(strays).is_none() {
                 run.rows += part.len() as u64;
-                continue;
+            } else {
+                *run = run.after(series, self.patterns.wide.contains(&index), block, part);
             }
-            let value = input.place.value(block, part[part.len() - 1]);
-            let equal = part
-                .iter()
-                .rev()
-                .take_while(|&&row| input.place.value(block, row) == value)
-                .count();
-            if equal < part.len() || value != run.value {
-                let mut between = part[..part.len() - equal].iter();
-                let is_sort_key = run.rows >= PART_ROWS as u64
-                    && self.patterns.wide.contains(&index)
-                    && run.value.and(value).is_some()
-                    && between.all(|&row| input.place.value(block, row) == run.value);
-                *run = Run { value, rows: 0, is_group: is_sort_key, is_sort_key };
-            }
-            run.rows += equal as u64;
         }
-        // One value of the column by which records are sorted can determine all others.
-        let steady = self.runs.iter().enumerate().filter(|(input, run)| {
-            (run.is_sort_key || self.patterns.alternation(*input) == Some(0))
+    }
+
+    /// One value of the column by which records are sorted can determine all others.
+    fn find_groups(&mut self) {
+        let steady = self.runs.iter().enumerate().filter(|(index, run)| {
+            (run.long_runs_before > 0 || self.patterns.alternation(*index) == Some(0))
+                && !self.series[*index].skips_missing
                 && run.value.is_some()
                 && (PART_ROWS as u64..self.rows).contains(&run.rows)
         });
@@ -311,8 +305,8 @@ impl<'a> InputMonitor<'a> {
         for (run, known) in self.runs.iter_mut().zip(&mut self.group_starts) {
             for &rows in &groups {
                 let start = Some(self.rows - rows);
-                // A stray value may have hidden the first records of a run of missing ones.
-                let hidden = if run.value.is_none() {
+                // Stray or skipped values may have hidden the first records of the run.
+                let hidden = if run.value.is_none() || run.skipped > 0 {
                     (PART_ROWS as u64).min(rows - PART_ROWS as u64)
                 } else {
                     0
@@ -328,17 +322,17 @@ impl<'a> InputMonitor<'a> {
     }
 
     fn learn(&mut self, block: &Encoded, rows: &[usize]) {
-        for (index, (input, first)) in self.inputs.iter().zip(&mut self.first).enumerate() {
+        for (index, (series, first)) in self.series.iter().zip(&mut self.first).enumerate() {
             if self.patterns.rates[index].is_some() {
                 continue;
             }
             let known = first.len();
-            let values = rows.iter().map(|&row| input.place.value(block, row));
+            let values = series.values(block, rows.iter().copied()).map(|(_, value)| value);
             first.extend(
                 values.skip_while(|value| known == 0 && value.is_none()).take(LEARNED_ROWS - known),
             );
             if first.len() == LEARNED_ROWS {
-                self.patterns.learn(index, input.place, std::mem::take(first));
+                self.patterns.learn(index, series.place, std::mem::take(first));
                 self.is_stored = false;
             }
         }
@@ -365,8 +359,9 @@ mod tests {
         records: Range<u64>,
         record: impl Fn(u64) -> Record,
     ) -> Option<(u64, String)> {
+        let schema = schema();
         records.step_by(500).find_map(|start| {
-            let mut block = Encoded::empty(monitor.schema);
+            let mut block = Encoded::empty(&schema);
             for number in start..start + 500 {
                 for (keys, key) in block.features.iter_mut().zip(record(number)) {
                     keys.keys.extend(key);
@@ -414,7 +409,12 @@ mod tests {
     #[test]
     fn a_change_that_the_order_may_explain_gives_one_warning() {
         let schema = schema();
-        let streams: [fn(u64) -> Record; 5] = [
+        let streams: [fn(u64) -> Record; 8] = [
+            // One of a few values is left, with or without missing ones.
+            |at| [None, Some(mix64(at.min(5000)) % 5)],
+            |at| [None, (at % 3 > 0).then(|| mix64(at.min(5000)) % 5)],
+            // One busy user does not make a sort key.
+            |at| [None, Some(if at < 5000 { mix64(at.min(4000)) } else { 0 })],
             // Sessions lose their user, or all get the same one.
             |at| [None, (at < 5000).then(|| mix64(at / 100))],
             |at| [None, Some(mix64(at.min(5000) / 4))],
@@ -433,6 +433,45 @@ mod tests {
                 assert!(warnings.len() == 1 && warnings[0].contains("brand"), "{warnings:?}");
                 patterns = monitor.patterns;
             }
+        }
+    }
+
+    #[test]
+    fn missing_values_do_not_hide_a_collapse() {
+        let schema = schema();
+        for percent in [1, 50, 90] {
+            let brand = |at: u64| (mix64(!at) % 100 >= percent).then(|| mix64(at.min(30_000)) % 50);
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            let stop = feed(&mut monitor, 0..200_000, |at| [None, brand(at)]).unwrap();
+            assert!(stop.1.contains("\"brand\" has had the same value or none"), "{stop:?}");
+            let mut restarted = InputMonitor::new(&schema, monitor.patterns);
+            assert_eq!(feed(&mut restarted, stop.0..200_000, |at| [None, brand(at)]), Some(stop));
+
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            assert_eq!(feed(&mut monitor, 0..200_000, |at| [Some(at / 30_000), brand(at)]), None);
+            assert!(monitor.take_warnings().is_empty());
+        }
+    }
+
+    #[test]
+    fn an_earlier_report_hides_no_worse_or_much_later_change() {
+        let schema = schema();
+        let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+        // Each phase has its length, its group, the number of brands and the expected warnings.
+        let phases = [
+            (5000, 0, 5, 0),
+            (20_000, 1, 1, 0),
+            (5000, 2, 5, 0),
+            (20_000, 2, 1, 1),
+            (5000, 2, 5, 0),
+            (20_000, 2, 1, 0),
+            (RECOVERED_ROWS, 2, 5, 0),
+            (20_000, 2, 1, 1),
+        ];
+        for (rows, group, brands, warnings) in phases {
+            let record = |at| [Some(group), Some(mix64(at) % brands)];
+            assert_eq!(feed(&mut monitor, 0..rows, record), None);
+            assert_eq!(monitor.take_warnings().len(), warnings, "after {} rows", monitor.rows);
         }
     }
 

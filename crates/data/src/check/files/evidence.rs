@@ -8,10 +8,10 @@ use downpour_core::hash::salt;
 use serde::{Deserialize, Serialize};
 
 use crate::Split;
-use crate::check::inputs::{PER_MILLE, Place};
-use crate::check::monitor::{
-    DENSE_RATE, DISTINCT_MIN, PART_ROWS, SESSION_CHANGES_MIN, STRAY_VALUES_MAX, Variation,
-    overdue_limit,
+use crate::check::inputs::{PER_MILLE, Place, VANISHED_VALUES};
+use crate::check::rules::{
+    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN,
+    STRAY_VALUES_MAX, Series, Severity, Variation, overdue_limit,
 };
 
 /// A column *varies* in a part in which it changes this often.
@@ -46,6 +46,14 @@ pub(super) struct Stretch {
     groups: BTreeSet<Group>,
 }
 
+/// Where a stretch lies in its split. One that the split cuts off counts sooner.
+#[derive(Clone, Copy)]
+pub(super) enum Extent {
+    Within,
+    End,
+    Whole,
+}
+
 /// An input that has vanished or collapsed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Change {
@@ -60,13 +68,15 @@ pub(super) struct Judgment {
     /// Whether there is a change, or a new possible one.
     pub(super) has_alarm: bool,
     /// The changes that are too common in sound data for a warning.
-    pub(super) notices: Vec<Change>,
+    pub(super) notes: Vec<Change>,
 }
 
-/// What is known of an input or a label.
+/// What is known of a [`Series`].
 #[derive(Default)]
 struct Column {
+    input: usize,
     is_checked: bool,
+    skips_missing: bool,
     is_sorted: bool,
     is_id: bool,
     /// Whether all of the model's earlier data had it.
@@ -85,8 +95,6 @@ struct Column {
     complete_rows: u64,
     wide_rows: u64,
     stretches: VecDeque<Stretch>,
-    possible_change: Option<Change>,
-    has_notice: bool,
 }
 
 #[derive(Default)]
@@ -97,7 +105,8 @@ pub(super) struct Evidence {
     groups: BTreeMap<Group, Vec<bool>>,
     /// Whether a stretch or a group's column was added since the last judgment.
     has_news: bool,
-    change: Option<Change>,
+    /// The worst change so far, by input and by whether it was missing.
+    changes: BTreeMap<(usize, bool), (Severity, Change)>,
 }
 
 impl Stretch {
@@ -143,7 +152,7 @@ impl Column {
     /// Inputs that vanish or collapse together must not explain each other.
     fn can_form_group(&self, value: Option<u64>) -> bool {
         match value {
-            Some(_) => !self.alternates(),
+            Some(_) => !self.skips_missing && !self.alternates(),
             None => self.is_sorted || !(self.is_learned() || self.alternates()),
         }
     }
@@ -161,37 +170,45 @@ impl Column {
     }
 
     /// Returns the change that the stretches which `count` add up to.
-    fn change(&self, input: usize, counts: impl Fn(&Stretch) -> bool) -> Option<Change> {
+    fn change(&self, counts: impl Fn(&Stretch) -> bool) -> Option<Change> {
         let mut by_value = BTreeMap::<Option<u64>, u64>::new();
         let last = self.stretches.iter().filter(|stretch| counts(stretch)).find(|stretch| {
             let overdue = by_value.entry(stretch.value).or_default();
             *overdue += self.overdue(stretch);
             *overdue >= overdue_limit(stretch.value)
         })?;
-        Some(Change { input, is_missing: last.value.is_none(), split: last.split.to_string() })
+        Some(Change {
+            input: self.input,
+            is_missing: last.value.is_none(),
+            split: last.split.to_string(),
+        })
     }
 }
 
 impl Evidence {
-    /// Takes, for each column, whether its changes matter.
-    pub(super) fn new(checked: &[bool]) -> Self {
-        let columns = checked.iter().map(|&is_checked| Column { is_checked, ..Column::default() });
+    /// Makes a column of each series.
+    pub(super) fn new(series: &[Series]) -> Self {
+        let columns = series.iter().map(|&Series { input, is_checked, skips_missing, .. }| {
+            Column { input, is_checked, skips_missing, ..Column::default() }
+        });
         Self { columns: columns.collect(), ..Self::default() }
     }
 
-    /// Takes what a chunk of the sample has shown of a column.
-    pub(super) fn describe(&mut self, column: usize, is_sorted: bool, is_id: bool) {
-        self.columns[column].is_sorted |= is_sorted;
-        self.columns[column].is_id |= is_id;
+    /// Takes what a chunk of the sample has shown of an input.
+    pub(super) fn describe(&mut self, input: usize, is_sorted: bool, is_id: bool) {
+        for column in self.columns.iter_mut().filter(|column| column.input == input) {
+            column.is_sorted |= is_sorted;
+            column.is_id |= is_id;
+        }
     }
 
-    pub(super) fn is_sorted(&self, column: usize) -> bool {
-        self.columns[column].is_sorted
+    pub(super) fn is_sorted(&self, input: usize) -> bool {
+        self.columns[input].is_sorted
     }
 
-    pub(super) fn set_established(&mut self, flags: impl Iterator<Item = bool>) {
-        for (column, is_established) in self.columns.iter_mut().zip(flags) {
-            column.is_established = is_established;
+    pub(super) fn set_established(&mut self, is_established: impl Fn(usize) -> bool) {
+        for column in &mut self.columns {
+            column.is_established = is_established(column.input);
         }
     }
 
@@ -279,11 +296,15 @@ impl Evidence {
         &mut self,
         column: usize,
         open: &mut Option<Stretch>,
-        fills_split: bool,
+        extent: Extent,
     ) {
         let column = &mut self.columns[column];
         let is_long = |stretch: &mut Stretch| {
-            let limit = if fills_split { SPLIT_CHANGES } else { overdue_limit(stretch.value) };
+            let limit = match extent {
+                Extent::Within => overdue_limit(stretch.value),
+                Extent::End => VANISHED_VALUES,
+                Extent::Whole => SPLIT_CHANGES,
+            };
             column.overdue(stretch) >= limit
         };
         let Some(stretch) = open.take_if(is_long) else { return };
@@ -298,56 +319,75 @@ impl Evidence {
 
     pub(super) fn judge(&mut self) -> Judgment {
         let mut judgment = Judgment::default();
-        if std::mem::take(&mut self.has_news) {
-            for input in 0..self.columns.len() {
-                self.judge_input(input, &mut judgment);
+        // The first error stays the only one, so that a restart names the same input.
+        if std::mem::take(&mut self.has_news) && self.change().is_none() {
+            for index in 0..self.columns.len() {
+                self.judge_column(index, true, &mut judgment);
+                self.judge_column(index, false, &mut judgment);
             }
         }
-        judgment.has_alarm |= self.change.is_some();
+        judgment.has_alarm |= self.change().is_some();
         judgment
     }
 
-    fn judge_input(&mut self, input: usize, judgment: &mut Judgment) {
-        let column = &self.columns[input];
+    fn judge_column(&mut self, index: usize, is_missing: bool, judgment: &mut Judgment) {
+        let column = &self.columns[index];
+        let subject = (column.input, is_missing);
+        let known = self.changes.get(&subject).map(|&(severity, _)| severity);
+        let severities = [Severity::Error, Severity::Warning, Severity::Note];
+        for severity in severities.into_iter().filter(|&severity| Some(severity) > known) {
+            let counts = |stretch: &Stretch| {
+                stretch.value.is_none() == is_missing
+                    && self.anomaly(index, stretch).severity() >= severity
+            };
+            let Some(change) = column.change(counts) else { continue };
+            if severity == Severity::Note {
+                judgment.notes.push(change.clone());
+            } else {
+                judgment.has_alarm = true;
+            }
+            self.changes.insert(subject, (severity, change));
+            return;
+        }
+    }
+
+    fn anomaly(&self, index: usize, stretch: &Stretch) -> Anomaly {
+        let column = &self.columns[index];
         let is_rare = column.varying_parts * RARE_PARTS < self.parts;
         let is_common = column.is_established || (column.is_learned() && !is_rare);
-        if self.change.is_none() && is_common && column.alternates() {
-            self.change = column.change(input, |stretch| !self.is_explained(input, stretch));
-        }
-        let column = &mut self.columns[input];
         let was_dense = column.is_complete() || (column.is_learned() && column.is_dense());
-        if column.possible_change.is_none() && (is_common || was_dense) {
-            column.possible_change =
-                column.change(input, |stretch| stretch.value.is_none() || column.is_wide());
-            judgment.has_alarm |= column.possible_change.is_some();
-        }
-        if column.possible_change.is_none()
-            && !column.has_notice
-            && let Some(change) = column.change(input, |_| true)
-        {
-            column.has_notice = true;
-            judgment.notices.push(change);
+        let explanation = if !is_common && !was_dense {
+            Explanation::Likely
+        } else if !is_common || !column.alternates() || self.order_explains(index, stretch) {
+            Explanation::Possible
+        } else {
+            Explanation::None
+        };
+        Anomaly {
+            is_missing: stretch.value.is_none(),
+            is_narrow: column.distinct < DISTINCT_MIN,
+            is_wide: column.is_wide(),
+            explanation,
         }
     }
 
-    /// Returns true if the stretch may be older than the input, in a group that never has it, or
-    /// one of its few values.
-    fn is_explained(&self, input: usize, stretch: &Stretch) -> bool {
-        let column = &self.columns[input];
-        let has_few_values = stretch.value.is_some() && column.distinct < DISTINCT_MIN;
+    /// Returns true if the stretch may be older than the input, or in a group that never has it.
+    fn order_explains(&self, index: usize, stretch: &Stretch) -> bool {
+        let column = &self.columns[index];
         let is_expected = column.is_established && stretch.value.is_none();
         let is_older = column.first_position > Some(stretch.position) && !is_expected;
-        let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[input]);
+        let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[index]);
         // In a sorted file, the input may depend on a range of the sort key.
         let is_range = has_varied(&file_group(&stretch.split));
-        has_few_values || is_older || is_range || !stretch.groups.iter().all(has_varied)
+        is_older || is_range || !stretch.groups.iter().all(has_varied)
     }
 
+    /// Returns the change that stops the run.
     pub(super) fn change(&self) -> Option<&Change> {
-        self.change.as_ref()
+        self.changes(Severity::Error).next()
     }
 
-    pub(super) fn possible_changes(&self) -> impl Iterator<Item = &Change> {
-        self.columns.iter().filter_map(|column| column.possible_change.as_ref())
+    pub(super) fn changes(&self, severity: Severity) -> impl Iterator<Item = &Change> {
+        self.changes.values().filter(move |(own, _)| *own == severity).map(|(_, change)| change)
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::FileMonitor;
-use super::evidence::Stretch;
+use super::evidence::{Extent, Stretch};
 use crate::batches::Watcher;
-use crate::check::monitor::PART_ROWS;
+use crate::check::rules::PART_ROWS;
 use crate::{Encoded, Origin, RowOrder};
 
 /// Looks at the rows in parts of up to [`PART_ROWS`], which end with their split.
@@ -14,8 +14,10 @@ pub(super) struct Scanner {
     /// The first row of the current part.
     first: Option<Origin>,
     part_rows: usize,
-    /// The rows of the current split before that part.
-    split_rows: u64,
+    /// For each column, the number of values that were looked at in the part.
+    part_counts: Vec<usize>,
+    /// The same for the current split before that part.
+    split_counts: Vec<u64>,
     /// For each column, its values in the part, with each run reduced to one value.
     values: Vec<Vec<Option<u64>>>,
     /// For each column, the number of those after which the rest of the part does not matter.
@@ -27,24 +29,36 @@ pub(super) struct Scanner {
 impl Scanner {
     pub(super) fn new(monitor: Arc<FileMonitor>) -> Self {
         let wanted = monitor.evidence.lock().wanted_values();
-        let values = vec![Vec::new(); wanted.len()];
-        let stretches = vec![None; wanted.len()];
-        Self { monitor, first: None, part_rows: 0, split_rows: 0, values, wanted, stretches }
+        let columns = wanted.len();
+        Self {
+            monitor,
+            first: None,
+            part_rows: 0,
+            part_counts: vec![0; columns],
+            split_counts: vec![0; columns],
+            values: vec![Vec::new(); columns],
+            wanted,
+            stretches: vec![None; columns],
+        }
     }
 
     pub(super) fn end_part(&mut self) {
         let Some(Origin { split, row }) = self.first.take() else { return };
         let position = RowOrder::position(self.monitor.order.index(&split), row);
         let rows = std::mem::take(&mut self.part_rows);
-        self.split_rows += rows as u64;
         let mut evidence = self.monitor.evidence.lock();
-        for (column, (&place, values)) in self.monitor.places.iter().zip(&self.values).enumerate() {
-            if self.wanted[column] >= rows {
-                evidence.learn(column, place, values, rows);
+        for (column, (series, values)) in self.monitor.series.iter().zip(&self.values).enumerate() {
+            if self.wanted[column] >= rows && !values.is_empty() {
+                evidence.learn(column, series.place, values, self.part_counts[column]);
             }
         }
         let groups = evidence.add_part(&split, position, &self.values);
         for (column, (values, open)) in self.values.iter().zip(&mut self.stretches).enumerate() {
+            let count = std::mem::take(&mut self.part_counts[column]) as u64;
+            if count == 0 {
+                continue;
+            }
+            self.split_counts[column] += count;
             // In a part of a few rows, every value would seem to be a stray one.
             let is_long = 4 * rows >= PART_ROWS;
             let values = if is_long { evidence.without_strays(column, values) } else { values };
@@ -53,8 +67,8 @@ impl Scanner {
                 && evidence.is_watched(column, value)
             {
                 let new = || Stretch::new(value, position, split.clone());
-                open.get_or_insert_with(new).extend(rows as u64, &groups);
-                evidence.take_if_long(column, open, false);
+                open.get_or_insert_with(new).extend(count, &groups);
+                evidence.take_if_long(column, open, Extent::Within);
             }
         }
         self.values.iter_mut().for_each(Vec::clear);
@@ -67,13 +81,16 @@ impl Watcher for Scanner {
         while start < batch.rows() {
             let end = batch.rows().min(start + PART_ROWS - self.part_rows);
             self.first.get_or_insert_with(|| batch.origins[start].clone());
-            let columns = self.monitor.places.iter().zip(&mut self.values).zip(&self.wanted);
-            for ((place, values), &wanted) in columns {
-                let mut rest = (start..end).map(|row| place.value(batch, row));
-                while values.len() < wanted {
-                    let last = values.last().copied();
-                    let Some(next) = rest.find(|&value| Some(value) != last) else { break };
-                    values.push(next);
+            for (column, series) in self.monitor.series.iter().enumerate() {
+                let values = &mut self.values[column];
+                let mut rest = series.values(batch, start..end);
+                while values.len() < self.wanted[column]
+                    && let Some((_, value)) = rest.next()
+                {
+                    self.part_counts[column] += 1;
+                    if values.last() != Some(&value) {
+                        values.push(value);
+                    }
                 }
             }
             self.part_rows += end - start;
@@ -87,11 +104,12 @@ impl Watcher for Scanner {
     /// A stretch that is too short to count goes on if it fills the split.
     fn end_split(&mut self) {
         self.end_part();
-        let split_rows = std::mem::take(&mut self.split_rows);
         let mut evidence = self.monitor.evidence.lock();
         for (column, open) in self.stretches.iter_mut().enumerate() {
-            open.take_if(|stretch| stretch.rows < split_rows);
-            evidence.take_if_long(column, open, true);
+            let count = std::mem::take(&mut self.split_counts[column]);
+            let mut partial = open.take_if(|stretch| stretch.rows < count);
+            evidence.take_if_long(column, &mut partial, Extent::End);
+            evidence.take_if_long(column, open, Extent::Whole);
         }
     }
 }

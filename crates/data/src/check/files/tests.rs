@@ -96,10 +96,28 @@ fn sessions_hours_and_prices_do_not_change_without_a_warning() {
 }
 
 #[test]
-fn rare_inputs_and_inputs_with_few_values_raise_no_alarm() {
+fn a_collapse_of_few_values_warns_unless_a_group_explains_it() {
+    for inputs in [KEY, NUMBER] {
+        expect(&Outcome::Warns, inputs, |at| (0, Some(mix64(at.min(3000)) % 5)));
+        expect(&Outcome::Silent, inputs, |at| (at / 3000, Some(mix64(at.min(3000)) % 5)));
+    }
+}
+
+#[test]
+fn missing_values_do_not_hide_a_collapse() {
+    fn value(at: u64) -> Option<u64> {
+        (!mix64(!at).is_multiple_of(5)).then(|| mix64(at.min(6000)) % 1000)
+    }
+    for inputs in [KEY, NUMBER] {
+        expect(&Outcome::Stops, inputs, |at| (0, value(at)));
+        expect(&Outcome::Warns, inputs, |at| (at / 6000, value(at)));
+    }
+}
+
+#[test]
+fn rare_and_unchecked_inputs_raise_no_alarm() {
     expect(&Outcome::Silent, KEY, |at| (0, mix64(at).is_multiple_of(100).then(|| mix64(at))));
     expect(&Outcome::Silent, KEY, |at| (0, (at < ROWS / 100).then(|| mix64(at) % 50)));
-    expect(&Outcome::Silent, NUMBER, |at| (0, Some(mix64(at.min(3000)) % 5)));
     let unchecked = format!("{KEY}\n[[column]]\nname = 'x'\ncheck = false");
     expect(&Outcome::Silent, &unchecked, |at| (0, (at < HALF).then(|| mix64(at) % 50)));
 }

@@ -279,7 +279,8 @@ impl<'a> StreamReader<'a> {
             self.known.store(patterns);
         }
         for warning in self.monitor.take_warnings() {
-            self.reader.warnings.warn(&warning, &warning);
+            // A later incident can have the same words.
+            self.reader.warnings.warn(&format!("{id} {warning}"), &warning);
         }
         Ok(checked?)
     }
