@@ -14,7 +14,7 @@ mod in_flight;
 mod initial_rows;
 mod inventory;
 mod item_set;
-mod labels;
+pub(crate) mod labels;
 mod model;
 mod network;
 mod optimizers;

@@ -141,10 +141,9 @@ impl DataCheck {
         self.refuse(self.change().as_ref())
     }
 
-    /// Adds the cause of that error to a job's `patterns`. Returns true if they should be stored.
-    pub fn record_change(&self, patterns: &mut InputPatterns) -> bool {
+    /// Adds the cause of that error to a job's `patterns`.
+    pub fn record_change(&self, patterns: &mut InputPatterns) {
         patterns.stop_in_files = self.monitor_id().zip(self.change());
-        patterns.stop_in_files.is_some()
     }
 
     /// Repeats the error of a [recorded](DataCheck::record_change) change.

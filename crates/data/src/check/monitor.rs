@@ -14,7 +14,7 @@ use super::files::Change;
 use super::inputs::{Input, PER_MILLE, Place, VANISHED_VALUES};
 use super::rules::{
     Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX, Series, Severity,
-    Variation, overdue_limit,
+    Variation, overdue_limit, strays_max,
 };
 use crate::{Encoded, Result, Schema};
 
@@ -24,29 +24,35 @@ const LEARNED_ROWS: usize = 2048;
 const RECOVERED_ROWS: u64 = 1_000_000;
 /// The consecutive long runs that show a sort key. A single one may be a busy user's.
 const SORTED_RUNS_MIN: u8 = 2;
+/// A gap between the values of a sparse input is hardly ever this many times the mean gap.
+const GAP_FACTOR: u64 = 16;
+/// In a [`Lull`], an input changes at most once in this many records.
+const LULL_ROWS_PER_CHANGE: usize = 16;
 
 /// What a job knows of how its inputs vary.
 // Every index refers to `Series::all`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InputPatterns {
-    /// The changes per thousand records. `None` while an input has had too few records since its
-    /// first value.
+    /// The changes per thousand values. `None` while a series has had too few.
     rates: Vec<Option<u16>>,
-    /// The inputs that do not [alternate](Variation::alternates), and so never stop a worker.
+    /// The series that do not [alternate](Variation::alternates), and so never stop a worker.
     #[serde(default)]
     ordered: BTreeSet<usize>,
-    /// The inputs that were never missing.
+    /// The series that were never missing.
     #[serde(default)]
     complete: BTreeSet<usize>,
-    /// The [wide](Variation::is_wide) inputs.
+    /// The [wide](Variation::is_wide) series.
     #[serde(default)]
     wide: BTreeSet<usize>,
-    /// The inputs that have fewer than [`DISTINCT_MIN`] values.
+    /// The series that have fewer than [`DISTINCT_MIN`] values.
     narrow: BTreeSet<usize>,
-    /// By input, the value of a [group](Run::is_group) that has not ended. A worker that starts
+    /// By series, the value of a [group](Run::is_group) that has not ended. A worker that starts
     /// within it has not seen it begin.
     #[serde(default)]
     groups: BTreeMap<usize, Option<u64>>,
+    /// By series, the latest value that could form a group. The next worker may start with another.
+    #[serde(default)]
+    group_keys: BTreeMap<usize, Option<u64>>,
     /// The run that has stopped a worker. Each restart would otherwise train another one.
     stop: Option<Stop>,
     /// The same for files, with a hash of them and of the schema.
@@ -71,11 +77,23 @@ struct Run {
     /// The rows among them that the series [skips](Series::skips_missing).
     #[serde(default)]
     skipped: u64,
+    /// Whether this worker has seen the value before the run.
+    #[serde(default)]
+    follows_another: bool,
     /// Whether the run began with a new value of a column by which the records seem to be sorted.
     is_group: bool,
     /// For a wide input, the number of long runs directly before this one, as in sorted data.
     #[serde(default)]
     long_runs_before: u8,
+}
+
+/// The latest parts in which an input that usually changes often has hardly changed. A group with
+/// many stray values has many runs, but one lull.
+#[derive(Clone, Copy, Default)]
+struct Lull {
+    rows: u64,
+    /// Whether the lull began with a group, which then explains all of its runs.
+    is_group: bool,
 }
 
 /// Watches the records that one worker reads. It does no I/O.
@@ -86,9 +104,12 @@ pub struct InputMonitor<'a> {
     is_stored: bool,
     /// The number of records that have been checked.
     rows: u64,
-    /// The first values of each series, until it has a rate.
-    first: Vec<Vec<Option<u64>>>,
+    /// The first values of each series, while this worker learns it.
+    first: Vec<Option<Vec<Option<u64>>>>,
+    /// The [keys of the groups](InputPatterns::group_keys) when this worker started.
+    earlier_keys: BTreeMap<usize, Option<u64>>,
     runs: Vec<Run>,
+    lulls: Vec<Lull>,
     /// For each series, the first record of the latest group that began with one of its runs.
     group_starts: Vec<Option<u64>>,
     /// By input and by whether it was missing, the worst report and the last record with the cause.
@@ -101,6 +122,39 @@ impl Run {
         self.rows - self.skipped
     }
 
+    fn extended(self, rows: usize, values: usize) -> Self {
+        Self {
+            rows: self.rows + rows as u64,
+            skipped: self.skipped + (rows - values) as u64,
+            ..self
+        }
+    }
+
+    /// Returns the run at the end of the next `part`, if at most a few stray values interrupt it.
+    fn despite_strays(self, series: Series, block: &Encoded, part: &[usize]) -> Option<Self> {
+        let mut count = 0;
+        let mut strays = 0;
+        for (_, value) in series.values(block, part.iter().copied()) {
+            count += 1;
+            strays += usize::from(value != self.value);
+            if strays > STRAY_VALUES_MAX {
+                return None;
+            }
+        }
+        (strays <= strays_max(count)).then(|| self.extended(part.len(), count))
+    }
+
+    /// Returns how many skipped rows may precede the first value of the run.
+    fn gap_max(self) -> u64 {
+        if self.values() >= GAP_FACTOR { GAP_FACTOR * self.skipped / self.values() } else { 0 }
+    }
+
+    /// Returns true if the latest `rows` began with this run, or up to a part or a `gap` apart.
+    fn began_with(self, rows: u64, gap: u64) -> bool {
+        let part = PART_ROWS as u64;
+        (self.rows.saturating_sub(gap.max(part)).max(part)..self.rows + part).contains(&rows)
+    }
+
     /// Returns the run at the end of the next `part`. Most such runs are one row long.
     fn after(self, series: Series, is_wide: bool, block: &Encoded, part: &[usize]) -> Self {
         let mut values = series.values(block, part.iter().rev().copied()).peekable();
@@ -108,19 +162,41 @@ impl Run {
         let mut rows = 0;
         let mut equal = 0;
         while let Some((later_rows, _)) = values.next_if(|&(_, other)| other == value) {
-            rows = later_rows as u64 + 1;
+            rows = later_rows + 1;
             equal += 1;
         }
         if value == self.value && values.peek().is_none() {
-            let added = part.len() as u64;
-            return Self { rows: self.rows + added, skipped: self.skipped + added - equal, ..self };
+            return self.extended(part.len(), equal);
         }
+        let follows_another = self.values() > 0 || values.peek().is_some();
         let is_group = is_wide
             && self.values() >= PART_ROWS as u64
             && self.value.and(value).is_some()
             && values.all(|(_, other)| other == self.value);
         let long_runs_before = if is_group { self.long_runs_before.saturating_add(1) } else { 0 };
-        Self { value, rows, skipped: rows - equal, is_group, long_runs_before }
+        Self { value, rows: 0, skipped: 0, follows_another, is_group, long_runs_before }
+            .extended(rows, equal)
+    }
+}
+
+impl Lull {
+    /// Returns the lull at the end of the next `part`, which follows the value `last`.
+    fn after(self, mut last: Option<u64>, series: Series, block: &Encoded, part: &[usize]) -> Self {
+        let mut count = 0;
+        let mut changes = 0;
+        for (_, value) in series.values(block, part.iter().copied()) {
+            count += 1;
+            changes += usize::from(value != last);
+            last = value;
+            if changes * LULL_ROWS_PER_CHANGE > part.len() {
+                break;
+            }
+        }
+        if changes * LULL_ROWS_PER_CHANGE > count {
+            Self::default()
+        } else {
+            Self { rows: self.rows + part.len() as u64, ..self }
+        }
     }
 }
 
@@ -137,9 +213,20 @@ impl fmt::Display for Run {
 }
 
 impl InputPatterns {
-    fn learn(&mut self, index: usize, place: Place, mut values: Vec<Option<u64>>) {
+    /// Replaces the job's patterns with a worker's [news](InputMonitor::news). A worker that has
+    /// not stopped leaves the stop of another one in place.
+    pub fn update(&mut self, news: &Self, has_stopped: bool) {
+        let stop = if has_stopped { news.stop } else { self.stop };
+        *self = Self { stop, stop_in_files: self.stop_in_files.take(), ..news.clone() };
+    }
+
+    fn learn(&mut self, index: usize, place: Place, first: &[Option<u64>]) {
+        let mut values = first.to_vec();
         values.dedup();
-        let variation = Variation::new(place, &values, LEARNED_ROWS);
+        let variation = Variation::new(place, &values, first.len());
+        for set in [&mut self.ordered, &mut self.complete, &mut self.wide, &mut self.narrow] {
+            set.remove(&index);
+        }
         self.rates[index] = Some(variation.rate as u16);
         self.ordered.extend((!variation.alternates).then_some(index));
         self.complete.extend((!values.contains(&None)).then_some(index));
@@ -196,11 +283,13 @@ impl<'a> InputMonitor<'a> {
         Self {
             inputs: Input::all(schema),
             series,
+            first: patterns.rates.iter().map(|rate| rate.is_none().then(Vec::new)).collect(),
+            earlier_keys: patterns.group_keys.clone(),
             patterns,
             is_stored: true,
             rows: 0,
-            first: vec![Vec::new(); count],
             runs,
+            lulls: vec![Lull::default(); count],
             group_starts: vec![None; count],
             reported: BTreeMap::new(),
             warnings: Vec::new(),
@@ -280,60 +369,85 @@ impl<'a> InputMonitor<'a> {
 
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
         self.rows += part.len() as u64;
-        let strays = (STRAY_VALUES_MAX * part.len() + PART_ROWS / 2) / PART_ROWS;
         for (index, (&series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
-            let mut present = part.iter().filter_map(|&row| series.place.value(block, row));
-            let is_missing = run.value.is_none() && !series.skips_missing;
             let is_dense = self.patterns.alternation(index) >= Some(DENSE_RATE);
-            if is_missing && is_dense && present.nth(strays).is_none() {
-                run.rows += part.len() as u64;
-            } else {
-                *run = run.after(series, self.patterns.wide.contains(&index), block, part);
-            }
+            let is_wide = self.patterns.wide.contains(&index);
+            let lull = &mut self.lulls[index];
+            *lull =
+                if is_dense { lull.after(run.value, series, block, part) } else { Lull::default() };
+            let continued = if is_dense { run.despite_strays(series, block, part) } else { None };
+            *run = continued.unwrap_or_else(|| run.after(series, is_wide, block, part));
+            run.is_group |= lull.is_group;
         }
+    }
+
+    /// Returns true if the records may be sorted or grouped by a series, and are in a large group.
+    fn forms_group(&self, index: usize) -> bool {
+        let run = self.runs[index];
+        let is_sparse = match run.value {
+            Some(_) => run.skipped > run.values(),
+            None => self.series[index].skips_missing || !self.patterns.complete.contains(&index),
+        };
+        (run.long_runs_before > 0 || self.patterns.alternation(index) == Some(0))
+            && !is_sparse
+            && (PART_ROWS as u64..=self.rows).contains(&run.rows)
     }
 
     /// One value of the column by which records are sorted can determine all others.
     fn find_groups(&mut self) {
-        let steady = self.runs.iter().enumerate().filter(|(index, run)| {
-            (run.long_runs_before > 0 || self.patterns.alternation(*index) == Some(0))
-                && !self.series[*index].skips_missing
-                && run.value.is_some()
-                && (PART_ROWS as u64..self.rows).contains(&run.rows)
-        });
-        let groups = Vec::from_iter(steady.map(|(_, run)| run.rows));
-        for (run, known) in self.runs.iter_mut().zip(&mut self.group_starts) {
-            for &rows in &groups {
-                let start = Some(self.rows - rows);
-                // Stray or skipped values may have hidden the first records of the run.
-                let hidden = if run.value.is_none() || run.skipped > 0 {
-                    (PART_ROWS as u64).min(rows - PART_ROWS as u64)
-                } else {
-                    0
-                };
-                let lengths = rows - hidden..rows + PART_ROWS as u64;
-                // A group may have a few exceptions, each of which starts another run.
-                if *known == start || lengths.contains(&run.rows) {
-                    run.is_group = true;
-                    *known = start;
-                }
+        for index in 0..self.runs.len() {
+            if !self.forms_group(index) {
+                continue;
+            }
+            let group = self.runs[index];
+            let stored_key = self.patterns.group_keys.insert(index, group.value);
+            self.is_stored &= stored_key == Some(group.value);
+            let is_new = self.earlier_keys.get(&index).is_some_and(|&key| key != group.value);
+            if group.follows_another || is_new {
+                self.explain_runs(group);
+            }
+        }
+    }
+
+    fn explain_runs(&mut self, group: Run) {
+        let start = Some(self.rows - group.rows);
+        let stopped = self.patterns.stop.and_then(|stop| self.series.get(stop.series));
+        for (index, (series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
+            let vanish_together = group.value.is_none() && run.value.is_none();
+            // After a stop, the other workers start anywhere in the changed records.
+            let began_earlier =
+                !group.follows_another && stopped.is_some_and(|other| other.input == series.input);
+            if vanish_together || began_earlier {
+                continue;
+            }
+            let lull = &mut self.lulls[index];
+            lull.is_group |= group.began_with(lull.rows, 0);
+            // A group may have a few exceptions, each of which starts another run.
+            let known = &mut self.group_starts[index];
+            if *known == start || group.began_with(run.rows, run.gap_max()) {
+                run.is_group = true;
+                *known = start;
             }
         }
     }
 
     fn learn(&mut self, block: &Encoded, rows: &[usize]) {
-        for (index, (series, first)) in self.series.iter().zip(&mut self.first).enumerate() {
-            if self.patterns.rates[index].is_some() {
-                continue;
-            }
+        for (index, (series, learning)) in self.series.iter().zip(&mut self.first).enumerate() {
+            let Some(first) = learning else { continue };
             let known = first.len();
             let values = series.values(block, rows.iter().copied()).map(|(_, value)| value);
             first.extend(
                 values.skip_while(|value| known == 0 && value.is_none()).take(LEARNED_ROWS - known),
             );
-            if first.len() == LEARNED_ROWS {
-                self.patterns.learn(index, series.place, std::mem::take(first));
+            let is_final = first.len() == LEARNED_ROWS;
+            // A worker may end before it has seen that many values of a sparse input.
+            let is_estimate = series.skips_missing && known < PART_ROWS && first.len() >= PART_ROWS;
+            if is_final || is_estimate {
+                self.patterns.learn(index, series.place, first);
                 self.is_stored = false;
+            }
+            if is_final {
+                *learning = None;
             }
         }
     }
@@ -394,16 +508,53 @@ mod tests {
     }
 
     #[test]
-    fn stray_values_do_not_hide_that_a_feature_has_vanished() {
+    fn stray_values_do_not_hide_a_change() {
         let schema = schema();
-        for is_group in [false, true] {
+        for (value, is_group) in [(None, false), (None, true), (Some(7), false), (Some(7), true)] {
             let record = |at| {
-                let brand = (at < 5100 || at % 500 == 150).then(|| mix64(at) % 50);
+                let brand = if at < 5100 || at % 500 == 150 { Some(mix64(at) % 50) } else { value };
                 [Some((is_group && at >= 5100).into()), brand]
             };
             let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            assert_eq!(feed(&mut monitor, 0..10_000, record).is_none(), is_group);
+            assert_eq!(feed(&mut monitor, 0..20_000, record).is_none(), is_group);
         }
+    }
+
+    #[test]
+    fn a_worker_may_start_where_a_group_does() {
+        let schema = schema();
+        for is_group in [false, true] {
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            feed(&mut monitor, 0..5000, |at| [Some(0), Some(mix64(at) % 50)]);
+            let mut next = InputMonitor::new(&schema, monitor.patterns);
+            let stop = feed(&mut next, 5000..20_000, |_| [Some(is_group.into()), Some(7)]);
+            assert_eq!(stop.is_none(), is_group);
+        }
+    }
+
+    #[test]
+    fn other_workers_neither_erase_nor_explain_a_stop() {
+        let schema = schema();
+        let record = |at| [Some(at / 10_000), (at < 5000).then(|| mix64(at) % 50)];
+        let mut stored = InputPatterns::default();
+        for records in [0..10_000, 0..5000] {
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            let has_stopped = feed(&mut monitor, records, record).is_some();
+            stored.update(monitor.news().unwrap(), has_stopped);
+        }
+        let restarted = || InputMonitor::new(&schema, stored.clone());
+        assert!(feed(&mut restarted(), 7000..7500, record).is_some());
+        assert!(feed(&mut restarted(), 12_000..15_000, record).is_some());
+    }
+
+    #[test]
+    fn a_short_run_learns_a_sparse_input() {
+        let schema = schema();
+        let record = |at: u64| [None, at.is_multiple_of(5).then(|| mix64(at.min(5000)))];
+        let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+        feed(&mut monitor, 0..5000, record);
+        let mut next = InputMonitor::new(&schema, monitor.patterns);
+        assert!(feed(&mut next, 5000..60_000, record).is_some());
     }
 
     #[test]
@@ -478,7 +629,15 @@ mod tests {
     #[test]
     fn sorted_rare_and_hourly_features_do_not_stop_a_run() {
         let schema = schema();
-        let streams: [fn(u64) -> Record; 7] = [
+        let streams: [fn(u64) -> Record; 10] = [
+            // A group begins with too many stray values for one run.
+            |at| {
+                let varies = at < 5000 || (at < 9000 && at.is_multiple_of(60));
+                [Some((at >= 5000).into()), Some(if varies { mix64(at) % 50 } else { 7 })]
+            },
+            // A few records lack both inputs, or the last group has no key.
+            |at| [at / 5000, mix64(at.min(5000)) % 50].map(|key| (at % 99 > 0).then_some(key)),
+            |at| [(at < 5000).then_some(0), Some(mix64(at.min(5000)) % 50)],
             // Sorted items begin with those that occur once.
             |at| {
                 let item = if at < 3000 { at + 100 } else { at.ilog2().into() };

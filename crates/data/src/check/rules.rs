@@ -17,9 +17,10 @@ const WIDE_RATE: u64 = 990;
 pub(super) const SESSION_CHANGES_MIN: usize = 2;
 /// The number of records between two looks at the runs.
 pub(super) const PART_ROWS: usize = 256;
-/// An input that changes at this rate is missing in a part even if that has a few stray values, as
-/// it does when one of many producers keeps a field's old name.
+/// An input that changes at this rate counts as missing or constant despite a few stray values,
+/// which it has when one of many producers keeps a field's old form.
 pub(super) const DENSE_RATE: u64 = 250;
+/// The stray values in a whole part.
 pub(super) const STRAY_VALUES_MAX: usize = 2;
 
 /// The values of an input, row by row.
@@ -47,7 +48,7 @@ impl Series {
         series.collect()
     }
 
-    /// Returns each value in `rows`, after the number of rows that precede it.
+    /// Returns each value with its index in `rows`.
     pub(super) fn values(
         self,
         batch: &Encoded,
@@ -83,7 +84,7 @@ impl Variation {
             values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE || values.len() == rows
         };
         let is_wide = if alternates {
-            distinct >= (rows / 2).clamp(DISTINCT_MIN, ID_KEYS_MIN)
+            has_many_values(distinct, rows)
         } else {
             // Nearly every session has another user. A sorted number often ends in many zeros.
             let are_new = distinct > SESSION_CHANGES_MIN && 10 * distinct >= 9 * values.len();
@@ -91,6 +92,16 @@ impl Variation {
         };
         Self { rate, distinct, alternates, is_wide }
     }
+}
+
+/// Returns true if an input that alternates has a high cardinality.
+pub(super) fn has_many_values(distinct: usize, rows: usize) -> bool {
+    distinct >= (rows / 2).clamp(DISTINCT_MIN, ID_KEYS_MIN)
+}
+
+/// Returns how many of the `count` values in a part may be stray ones.
+pub(super) fn strays_max(count: usize) -> usize {
+    (STRAY_VALUES_MAX * count + PART_ROWS / 2) / PART_ROWS
 }
 
 /// Returns the number of overdue changes from which a run of `value` counts.

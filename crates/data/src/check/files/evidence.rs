@@ -8,10 +8,10 @@ use downpour_core::hash::salt;
 use serde::{Deserialize, Serialize};
 
 use crate::Split;
-use crate::check::inputs::{PER_MILLE, Place, VANISHED_VALUES};
+use crate::check::inputs::{PER_MILLE, Place};
 use crate::check::rules::{
-    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN,
-    STRAY_VALUES_MAX, Series, Severity, Variation, overdue_limit,
+    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN, Series,
+    Severity, Variation, has_many_values, overdue_limit, strays_max,
 };
 
 /// A column *varies* in a part in which it changes this often.
@@ -22,12 +22,14 @@ const LEARNED_ROWS: u64 = 4096;
 const RARE_PARTS: u64 = 20;
 /// Splits do not lack this many changes by chance.
 const SPLIT_CHANGES: u64 = 64;
+/// A stretch at the end of a split probably goes on in the next, and so counts from this many.
+const END_CHANGES: u64 = 2000;
 /// The stretches that are kept for each input. That many of the shortest ones prove a collapse.
 const STRETCHES_MAX: usize = 256;
 /// The groups that are kept, which is enough for the hours of a year.
 const GROUPS_MAX: usize = 1 << 14;
 
-/// The rows that have one value in one column.
+/// The rows that have one value of one input or label.
 type Group = (usize, Option<u64>);
 
 /// Returns the group of all rows of a file.
@@ -46,7 +48,15 @@ pub(super) struct Stretch {
     groups: BTreeSet<Group>,
 }
 
-/// Where a stretch lies in its split. One that the split cuts off counts sooner.
+/// The first values of a column in a part.
+#[derive(Clone, Default)]
+pub(super) struct Runs {
+    pub(super) values: Vec<Option<u64>>,
+    /// For each value, the number of consecutive rows that have it.
+    lengths: Vec<usize>,
+}
+
+/// Where a stretch lies in its split.
 #[derive(Clone, Copy)]
 pub(super) enum Extent {
     Within,
@@ -88,8 +98,11 @@ struct Column {
     learned_rows: u64,
     alternating_rows: u64,
     changes: u64,
-    /// The most values in one part.
+    /// The most values in about [`PART_ROWS`] rows.
     distinct: usize,
+    /// The values and the rows of the latest parts of a sparse column, until they are as many.
+    pooled: BTreeSet<Option<u64>>,
+    pooled_rows: usize,
     /// Until it is learned, the rows of the parts in which it is never missing, and of those in
     /// which it is [wide](Variation::is_wide).
     complete_rows: u64,
@@ -107,6 +120,36 @@ pub(super) struct Evidence {
     has_news: bool,
     /// The worst change so far, by input and by whether it was missing.
     changes: BTreeMap<(usize, bool), (Severity, Change)>,
+}
+
+impl Runs {
+    pub(super) fn push(&mut self, value: Option<u64>) {
+        match self.lengths.last_mut() {
+            Some(length) if self.values.last() == Some(&value) => *length += 1,
+            _ => {
+                self.values.push(value);
+                self.lengths.push(1);
+            }
+        }
+    }
+
+    pub(super) fn rows(&self) -> usize {
+        self.lengths.iter().sum()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.values.clear();
+        self.lengths.clear();
+    }
+
+    fn varies(&self) -> bool {
+        self.values.len() > CHANGES_MIN
+    }
+
+    fn rows_without(&self, value: Option<u64>) -> usize {
+        let runs = self.values.iter().zip(&self.lengths);
+        runs.filter(|(other, _)| **other != value).map(|(_, length)| length).sum()
+    }
 }
 
 impl Stretch {
@@ -149,10 +192,16 @@ impl Column {
         !self.is_sorted && (self.is_id || 2 * self.wide_rows >= LEARNED_ROWS)
     }
 
+    /// A few stray values that happen to share a part do not show that a group has the input.
+    fn varies_as_usual(&self, runs: &Runs) -> bool {
+        let usual = runs.rows() as u64 * self.changes / self.learned_rows.max(1);
+        runs.varies() && 2 * runs.values.len() as u64 >= usual
+    }
+
     /// Inputs that vanish or collapse together must not explain each other.
     fn can_form_group(&self, value: Option<u64>) -> bool {
         match value {
-            Some(_) => !self.skips_missing && !self.alternates(),
+            Some(_) => !self.alternates(),
             None => self.is_sorted || !(self.is_learned() || self.alternates()),
         }
     }
@@ -220,43 +269,55 @@ impl Evidence {
         self.columns.iter().map(wanted).collect()
     }
 
-    /// Takes all `values` of a column in a part, as [`Variation::new`] does.
-    pub(super) fn learn(
-        &mut self,
-        column: usize,
-        place: Place,
-        values: &[Option<u64>],
-        rows: usize,
-    ) {
-        let Variation { distinct, alternates, is_wide, .. } = Variation::new(place, values, rows);
+    /// Takes all values of a column in a part.
+    pub(super) fn learn(&mut self, column: usize, place: Place, runs: &Runs) {
+        let rows = runs.rows();
+        let Variation { alternates, is_wide, .. } = Variation::new(place, &runs.values, rows);
         let column = &mut self.columns[column];
-        column.complete_rows += if values.contains(&None) { 0 } else { rows as u64 };
-        column.wide_rows += if is_wide { rows as u64 } else { 0 };
-        if values.len() > CHANGES_MIN {
-            column.learned_rows += rows as u64;
-            column.alternating_rows += if alternates { rows as u64 } else { 0 };
-            column.changes += values.len() as u64 - 1;
-            column.distinct = column.distinct.max(distinct);
+        column.complete_rows += if runs.values.contains(&None) { 0 } else { rows as u64 };
+        // The few values of a sparse input may all differ by chance.
+        let is_sparse = column.skips_missing && 2 * rows < PART_ROWS;
+        column.wide_rows += if is_wide && !is_sparse { rows as u64 } else { 0 };
+        if !runs.varies() {
+            return;
+        }
+        column.learned_rows += rows as u64;
+        column.alternating_rows += if alternates { rows as u64 } else { 0 };
+        column.changes += runs.values.len() as u64 - 1;
+        column.pooled.extend(&runs.values);
+        column.pooled_rows += rows;
+        column.distinct = column.distinct.max(column.pooled.len());
+        if column.pooled_rows >= PART_ROWS || !is_sparse {
+            let distinct = std::mem::take(&mut column.pooled).len();
+            let pooled_rows = std::mem::take(&mut column.pooled_rows);
+            if is_sparse && has_many_values(distinct, pooled_rows) {
+                column.wide_rows += pooled_rows as u64;
+            }
         }
     }
 
-    /// Takes the first values of each column in a part. Returns the part's groups.
+    /// Takes the `runs` of each column in a part of some `rows`. Returns the part's groups.
     pub(super) fn add_part(
         &mut self,
         split: &Split,
         position: u64,
-        values: &[Vec<Option<u64>>],
+        rows: usize,
+        runs: &[Runs],
     ) -> Vec<Group> {
         self.parts += 1;
-        let varying = Vec::from_iter(values.iter().map(|values| values.len() > CHANGES_MIN));
+        let mut varying = Vec::new();
         let mut groups = Vec::new();
-        for (index, (column, values)) in self.columns.iter_mut().zip(values).enumerate() {
-            if varying[index] {
+        for (column, runs) in self.columns.iter_mut().zip(runs) {
+            varying.push(column.varies_as_usual(runs));
+            if runs.varies() {
                 column.varying_parts += 1;
                 column.first_position =
                     Some(column.first_position.unwrap_or(position).min(position));
-            } else if values.len() == 1 && column.can_form_group(values[0]) {
-                groups.push((index, values[0]));
+            } else if let [value] = runs.values[..]
+                && 2 * runs.rows() >= rows
+                && column.can_form_group(value)
+            {
+                groups.push((column.input, value));
             }
         }
         let file = self.columns.iter().any(|column| column.is_sorted).then(|| file_group(split));
@@ -273,15 +334,13 @@ impl Evidence {
         groups
     }
 
-    /// Returns the `values` of a part, without the stray ones of an input that is missing.
-    pub(super) fn without_strays<'a>(
-        &self,
-        column: usize,
-        values: &'a [Option<u64>],
-    ) -> &'a [Option<u64>] {
-        let has_few = values.iter().flatten().count() <= STRAY_VALUES_MAX;
-        let is_missing = has_few && values.contains(&None) && self.columns[column].is_dense();
-        if is_missing { &[None] } else { values }
+    /// Returns the value of a column that has no others in a part, except for stray ones.
+    pub(super) fn only_value<'a>(&self, column: usize, runs: &'a Runs) -> Option<&'a Option<u64>> {
+        if runs.varies() {
+            return None;
+        }
+        let strays = if self.columns[column].is_dense() { strays_max(runs.rows()) } else { 0 };
+        runs.values.iter().find(|&&value| runs.rows_without(value) <= strays)
     }
 
     /// Returns true if a stretch of `value` could count.
@@ -302,7 +361,7 @@ impl Evidence {
         let is_long = |stretch: &mut Stretch| {
             let limit = match extent {
                 Extent::Within => overdue_limit(stretch.value),
-                Extent::End => VANISHED_VALUES,
+                Extent::End => END_CHANGES,
                 Extent::Whole => SPLIT_CHANGES,
             };
             column.overdue(stretch) >= limit

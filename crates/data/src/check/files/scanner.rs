@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::FileMonitor;
-use super::evidence::{Extent, Stretch};
+use super::evidence::{Extent, Runs, Stretch};
 use crate::batches::Watcher;
 use crate::check::rules::PART_ROWS;
 use crate::{Encoded, Origin, RowOrder};
@@ -14,12 +14,10 @@ pub(super) struct Scanner {
     /// The first row of the current part.
     first: Option<Origin>,
     part_rows: usize,
-    /// For each column, the number of values that were looked at in the part.
-    part_counts: Vec<usize>,
-    /// The same for the current split before that part.
+    /// For each column, the number of values that were looked at in the split before that part.
     split_counts: Vec<u64>,
-    /// For each column, its values in the part, with each run reduced to one value.
-    values: Vec<Vec<Option<u64>>>,
+    /// For each column, its runs in the part.
+    runs: Vec<Runs>,
     /// For each column, the number of those after which the rest of the part does not matter.
     wanted: Vec<usize>,
     /// For each column, the stretch that reaches up to the part.
@@ -34,9 +32,8 @@ impl Scanner {
             monitor,
             first: None,
             part_rows: 0,
-            part_counts: vec![0; columns],
             split_counts: vec![0; columns],
-            values: vec![Vec::new(); columns],
+            runs: vec![Runs::default(); columns],
             wanted,
             stretches: vec![None; columns],
         }
@@ -47,23 +44,21 @@ impl Scanner {
         let position = RowOrder::position(self.monitor.order.index(&split), row);
         let rows = std::mem::take(&mut self.part_rows);
         let mut evidence = self.monitor.evidence.lock();
-        for (column, (series, values)) in self.monitor.series.iter().zip(&self.values).enumerate() {
-            if self.wanted[column] >= rows && !values.is_empty() {
-                evidence.learn(column, series.place, values, self.part_counts[column]);
+        for (column, (series, runs)) in self.monitor.series.iter().zip(&self.runs).enumerate() {
+            if self.wanted[column] >= rows && !runs.values.is_empty() {
+                evidence.learn(column, series.place, runs);
             }
         }
-        let groups = evidence.add_part(&split, position, &self.values);
-        for (column, (values, open)) in self.values.iter().zip(&mut self.stretches).enumerate() {
-            let count = std::mem::take(&mut self.part_counts[column]) as u64;
+        let groups = evidence.add_part(&split, position, rows, &self.runs);
+        for (column, (runs, open)) in self.runs.iter().zip(&mut self.stretches).enumerate() {
+            let count = runs.rows() as u64;
             if count == 0 {
                 continue;
             }
             self.split_counts[column] += count;
-            // In a part of a few rows, every value would seem to be a stray one.
-            let is_long = 4 * rows >= PART_ROWS;
-            let values = if is_long { evidence.without_strays(column, values) } else { values };
-            open.take_if(|stretch| values[..] != [stretch.value]);
-            if let [value] = values[..]
+            let only_value = evidence.only_value(column, runs);
+            open.take_if(|stretch| only_value != Some(&stretch.value));
+            if let Some(&value) = only_value
                 && evidence.is_watched(column, value)
             {
                 let new = || Stretch::new(value, position, split.clone());
@@ -71,7 +66,7 @@ impl Scanner {
                 evidence.take_if_long(column, open, Extent::Within);
             }
         }
-        self.values.iter_mut().for_each(Vec::clear);
+        self.runs.iter_mut().for_each(Runs::clear);
         self.wanted = evidence.wanted_values();
     }
 }
@@ -82,15 +77,12 @@ impl Watcher for Scanner {
             let end = batch.rows().min(start + PART_ROWS - self.part_rows);
             self.first.get_or_insert_with(|| batch.origins[start].clone());
             for (column, series) in self.monitor.series.iter().enumerate() {
-                let values = &mut self.values[column];
+                let runs = &mut self.runs[column];
                 let mut rest = series.values(batch, start..end);
-                while values.len() < self.wanted[column]
+                while runs.values.len() < self.wanted[column]
                     && let Some((_, value)) = rest.next()
                 {
-                    self.part_counts[column] += 1;
-                    if values.last() != Some(&value) {
-                        values.push(value);
-                    }
+                    runs.push(value);
                 }
             }
             self.part_rows += end - start;

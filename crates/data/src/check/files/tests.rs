@@ -134,7 +134,7 @@ fn a_recorded_change_holds_until_the_data_or_the_schema_changes() {
     let (directory, first) = open(KEY, 3000, |at| (0, (at < HALF).then(|| mix64(at) % 50)));
     let mut patterns = InputPatterns::default();
     assert_eq!(read(&first, None), Outcome::Stops);
-    assert!(first.record_change(&mut patterns));
+    first.record_change(&mut patterns);
     let stops = |inputs| check(&directory, inputs).recall_change(&patterns).is_err();
     assert!(stops(KEY) && !stops(NUMBER));
     let file = std::fs::File::open(directory.path().join("0.csv")).unwrap();
@@ -153,6 +153,25 @@ fn inputs_that_vanish_together_do_not_explain_each_other() {
 fn stray_values_do_not_hide_a_change() {
     let row = |at| (0, (at < HALF || at % 500 == 7).then(|| mix64(at) % 50));
     expect(&Outcome::Stops, KEY, row);
+    let row = |at| (0, Some(if at < 5000 || at % 500 == 7 { mix64(at) % 50 } else { 7 }));
+    expect(&Outcome::Stops, KEY, row);
+}
+
+#[test]
+fn a_group_may_have_a_cluster_of_stray_values() {
+    expect(&Outcome::Silent, KEY, |at| {
+        let is_stray = (6000..7000).contains(&at) && at.is_multiple_of(10);
+        (u64::from(at >= 6000), Some(if at < 6000 || is_stray { mix64(at) % 20 } else { 7 }))
+    });
+}
+
+#[test]
+fn a_few_missing_keys_do_not_hide_a_group() {
+    let inputs = format!("{KEY}\n[[column]]\nname = 'group'\nmissing = ['0']");
+    expect(&Outcome::Silent, &inputs, |at| match at % 40 {
+        0 => (0, None),
+        _ => (1 + at / 6000, Some(mix64(at.min(6000)) % 20)),
+    });
 }
 
 #[test]

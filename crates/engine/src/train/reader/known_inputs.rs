@@ -9,7 +9,7 @@ use downpour_model::labels::{INPUT_PATTERNS, LIST_FEATURES};
 
 use super::ReaderExit;
 use crate::Result;
-use crate::job::{Cluster, Job};
+use crate::job::{Cluster, Job, labels};
 use crate::spec::Layout;
 
 /// The forms and patterns of the inputs that a job has stored.
@@ -41,11 +41,10 @@ impl KnownInputs {
         files: &DataCheck,
         read: impl FnOnce() -> std::result::Result<(), ReaderExit>,
     ) -> std::result::Result<(), ReaderExit> {
-        let mut patterns = self.patterns.clone().unwrap_or_default();
-        files.recall_change(&patterns)?;
+        files.recall_change(&self.patterns.clone().unwrap_or_default())?;
         read().inspect_err(|_| {
-            if files.record_change(&mut patterns) {
-                self.store(&patterns);
+            if files.require_steady_inputs().is_err() {
+                self.update(|stored| files.record_change(stored));
             }
         })
     }
@@ -59,11 +58,18 @@ impl KnownInputs {
         Ok(files.recall_change(&patterns.unwrap_or_default())?)
     }
 
-    /// Stores the patterns for later workers. A failure is only logged, because this one has them.
-    pub(super) fn store(&self, patterns: &InputPatterns) {
-        let Some((cluster, job, _)) = &self.owner else { return };
-        let text = INPUT_PATTERNS.print(Some(patterns));
-        let request = cluster.coordinators().label_job(*job, INPUT_PATTERNS.key(), &text, None);
+    /// Changes the patterns for later workers. A failure is only logged, because this one has them.
+    pub(super) fn update(&self, change: impl Fn(&mut InputPatterns)) {
+        let Some((cluster, job, name)) = &self.owner else { return };
+        let request = async {
+            let status = cluster.coordinators().brief_status(name, false).await?;
+            let mut known = status.unwrap_or_default().labels;
+            let change = |stored: &mut Option<InputPatterns>| {
+                change(stored.get_or_insert_default());
+                Ok(())
+            };
+            labels::update(cluster.coordinators(), *job, &mut known, INPUT_PATTERNS, change).await
+        };
         if let Err(error) = cluster.block_on_interruptible(request) {
             tracing::warn!("cannot store how the inputs vary: {error}");
         }

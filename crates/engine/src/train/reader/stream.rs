@@ -276,7 +276,7 @@ impl<'a> StreamReader<'a> {
     fn check_inputs(&mut self, id: u64, block: &Encoded, by_arrival: &[usize]) -> Result<()> {
         let checked = self.monitor.check(&self.source.path, id, block, by_arrival);
         if let Some(patterns) = self.monitor.news() {
-            self.known.store(patterns);
+            self.known.update(|stored| stored.update(patterns, checked.is_err()));
         }
         for warning in self.monitor.take_warnings() {
             // A later incident can have the same words.
