@@ -349,22 +349,39 @@ def test_a_field_that_later_files_rename_stops_every_start(job, folder):
     assert counts(job) == [6 * keys.count(key) for key in KEYS]
 
 
+def assert_both_workers_stop(tmp_path, data, batch_size):
+    def finish(counter, batches):
+        # Without steps, no task would be finished, and the next worker would read all of them.
+        for _ in batches:
+            counter.push([1])
+
+    with Cluster(tmp_path) as cluster:
+        jobs = [cluster.job(worker=index) for index in range(2)]
+        counters = [Counter(job) for job in jobs]
+        slow, fast = (job.loader(data, SCHEMA, batch_size, shuffle=False) for job in jobs)
+        with closing(iter(slow)) as batches:
+            finish(counters[0], itertools.islice(batches, 1))
+            for counter, rest in [(counters[1], fast), (counters[0], batches)]:
+                with pytest.raises(DataError, match=r'"key" (is|has been) missing'):
+                    finish(counter, rest)
+
+
 def test_a_stop_reaches_a_worker_that_sees_too_few_changed_rows(tmp_path, folder):
     keys = mixed_keys(1500)
     # One changed file proves nothing, and the fast worker finishes the window of the first.
     for day in range(300):
         values = pd.array([None] * len(keys) if day in (150, 299) else keys, "Int64")
         pd.DataFrame({"key": values}).to_parquet(folder.path / f"day-{day:03}.parquet")
-    with Cluster(tmp_path) as cluster:
-        jobs = [cluster.job(worker=index) for index in range(2)]
-        for job in jobs:
-            Counter(job)
-        slow, fast = (job.loader(folder.path, SCHEMA, 2000, shuffle=False) for job in jobs)
-        with torch.no_grad(), closing(iter(slow)) as batches:
-            next(batches)
-            for rest in (fast, batches):
-                with pytest.raises(DataError, match='"key" is missing'):
-                    sum(map(len, rest))
+    assert_both_workers_stop(tmp_path, folder.path, 2000)
+
+
+def test_a_stop_in_a_stream_reaches_the_worker_that_gets_its_task(tmp_path, folder):
+    rows = np.arange(10_000)
+    # A rare key must be absent from more records than one task has.
+    for day in range(26):
+        keys = pd.Series(1, rows, "Int64").where((rows % 100 == 0) & (day < 15))
+        folder.add(age_s=100 - day, key=keys)
+    assert_both_workers_stop(tmp_path, folder.new(), 500)
 
 
 @pytest.mark.parametrize("is_stream", [False, True])

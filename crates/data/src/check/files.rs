@@ -14,11 +14,10 @@ mod tests;
 
 use std::sync::Arc;
 
-use downpour_core::hash::salt;
 use parking_lot::Mutex;
 
 use super::inputs::{Input, InputTally, PER_MILLE, Place};
-use super::rules::{Series, Severity};
+use super::rules::{Series, Severity, schema_hash};
 use super::{DataCheck, InputPatterns};
 use crate::batches::{NewWatcher, Watcher as _};
 use crate::encode::column::{Column, Scratch};
@@ -58,7 +57,7 @@ impl FileMonitor {
         files.sort_by_cached_key(|file| (dataset.added_ms(&file[0].file), padded(&file[0].file)));
         Self {
             order: SplitOrder::new(0, &files.concat()),
-            id: dataset.revision().map(|revision| revision ^ salt(&format!("{:?}", schema.spec()))),
+            id: dataset.revision().map(|revision| revision ^ schema_hash(schema)),
             evidence: Evidence::new(&series).into(),
             series,
         }

@@ -5,18 +5,22 @@
 //! tied to the time of day changes seldom, so it can have long runs. A run that the order of the
 //! records may explain is only reported.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use downpour_core::hash::mix64;
 use serde::{Deserialize, Serialize};
 
 use super::files::Change;
 use super::inputs::{Input, PER_MILLE, Place, VANISHED_VALUES};
 use super::rules::{
     Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX, Series, Severity,
-    Variation, overdue_limit, strays_max,
+    Variation, overdue_limit, schema_hash, strays_max,
 };
-use crate::{Encoded, Result, Schema};
+use crate::{Encoded, Error, Result, Schema};
 
 /// The number of first records from which the patterns are learned.
 const LEARNED_ROWS: usize = 2048;
@@ -28,6 +32,8 @@ const SORTED_RUNS_MIN: u8 = 2;
 const GAP_FACTOR: u64 = 16;
 /// In a [`Lull`], an input changes at most once in this many records.
 const LULL_ROWS_PER_CHANGE: usize = 16;
+/// The stops that a job keeps. Each worker stops at a block of its own.
+const STOPS_MAX: usize = 64;
 
 /// What a job knows of how its inputs vary.
 // Every index refers to `Series::all`.
@@ -53,8 +59,9 @@ pub struct InputPatterns {
     /// By series, the latest value that could form a group. The next worker may start with another.
     #[serde(default)]
     group_keys: BTreeMap<usize, Option<u64>>,
-    /// The run that has stopped a worker. Each restart would otherwise train another one.
-    stop: Option<Stop>,
+    /// The runs that have stopped workers, oldest first. Each restart would otherwise train more.
+    #[serde(default)]
+    stops: Vec<Stop>,
     /// The same for files, with a hash of them and of the schema.
     #[serde(default)]
     pub(super) stop_in_files: Option<(u64, Change)>,
@@ -63,9 +70,9 @@ pub struct InputPatterns {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stop {
     block: u64,
-    #[serde(alias = "input")]
+    /// The [hash](InputMonitor::hash) of the block, which changes with a repair or a skip.
+    hash: u64,
     series: usize,
-    /// The series' run before that block.
     run: Run,
 }
 
@@ -75,15 +82,12 @@ struct Run {
     value: Option<u64>,
     rows: u64,
     /// The rows among them that the series [skips](Series::skips_missing).
-    #[serde(default)]
     skipped: u64,
     /// Whether this worker has seen the value before the run.
-    #[serde(default)]
     follows_another: bool,
     /// Whether the run began with a new value of a column by which the records seem to be sorted.
     is_group: bool,
     /// For a wide input, the number of long runs directly before this one, as in sorted data.
-    #[serde(default)]
     long_runs_before: u8,
 }
 
@@ -98,6 +102,7 @@ struct Lull {
 
 /// Watches the records that one worker reads. It does no I/O.
 pub struct InputMonitor<'a> {
+    schema: &'a Schema,
     inputs: Vec<Input<'a>>,
     series: Vec<Series>,
     patterns: InputPatterns,
@@ -213,11 +218,15 @@ impl fmt::Display for Run {
 }
 
 impl InputPatterns {
-    /// Replaces the job's patterns with a worker's [news](InputMonitor::news). A worker that has
-    /// not stopped leaves the stop of another one in place.
-    pub fn update(&mut self, news: &Self, has_stopped: bool) {
-        let stop = if has_stopped { news.stop } else { self.stop };
-        *self = Self { stop, stop_in_files: self.stop_in_files.take(), ..news.clone() };
+    /// Replaces the job's patterns with a worker's [news](InputMonitor::news), but keeps the stops
+    /// of other workers.
+    pub fn update(&mut self, news: &Self) {
+        let Self { mut stops, stop_in_files, .. } = std::mem::take(self);
+        if let Some(stop) = news.stops.last().filter(|stop| !stops.contains(stop)) {
+            stops.push(*stop);
+        }
+        stops.drain(..stops.len().saturating_sub(STOPS_MAX));
+        *self = Self { stops, stop_in_files, ..news.clone() };
     }
 
     fn learn(&mut self, index: usize, place: Place, first: &[Option<u64>]) {
@@ -281,6 +290,7 @@ impl<'a> InputMonitor<'a> {
         let runs = (0..count).map(|index| patterns.groups.get(&index).map(group));
         let runs = runs.map(Option::unwrap_or_default).collect();
         Self {
+            schema,
             inputs: Input::all(schema),
             series,
             first: patterns.rates.iter().map(|rate| rate.is_none().then(Vec::new)).collect(),
@@ -301,6 +311,11 @@ impl<'a> InputMonitor<'a> {
         (!std::mem::replace(&mut self.is_stored, true)).then_some(&self.patterns)
     }
 
+    /// Takes the stops from the job's current patterns, before a task that another worker has left.
+    pub fn recall_stops(&mut self, stored: InputPatterns) {
+        self.patterns.stops = stored.stops;
+    }
+
     /// Returns the new warnings about changes that the order of the records may explain.
     pub fn take_warnings(&mut self) -> Vec<String> {
         std::mem::take(&mut self.warnings)
@@ -312,34 +327,48 @@ impl<'a> InputMonitor<'a> {
     /// # Errors
     /// Fails if an input has vanished or collapsed.
     pub fn check(&mut self, stream: &str, id: u64, block: &Encoded, rows: &[usize]) -> Result<()> {
-        if let Some(stop) = self.patterns.stop.filter(|stop| stop.block == id && !rows.is_empty())
-            && let Some(run) = self.runs.get_mut(stop.series)
-        {
-            *run = stop.run;
+        for stop in self.patterns.stops.iter().filter(|stop| stop.block == id) {
+            let series = self.series.get(stop.series);
+            if series.is_some_and(|&series| self.hash(series, block, rows) == stop.hash) {
+                return Err(self.error(stream, stop));
+            }
         }
-        let before = self.runs.clone();
         for part in rows.chunks(PART_ROWS) {
             self.learn(block, part);
             self.extend_runs(block, part);
             self.find_groups();
-            for (index, &earlier) in before.iter().enumerate() {
-                let Series { input, is_checked, .. } = self.series[index];
+            for index in 0..self.series.len() {
+                let series = self.series[index];
                 let run = self.runs[index];
-                let anomaly = self.patterns.anomaly(index, run).filter(|_| is_checked);
+                let anomaly = self.patterns.anomaly(index, run).filter(|_| series.is_checked);
                 match anomaly.as_ref().map(Anomaly::severity) {
                     None => {}
                     Some(Severity::Error) => {
-                        self.patterns.stop = Some(Stop { block: id, series: index, run: earlier });
+                        let hash = self.hash(series, block, rows);
+                        let stop = Stop { block: id, hash, series: index, run };
+                        self.patterns.stops.push(stop);
                         self.is_stored = false;
-                        let how = format!("{run}; `psctl stream skip` can leave them out");
-                        return Err(self.inputs[input].changed(stream, &how));
+                        return Err(self.error(stream, &stop));
                     }
-                    Some(severity) => self.report(stream, input, run, severity),
+                    Some(severity) => self.report(stream, series.input, run, severity),
                 }
             }
         }
         self.record_groups();
         Ok(())
+    }
+
+    /// Returns a hash of the schema and of the values of a series.
+    fn hash(&self, series: Series, block: &Encoded, rows: &[usize]) -> u64 {
+        let values = series.values(block, rows.iter().copied());
+        values.fold(schema_hash(self.schema), |hash, (_, value)| {
+            mix64(hash ^ value.unwrap_or(u64::MAX))
+        })
+    }
+
+    fn error(&self, stream: &str, stop: &Stop) -> Error {
+        let how = format!("{}; `psctl stream skip` can leave them out", stop.run);
+        self.inputs[self.series[stop.series].input].changed(stream, &how)
     }
 
     fn report(&mut self, stream: &str, input: usize, run: Run, severity: Severity) {
@@ -390,7 +419,7 @@ impl<'a> InputMonitor<'a> {
         };
         (run.long_runs_before > 0 || self.patterns.alternation(index) == Some(0))
             && !is_sparse
-            && (PART_ROWS as u64..=self.rows).contains(&run.rows)
+            && run.rows >= PART_ROWS as u64
     }
 
     /// One value of the column by which records are sorted can determine all others.
@@ -411,7 +440,7 @@ impl<'a> InputMonitor<'a> {
 
     fn explain_runs(&mut self, group: Run) {
         let start = Some(self.rows - group.rows);
-        let stopped = self.patterns.stop.and_then(|stop| self.series.get(stop.series));
+        let stopped = self.patterns.stops.last().and_then(|stop| self.series.get(stop.series));
         for (index, (series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
             let vanish_together = group.value.is_none() && run.value.is_none();
             // After a stop, the other workers start anywhere in the changed records.
@@ -449,213 +478,6 @@ impl<'a> InputMonitor<'a> {
             if is_final {
                 *learning = None;
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::ops::Range;
-
-    use downpour_core::hash::mix64;
-
-    use super::*;
-
-    type Record = [Option<u64>; 2];
-
-    fn schema() -> Schema {
-        Schema::parse("dim = 2\n[[key]]\ncolumns = ['item', 'brand']").unwrap()
-    }
-
-    /// Checks blocks of 500 records, and returns the first record and the error of one that fails.
-    fn feed(
-        monitor: &mut InputMonitor,
-        records: Range<u64>,
-        record: impl Fn(u64) -> Record,
-    ) -> Option<(u64, String)> {
-        let schema = schema();
-        records.step_by(500).find_map(|start| {
-            let mut block = Encoded::empty(&schema);
-            for number in start..start + 500 {
-                for (keys, key) in block.features.iter_mut().zip(record(number)) {
-                    keys.keys.extend(key);
-                    keys.end_row();
-                }
-            }
-            let checked = monitor.check("events", start, &block, &Vec::from_iter(0..500));
-            Some((start, checked.err()?.to_string()))
-        })
-    }
-
-    #[test]
-    fn a_changed_feature_stops_every_start_at_one_block() {
-        let schema = schema();
-        for (value, end, words) in [(None, 7000, "been missing"), (Some(1), 15_000, "had the same")]
-        {
-            let record = |at| {
-                [if at < 5000 { (at >= 2500).then(|| mix64(at) % 5_000_000) } else { value }, None]
-            };
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            let (start, message) = feed(&mut monitor, 0..50_000, record).unwrap();
-            assert!(
-                start == end && message.contains(&format!("\"item\" has {words}")),
-                "{message}"
-            );
-            let restarted = || InputMonitor::new(&schema, monitor.patterns.clone());
-            assert_eq!(feed(&mut restarted(), end..50_000, record), Some((start, message)));
-            assert_eq!(feed(&mut restarted(), end..50_000, |at| record(2500 + at % 2500)), None);
-        }
-    }
-
-    #[test]
-    fn stray_values_do_not_hide_a_change() {
-        let schema = schema();
-        for (value, is_group) in [(None, false), (None, true), (Some(7), false), (Some(7), true)] {
-            let record = |at| {
-                let brand = if at < 5100 || at % 500 == 150 { Some(mix64(at) % 50) } else { value };
-                [Some((is_group && at >= 5100).into()), brand]
-            };
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            assert_eq!(feed(&mut monitor, 0..20_000, record).is_none(), is_group);
-        }
-    }
-
-    #[test]
-    fn a_worker_may_start_where_a_group_does() {
-        let schema = schema();
-        for is_group in [false, true] {
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            feed(&mut monitor, 0..5000, |at| [Some(0), Some(mix64(at) % 50)]);
-            let mut next = InputMonitor::new(&schema, monitor.patterns);
-            let stop = feed(&mut next, 5000..20_000, |_| [Some(is_group.into()), Some(7)]);
-            assert_eq!(stop.is_none(), is_group);
-        }
-    }
-
-    #[test]
-    fn other_workers_neither_erase_nor_explain_a_stop() {
-        let schema = schema();
-        let record = |at| [Some(at / 10_000), (at < 5000).then(|| mix64(at) % 50)];
-        let mut stored = InputPatterns::default();
-        for records in [0..10_000, 0..5000] {
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            let has_stopped = feed(&mut monitor, records, record).is_some();
-            stored.update(monitor.news().unwrap(), has_stopped);
-        }
-        let restarted = || InputMonitor::new(&schema, stored.clone());
-        assert!(feed(&mut restarted(), 7000..7500, record).is_some());
-        assert!(feed(&mut restarted(), 12_000..15_000, record).is_some());
-    }
-
-    #[test]
-    fn a_short_run_learns_a_sparse_input() {
-        let schema = schema();
-        let record = |at: u64| [None, at.is_multiple_of(5).then(|| mix64(at.min(5000)))];
-        let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-        feed(&mut monitor, 0..5000, record);
-        let mut next = InputMonitor::new(&schema, monitor.patterns);
-        assert!(feed(&mut next, 5000..60_000, record).is_some());
-    }
-
-    #[test]
-    fn a_change_that_the_order_may_explain_gives_one_warning() {
-        let schema = schema();
-        let streams: [fn(u64) -> Record; 8] = [
-            // One of a few values is left, with or without missing ones.
-            |at| [None, Some(mix64(at.min(5000)) % 5)],
-            |at| [None, (at % 3 > 0).then(|| mix64(at.min(5000)) % 5)],
-            // One busy user does not make a sort key.
-            |at| [None, Some(if at < 5000 { mix64(at.min(4000)) } else { 0 })],
-            // Sessions lose their user, or all get the same one.
-            |at| [None, (at < 5000).then(|| mix64(at / 100))],
-            |at| [None, Some(mix64(at.min(5000) / 4))],
-            // The hour vanishes.
-            |at| [None, (at < 5000).then_some(9)],
-            // The change comes with a new date.
-            |at| [Some(at / 5000), (at < 5000).then(|| mix64(at) % 50)],
-            |at| [Some(at / 5000), Some(mix64(at.min(5000)) % 1000)],
-        ];
-        for record in streams {
-            let mut patterns = InputPatterns::default();
-            for records in [0..50_000, 50_000..100_000] {
-                let mut monitor = InputMonitor::new(&schema, patterns);
-                assert_eq!(feed(&mut monitor, records, record), None);
-                let warnings = monitor.take_warnings();
-                assert!(warnings.len() == 1 && warnings[0].contains("brand"), "{warnings:?}");
-                patterns = monitor.patterns;
-            }
-        }
-    }
-
-    #[test]
-    fn missing_values_do_not_hide_a_collapse() {
-        let schema = schema();
-        for percent in [1, 50, 90] {
-            let brand = |at: u64| (mix64(!at) % 100 >= percent).then(|| mix64(at.min(30_000)) % 50);
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            let stop = feed(&mut monitor, 0..200_000, |at| [None, brand(at)]).unwrap();
-            assert!(stop.1.contains("\"brand\" has had the same value or none"), "{stop:?}");
-            let mut restarted = InputMonitor::new(&schema, monitor.patterns);
-            assert_eq!(feed(&mut restarted, stop.0..200_000, |at| [None, brand(at)]), Some(stop));
-
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            assert_eq!(feed(&mut monitor, 0..200_000, |at| [Some(at / 30_000), brand(at)]), None);
-            assert!(monitor.take_warnings().is_empty());
-        }
-    }
-
-    #[test]
-    fn an_earlier_report_hides_no_worse_or_much_later_change() {
-        let schema = schema();
-        let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-        // Each phase has its length, its group, the number of brands and the expected warnings.
-        let phases = [
-            (5000, 0, 5, 0),
-            (20_000, 1, 1, 0),
-            (5000, 2, 5, 0),
-            (20_000, 2, 1, 1),
-            (5000, 2, 5, 0),
-            (20_000, 2, 1, 0),
-            (RECOVERED_ROWS, 2, 5, 0),
-            (20_000, 2, 1, 1),
-        ];
-        for (rows, group, brands, warnings) in phases {
-            let record = |at| [Some(group), Some(mix64(at) % brands)];
-            assert_eq!(feed(&mut monitor, 0..rows, record), None);
-            assert_eq!(monitor.take_warnings().len(), warnings, "after {} rows", monitor.rows);
-        }
-    }
-
-    #[test]
-    fn sorted_rare_and_hourly_features_do_not_stop_a_run() {
-        let schema = schema();
-        let streams: [fn(u64) -> Record; 10] = [
-            // A group begins with too many stray values for one run.
-            |at| {
-                let varies = at < 5000 || (at < 9000 && at.is_multiple_of(60));
-                [Some((at >= 5000).into()), Some(if varies { mix64(at) % 50 } else { 7 })]
-            },
-            // A few records lack both inputs, or the last group has no key.
-            |at| [at / 5000, mix64(at.min(5000)) % 50].map(|key| (at % 99 > 0).then_some(key)),
-            |at| [(at < 5000).then_some(0), Some(mix64(at.min(5000)) % 50)],
-            // Sorted items begin with those that occur once.
-            |at| {
-                let item = if at < 3000 { at + 100 } else { at.ilog2().into() };
-                [Some(item), Some(mix64(item) % 50)]
-            },
-            |at| [Some((at >= 5000).into()), (at < 5000 || at == 9000).then(|| mix64(at) % 50)],
-            |at| [Some(at / 5000), (at < 5000).then(|| mix64(at) % 50)],
-            // The most popular item comes last, and has one brand.
-            |at| [Some(at.min(5000) / 2), Some(mix64(at.min(5000) / 2) % 50)],
-            |at| [(at < 5000).then_some(at / 3), Some(mix64(at) % 50)],
-            |at| [mix64(at).is_multiple_of(100).then_some(at), None],
-            |at| [Some((at + mix64(at) % 3000 + 28_000) / 30_000), None],
-        ];
-        for record in streams {
-            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
-            assert_eq!(feed(&mut monitor, 0..101_000, record), None);
-            let mut restarted = InputMonitor::new(&schema, monitor.patterns);
-            assert_eq!(feed(&mut restarted, 101_000..130_000, record), None);
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 
+use downpour_core::hash::salt;
+
 use super::inputs::{ID_KEYS_MIN, Input, PER_MILLE, Place, VANISHED_VALUES};
 use crate::{Encoded, Schema};
 
@@ -107,6 +109,11 @@ pub(super) fn strays_max(count: usize) -> usize {
 /// Returns the number of overdue changes from which a run of `value` counts.
 pub(super) fn overdue_limit(value: Option<u64>) -> u64 {
     if value.is_none() { VANISHED_VALUES } else { COLLAPSED_CHANGES }
+}
+
+/// Returns a hash of the schema. A stop holds only while the schema stays the same.
+pub(super) fn schema_hash(schema: &Schema) -> u64 {
+    salt(&format!("{:?}", schema.spec()))
 }
 
 /// How well sound data would explain that an input's changes are overdue.

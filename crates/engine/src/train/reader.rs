@@ -182,7 +182,7 @@ impl Reader {
             let mut reader = self.check.task_reader(schema, splits, layout, epoch);
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
                 if shared.may_be_abandoned(task) {
-                    known.recall_stop_of_others(&self.check)?;
+                    self.check.recall_change(&known.fetch_patterns()?)?;
                 }
                 self.read_task(&mut reader, &order, task, &mut marks, shared)?;
                 next = self.next_task(shared)?;

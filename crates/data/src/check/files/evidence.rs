@@ -100,7 +100,7 @@ struct Column {
     changes: u64,
     /// The most values in about [`PART_ROWS`] rows.
     distinct: usize,
-    /// The values and the rows of the latest parts of a sparse column, until they are as many.
+    /// A sparse column pools the values of several parts, until they add up to [`PART_ROWS`] rows.
     pooled: BTreeSet<Option<u64>>,
     pooled_rows: usize,
     /// Until it is learned, the rows of the parts in which it is never missing, and of those in

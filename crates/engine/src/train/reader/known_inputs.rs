@@ -49,13 +49,12 @@ impl KnownInputs {
         })
     }
 
-    /// Fails if such a change has stopped another worker since this one started.
-    pub(super) fn recall_stop_of_others(&self, files: &DataCheck) -> Result<()> {
-        let Some((cluster, _, name)) = &self.owner else { return Ok(()) };
+    /// Returns the job's current patterns, which tell if another worker has stopped meanwhile.
+    pub(super) fn fetch_patterns(&self) -> Result<InputPatterns> {
+        let Some((cluster, _, name)) = &self.owner else { return Ok(InputPatterns::default()) };
         let status =
             cluster.block_on_interruptible(cluster.coordinators().brief_status(name, false))?;
-        let patterns = INPUT_PATTERNS.get(&status.unwrap_or_default().labels)?;
-        Ok(files.recall_change(&patterns.unwrap_or_default())?)
+        Ok(INPUT_PATTERNS.get(&status.unwrap_or_default().labels)?.unwrap_or_default())
     }
 
     /// Changes the patterns for later workers. A failure is only logged, because this one has them.

@@ -153,6 +153,9 @@ impl<'a> StreamReader<'a> {
         let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
+        if self.tasks.may_be_abandoned(task) {
+            self.monitor.recall_stops(self.known.fetch_patterns()?);
+        }
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
         while let Some((Shuffled { block, slots, indices, slots_before }, kept)) = next {
@@ -276,7 +279,7 @@ impl<'a> StreamReader<'a> {
     fn check_inputs(&mut self, id: u64, block: &Encoded, by_arrival: &[usize]) -> Result<()> {
         let checked = self.monitor.check(&self.source.path, id, block, by_arrival);
         if let Some(patterns) = self.monitor.news() {
-            self.known.update(|stored| stored.update(patterns, checked.is_err()));
+            self.known.update(|stored| stored.update(patterns));
         }
         for warning in self.monitor.take_warnings() {
             // A later incident can have the same words.
