@@ -18,6 +18,8 @@ use crate::check::rules::{
 const CHANGES_MIN: usize = 8;
 /// The rows of such parts that show how a column varies. Half of them suffice for a judgment.
 const LEARNED_ROWS: u64 = 4096;
+/// Stray values do not cause this many changes in a part by chance.
+const STRAY_CHANGES_MAX: usize = 16;
 /// An input is rare if it varies in fewer than one of this many parts. It may then come in bursts.
 const RARE_PARTS: u64 = 20;
 /// Splits do not lack this many changes by chance.
@@ -195,7 +197,9 @@ impl Column {
     /// A few stray values that happen to share a part do not show that a group has the input.
     fn varies_as_usual(&self, runs: &Runs) -> bool {
         let usual = runs.rows() as u64 * self.changes / self.learned_rows.max(1);
-        runs.varies() && 2 * runs.values.len() as u64 >= usual
+        let changes = runs.values.len().saturating_sub(1);
+        let needed = if changes < STRAY_CHANGES_MAX { usual } else { usual / 2 };
+        runs.varies() && changes as u64 >= needed
     }
 
     /// Inputs that vanish or collapse together must not explain each other.
@@ -264,7 +268,7 @@ impl Evidence {
     /// Returns how many of each column's values the next part must show.
     pub(super) fn wanted_values(&self) -> Vec<usize> {
         let wanted = |column: &Column| {
-            if column.learned_rows < LEARNED_ROWS { usize::MAX } else { CHANGES_MIN + 1 }
+            if column.learned_rows < LEARNED_ROWS { usize::MAX } else { STRAY_CHANGES_MAX + 1 }
         };
         self.columns.iter().map(wanted).collect()
     }
