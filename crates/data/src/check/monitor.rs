@@ -248,6 +248,10 @@ impl InputPatterns {
         self.rates[index].map(|rate| if self.ordered.contains(&index) { 0 } else { rate.into() })
     }
 
+    fn is_dense(&self, index: usize) -> bool {
+        self.alternation(index) >= Some(DENSE_RATE)
+    }
+
     /// Returns `None` if `run` is too short to mean anything.
     fn anomaly(&self, index: usize, run: Run) -> Option<Anomaly> {
         let rate = u64::from(self.rates[index]?);
@@ -275,7 +279,7 @@ impl InputPatterns {
         run.value.is_none()
             && run.values() >= VANISHED_VALUES
             && self.complete.contains(&index)
-            && self.alternation(index) < Some(DENSE_RATE)
+            && !self.is_dense(index)
     }
 }
 
@@ -399,12 +403,15 @@ impl<'a> InputMonitor<'a> {
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
         self.rows += part.len() as u64;
         for (index, (&series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
-            let is_dense = self.patterns.alternation(index) >= Some(DENSE_RATE);
             let is_wide = self.patterns.wide.contains(&index);
             let lull = &mut self.lulls[index];
-            *lull =
-                if is_dense { lull.after(run.value, series, block, part) } else { Lull::default() };
-            let continued = if is_dense { run.despite_strays(series, block, part) } else { None };
+            let continued = if self.patterns.is_dense(index) {
+                *lull = lull.after(run.value, series, block, part);
+                run.despite_strays(series, block, part)
+            } else {
+                *lull = Lull::default();
+                None
+            };
             *run = continued.unwrap_or_else(|| run.after(series, is_wide, block, part));
             run.is_group |= lull.is_group;
         }

@@ -16,7 +16,7 @@ use crate::spec::Layout;
 pub(crate) struct KnownInputs {
     /// The loop's schema, in which features that have had only single values accept no others.
     pub(super) schema: Arc<Schema>,
-    pub(super) patterns: Option<InputPatterns>,
+    pub(super) patterns: InputPatterns,
     /// Where the patterns are stored, if the schema is the job's.
     owner: Option<(Cluster, JobId, String)>,
 }
@@ -29,7 +29,7 @@ impl KnownInputs {
         let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
         Ok(Box::new(Self {
             schema: layout.schema.for_training(single.collect()).into(),
-            patterns: INPUT_PATTERNS.get(&labels)?,
+            patterns: INPUT_PATTERNS.get(&labels)?.unwrap_or_default(),
             owner: is_checked.then(|| (job.cluster().clone(), job.session().job(), job.job_name())),
         }))
     }
@@ -41,7 +41,7 @@ impl KnownInputs {
         files: &DataCheck,
         read: impl FnOnce() -> std::result::Result<(), ReaderExit>,
     ) -> std::result::Result<(), ReaderExit> {
-        files.recall_change(&self.patterns.clone().unwrap_or_default())?;
+        files.recall_change(&self.patterns)?;
         read().inspect_err(|_| {
             if files.require_steady_inputs().is_err() {
                 self.update(|stored| files.record_change(stored));
@@ -52,17 +52,15 @@ impl KnownInputs {
     /// Returns the job's current patterns, which tell if another worker has stopped meanwhile.
     pub(super) fn fetch_patterns(&self) -> Result<InputPatterns> {
         let Some((cluster, _, name)) = &self.owner else { return Ok(InputPatterns::default()) };
-        let status =
-            cluster.block_on_interruptible(cluster.coordinators().brief_status(name, false))?;
-        Ok(INPUT_PATTERNS.get(&status.unwrap_or_default().labels)?.unwrap_or_default())
+        let labels = cluster.block_on_interruptible(fetch_labels(cluster, name))?;
+        Ok(INPUT_PATTERNS.get(&labels)?.unwrap_or_default())
     }
 
     /// Changes the patterns for later workers. A failure is only logged, because this one has them.
     pub(super) fn update(&self, change: impl Fn(&mut InputPatterns)) {
         let Some((cluster, job, name)) = &self.owner else { return };
         let request = async {
-            let status = cluster.coordinators().brief_status(name, false).await?;
-            let mut known = status.unwrap_or_default().labels;
+            let mut known = fetch_labels(cluster, name).await?;
             let change = |stored: &mut Option<InputPatterns>| {
                 change(stored.get_or_insert_default());
                 Ok(())
@@ -73,4 +71,9 @@ impl KnownInputs {
             tracing::warn!("cannot store how the inputs vary: {error}");
         }
     }
+}
+
+async fn fetch_labels(cluster: &Cluster, job: &str) -> Result<HashMap<String, String>> {
+    let status = cluster.coordinators().brief_status(job, false).await?;
+    Ok(status.unwrap_or_default().labels)
 }

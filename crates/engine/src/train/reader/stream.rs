@@ -106,7 +106,7 @@ impl<'a> StreamReader<'a> {
         source: &'a Arc<StreamSource>,
         known: &'a KnownInputs,
     ) -> Self {
-        let monitor = InputMonitor::new(&known.schema, known.patterns.clone().unwrap_or_default());
+        let monitor = InputMonitor::new(&known.schema, known.patterns.clone());
         Self {
             reader,
             tasks,
