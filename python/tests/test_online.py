@@ -426,6 +426,21 @@ def test_nulls_and_list_lengths_do_not_hide_a_collapse(job, folder, is_stream, i
         train(job, Counter(job), folder.new() if is_stream else folder.path, schema)
 
 
+def test_a_sparse_id_that_collapses_in_files_stops_every_start(job, folder):
+    rows = np.arange(600_000)
+    keys = pd.Series(np.where(rows < 100_000, rows * 7919 % 1009, 7), dtype="Int64")
+    folder.add(key=keys.where(rows % 40 == 0))
+    counter = Counter(job)
+
+    def read(limit):
+        for _ in itertools.islice(job.loader(folder.path, SCHEMA, 8192), limit):
+            counter.push([1])
+
+    for limit in [None, 1]:
+        with pytest.raises(DataError, match='"key" has the same value'):
+            read(limit)
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_collapse_within_a_group_gives_a_note_by_default(job, folder, capsys, is_stream):
     keys = np.array(mixed_keys(20_000))

@@ -22,6 +22,11 @@ impl RowOrder {
     pub fn position(part: u64, row: u64) -> u64 {
         part << u32::BITS | row.min(u32::MAX.into())
     }
+
+    /// Returns the part that a [position](Self::position) is in.
+    pub(crate) fn part(position: u64) -> u64 {
+        position >> u32::BITS
+    }
 }
 
 /// The splits of a dataset, in the order in which it is read without shuffling.

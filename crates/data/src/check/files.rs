@@ -6,11 +6,15 @@
 //! Sorted data has such stretches too: in the *group* of all rows of one country, the state may be
 //! missing. A stretch therefore proves a change only if the input has varied in each of its groups,
 //! and earlier in the data. Otherwise, it gives at most a warning.
+//!
+//! A split has too few values of a sparse input for that. The [`timeline`] looks at many together.
 
 mod evidence;
+mod part;
 mod scanner;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 use std::sync::Arc;
 

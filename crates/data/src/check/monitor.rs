@@ -28,8 +28,16 @@ const LEARNED_ROWS: usize = 2048;
 const RECOVERED_ROWS: u64 = 1_000_000;
 /// The consecutive long runs that show a sort key. A single one may be a busy user's.
 const SORTED_RUNS_MIN: u8 = 2;
-/// A gap between the values of a sparse input is hardly ever this many times the mean gap.
-const GAP_FACTOR: u64 = 16;
+/// The values of a sparse input that show the mean gap between them.
+const GAP_VALUES_MIN: u64 = 16;
+/// Sound records do not lack this many changes by chance.
+const CHANCE_CHANGES: u64 = 64;
+/// Sound records do not lack an input for this many [long pauses](Pauses::long) by chance.
+const CHANCE_PAUSES: u64 = 4;
+/// The parts with a value that show how long the [`Pauses`] of an input are.
+const LEARNED_PARTS: u8 = 64;
+/// An input with [`Pauses`] has not vanished before it is missing for this many long ones.
+const VANISHED_PAUSES: u64 = 128;
 /// In a [`Lull`], an input changes at most once in this many records.
 const LULL_ROWS_PER_CHANGE: usize = 16;
 /// The stops that a job keeps. Each worker stops at a block of its own.
@@ -52,6 +60,9 @@ pub struct InputPatterns {
     wide: BTreeSet<usize>,
     /// The series that have fewer than [`DISTINCT_MIN`] values.
     narrow: BTreeSet<usize>,
+    /// The series that are too rare, or come in too few bursts, for their rate to mean much.
+    #[serde(default)]
+    pauses: BTreeMap<usize, Pauses>,
     /// By series, the value of a [group](Run::is_group) that has not ended. A worker that starts
     /// within it has not seen it begin.
     #[serde(default)]
@@ -65,6 +76,17 @@ pub struct InputPatterns {
     /// The same for files, with a hash of them and of the schema.
     #[serde(default)]
     pub(super) stop_in_files: Option<(u64, Change)>,
+}
+
+/// How long a mostly missing input has stayed away between its first values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Pauses {
+    /// The parts with a value so far, up to [`LEARNED_PARTS`].
+    parts: u8,
+    /// The most consecutive records without a value.
+    longest: u64,
+    /// The second longest pause, because the longest may have been an outage.
+    long: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +144,33 @@ pub struct InputMonitor<'a> {
     warnings: Vec<String>,
 }
 
+impl Pauses {
+    /// Returns `None` unless the `first` values are mostly missing, and for a whole part at a time.
+    fn new(first: &[Option<u64>]) -> Option<Self> {
+        let gaps = first.split(Option::is_some).map(<[_]>::len);
+        let longest = gaps.clone().max().filter(|&longest| longest >= PART_ROWS)?;
+        // An input that has not come back may have vanished already.
+        let has_come_back = gaps.rev().skip(1).any(|gap| gap >= PART_ROWS);
+        let values_max = first.len() / if has_come_back { 2 } else { 4 };
+        (first.iter().flatten().count() < values_max).then_some(Self {
+            parts: 0,
+            longest: longest as u64,
+            long: longest as u64,
+        })
+    }
+
+    /// Counts a part with a value, which follows a `pause` of that many records.
+    fn add_part(&mut self, pause: u64) {
+        self.parts += 1;
+        self.long = self.long.max(pause.min(self.longest));
+        self.longest = self.longest.max(pause);
+    }
+
+    fn is_learned(self) -> bool {
+        self.parts >= LEARNED_PARTS
+    }
+}
+
 impl Run {
     fn values(self) -> u64 {
         self.rows - self.skipped
@@ -149,15 +198,16 @@ impl Run {
         (strays <= strays_max(count)).then(|| self.extended(part.len(), count))
     }
 
-    /// Returns how many skipped rows may precede the first value of the run.
-    fn gap_max(self) -> u64 {
-        if self.values() >= GAP_FACTOR { GAP_FACTOR * self.skipped / self.values() } else { 0 }
+    /// Returns about how many rows have that many `values`.
+    fn rows_with(self, values: u64) -> u64 {
+        if self.values() >= GAP_VALUES_MIN { values * self.rows / self.values() } else { values }
     }
 
     /// Returns true if the latest `rows` began with this run, or up to a part or a `gap` apart.
     fn began_with(self, rows: u64, gap: u64) -> bool {
         let part = PART_ROWS as u64;
-        (self.rows.saturating_sub(gap.max(part)).max(part)..self.rows + part).contains(&rows)
+        let gap = gap.max(part);
+        (self.rows.saturating_sub(gap).max(part)..self.rows + gap).contains(&rows)
     }
 
     /// Returns the run at the end of the next `part`. Most such runs are one row long.
@@ -219,23 +269,58 @@ impl fmt::Display for Run {
 
 impl InputPatterns {
     /// Replaces the job's patterns with a worker's [news](InputMonitor::news), but keeps the stops
-    /// of other workers.
+    /// of other workers, and the series that they know better.
     pub fn update(&mut self, news: &Self) {
-        let Self { mut stops, stop_in_files, .. } = std::mem::take(self);
-        if let Some(stop) = news.stops.last().filter(|stop| !stops.contains(stop)) {
-            stops.push(*stop);
+        let mut stored = std::mem::replace(self, news.clone());
+        for (index, &rate) in news.rates.iter().enumerate() {
+            // A worker that has learned from changed records has a much lower rate.
+            let rate_min = stored.rates.get(index).and_then(|&rate| Some(rate?.div_ceil(2)));
+            if rate < rate_min {
+                self.copy_series(index, &stored);
+                if rate.is_some() {
+                    // The worker may be in a group instead, which must look new to the next one.
+                    self.group_keys.extend(&stored.group_keys);
+                }
+            }
+            if let Some(pauses) = self.pauses.get_mut(&index) {
+                for other in [&stored, news].iter().filter_map(|other| other.pauses.get(&index)) {
+                    pauses.parts = pauses.parts.max(other.parts);
+                    pauses.longest = pauses.longest.max(other.longest);
+                    pauses.long = pauses.long.max(other.long);
+                }
+            }
         }
-        stops.drain(..stops.len().saturating_sub(STOPS_MAX));
-        *self = Self { stops, stop_in_files, ..news.clone() };
+        if let Some(stop) = news.stops.last().filter(|stop| !stored.stops.contains(stop)) {
+            stored.stops.push(*stop);
+        }
+        self.stops = stored.stops.split_off(stored.stops.len().saturating_sub(STOPS_MAX));
+        self.stop_in_files = stored.stop_in_files;
+    }
+
+    fn copy_series(&mut self, index: usize, other: &Self) {
+        self.forget(index);
+        self.rates[index] = other.rates[index];
+        self.ordered.extend(other.ordered.get(&index));
+        self.complete.extend(other.complete.get(&index));
+        self.wide.extend(other.wide.get(&index));
+        self.narrow.extend(other.narrow.get(&index));
+        self.pauses.extend(other.pauses.get_key_value(&index));
+        self.groups.extend(other.groups.get_key_value(&index));
+    }
+
+    fn forget(&mut self, index: usize) {
+        for set in [&mut self.ordered, &mut self.complete, &mut self.wide, &mut self.narrow] {
+            set.remove(&index);
+        }
+        self.pauses.remove(&index);
     }
 
     fn learn(&mut self, index: usize, place: Place, first: &[Option<u64>]) {
         let mut values = first.to_vec();
         values.dedup();
         let variation = Variation::new(place, &values, first.len());
-        for set in [&mut self.ordered, &mut self.complete, &mut self.wide, &mut self.narrow] {
-            set.remove(&index);
-        }
+        self.forget(index);
+        self.pauses.extend(Pauses::new(first).map(|pauses| (index, pauses)));
         self.rates[index] = Some(variation.rate as u16);
         self.ordered.extend((!variation.alternates).then_some(index));
         self.complete.extend((!values.contains(&None)).then_some(index));
@@ -252,16 +337,39 @@ impl InputPatterns {
         self.alternation(index) >= Some(DENSE_RATE)
     }
 
+    /// Returns how many equal values sound data may have by chance.
+    fn chance_values(&self, index: usize) -> u64 {
+        if let Some(pauses) = self.pauses.get(&index) {
+            return CHANCE_PAUSES * pauses.long;
+        }
+        let rate = self.alternation(index).unwrap_or(0);
+        (CHANCE_CHANGES * PER_MILLE).checked_div(rate).unwrap_or(0)
+    }
+
+    /// Returns true for a number with few values, whose producer may leave out the zeros.
+    fn may_be_flag(&self, series: Series) -> bool {
+        let present = self.rates.len() / 2 + series.input;
+        matches!(series.place, Place::Number { .. })
+            && (self.rates[present].is_none() || self.narrow.contains(&present))
+    }
+
     /// Returns `None` if `run` is too short to mean anything.
-    fn anomaly(&self, index: usize, run: Run) -> Option<Anomaly> {
+    fn anomaly(&self, index: usize, series: Series, run: Run) -> Option<Anomaly> {
         let rate = u64::from(self.rates[index]?);
-        let is_overdue = run.values() * rate >= overdue_limit(run.value) * PER_MILLE;
+        let pauses = self.pauses.get(&index).filter(|_| run.value.is_none());
+        let is_pause = pauses.is_some_and(|pauses| run.rows < VANISHED_PAUSES * pauses.long);
+        // The first records had too few values of a very rare input to give a rate.
+        let has_ended = !is_pause
+            && self.alternation(index) == Some(0)
+            && pauses.is_some_and(|pauses| pauses.is_learned());
+        let is_overdue = has_ended || run.values() * rate >= overdue_limit(run.value) * PER_MILLE;
         if !is_overdue && !self.has_lost(index, run) {
             return None;
         }
-        let explanation = if run.long_runs_before >= SORTED_RUNS_MIN {
+        let is_ordered = self.ordered.contains(&index) && (!has_ended || self.may_be_flag(series));
+        let explanation = if is_pause || run.long_runs_before >= SORTED_RUNS_MIN {
             Explanation::Likely
-        } else if !is_overdue || run.is_group || self.ordered.contains(&index) {
+        } else if !is_overdue || run.is_group || is_ordered {
             Explanation::Possible
         } else {
             Explanation::None
@@ -315,9 +423,20 @@ impl<'a> InputMonitor<'a> {
         (!std::mem::replace(&mut self.is_stored, true)).then_some(&self.patterns)
     }
 
-    /// Takes the stops from the job's current patterns, before a task that another worker has left.
-    pub fn recall_stops(&mut self, stored: InputPatterns) {
-        self.patterns.stops = stored.stops;
+    /// Returns true if the monitor has checked no records yet.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.rows == 0
+    }
+
+    /// Takes the stops from the job's current patterns. A [new](Self::is_new) monitor takes
+    /// everything, because its first records may be changed ones.
+    pub fn recall(&mut self, stored: InputPatterns) {
+        if self.is_new() {
+            *self = Self::new(self.schema, stored);
+        } else {
+            self.patterns.stops = stored.stops;
+        }
     }
 
     /// Returns the new warnings about changes that the order of the records may explain.
@@ -344,7 +463,8 @@ impl<'a> InputMonitor<'a> {
             for index in 0..self.series.len() {
                 let series = self.series[index];
                 let run = self.runs[index];
-                let anomaly = self.patterns.anomaly(index, run).filter(|_| series.is_checked);
+                let anomaly =
+                    self.patterns.anomaly(index, series, run).filter(|_| series.is_checked);
                 match anomaly.as_ref().map(Anomaly::severity) {
                     None => {}
                     Some(Severity::Error) => {
@@ -393,8 +513,10 @@ impl<'a> InputMonitor<'a> {
 
     fn record_groups(&mut self) {
         let runs = self.runs.iter().enumerate();
-        let open =
-            runs.filter(|(index, run)| run.is_group && self.patterns.alternation(*index) > Some(0));
+        let can_stop = |index| {
+            self.patterns.alternation(index) > Some(0) || self.patterns.pauses.contains_key(&index)
+        };
+        let open = runs.filter(|&(index, run)| run.is_group && can_stop(index));
         let groups = open.map(|(index, run)| (index, run.value)).collect();
         self.is_stored &= groups == self.patterns.groups;
         self.patterns.groups = groups;
@@ -404,6 +526,13 @@ impl<'a> InputMonitor<'a> {
         self.rows += part.len() as u64;
         for (index, (&series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
             let is_wide = self.patterns.wide.contains(&index);
+            if let Some(pauses) = self.patterns.pauses.get_mut(&index)
+                && !pauses.is_learned()
+                && series.values(block, part.iter().copied()).any(|(_, value)| value.is_some())
+            {
+                pauses.add_part(if run.value.is_none() { run.rows } else { 0 });
+                self.is_stored = false;
+            }
             let lull = &mut self.lulls[index];
             let continued = if self.patterns.is_dense(index) {
                 *lull = lull.after(run.value, series, block, part);
@@ -460,9 +589,13 @@ impl<'a> InputMonitor<'a> {
             lull.is_group |= group.began_with(lull.rows, 0);
             // A group may have a few exceptions, each of which starts another run.
             let known = &mut self.group_starts[index];
-            if *known == start || group.began_with(run.rows, run.gap_max()) {
+            let chance = self.patterns.chance_values(index);
+            let gap = run.rows_with(chance.max(GAP_VALUES_MIN));
+            if *known == start || group.began_with(run.rows, gap) {
                 run.is_group = true;
-                *known = start;
+                if run.values() >= chance {
+                    *known = start;
+                }
             }
         }
     }
@@ -478,6 +611,11 @@ impl<'a> InputMonitor<'a> {
             let is_final = first.len() == LEARNED_ROWS;
             // A worker may end before it has seen that many values of a sparse input.
             let is_estimate = series.skips_missing && known < PART_ROWS && first.len() >= PART_ROWS;
+            if is_final && series.skips_missing && self.rows > 2 * LEARNED_ROWS as u64 {
+                // A sparse input takes so long to learn that it may have collapsed meanwhile.
+                let last_change = first.windows(2).rposition(|pair| pair[0] != pair[1]);
+                first.truncate(last_change.map_or(LEARNED_ROWS, |at| PART_ROWS.max(at + 2)));
+            }
             if is_final || is_estimate {
                 self.patterns.learn(index, series.place, first);
                 self.is_stored = false;

@@ -86,7 +86,7 @@ impl Variation {
             values.len() - distinct >= RETURNS_MIN || rate >= WIDE_RATE || values.len() == rows
         };
         let is_wide = if alternates {
-            has_many_values(distinct, rows)
+            distinct >= (rows / 2).clamp(DISTINCT_MIN, ID_KEYS_MIN)
         } else {
             // Nearly every session has another user. A sorted number often ends in many zeros.
             let are_new = distinct > SESSION_CHANGES_MIN && 10 * distinct >= 9 * values.len();
@@ -94,11 +94,6 @@ impl Variation {
         };
         Self { rate, distinct, alternates, is_wide }
     }
-}
-
-/// Returns true if an input that alternates has a high cardinality.
-pub(super) fn has_many_values(distinct: usize, rows: usize) -> bool {
-    distinct >= (rows / 2).clamp(DISTINCT_MIN, ID_KEYS_MIN)
 }
 
 /// Returns how many of the `count` values in a part may be stray ones.

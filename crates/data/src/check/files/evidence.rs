@@ -4,40 +4,27 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
-use downpour_core::hash::salt;
 use serde::{Deserialize, Serialize};
 
+use super::part::{GROUPS_MAX, Group, Part, RARE_PARTS, Runs, STRAY_CHANGES_MAX};
+use super::timeline::{JudgedRun, Timeline};
 use crate::Split;
 use crate::check::inputs::{PER_MILLE, Place};
 use crate::check::rules::{
     Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN, Series,
-    Severity, Variation, has_many_values, overdue_limit, strays_max,
+    Severity, Variation, overdue_limit, strays_max,
 };
 
-/// A column *varies* in a part in which it changes this often.
-const CHANGES_MIN: usize = 8;
-/// The rows of such parts that show how a column varies. Half of them suffice for a judgment.
+/// The rows of varying parts that show how a column varies. Half of them suffice for a judgment.
 const LEARNED_ROWS: u64 = 4096;
-/// Stray values do not cause this many changes in a part by chance.
-const STRAY_CHANGES_MAX: usize = 16;
-/// An input is rare if it varies in fewer than one of this many parts. It may then come in bursts.
-const RARE_PARTS: u64 = 20;
+/// On average, a burst of an input has fewer parts than this.
+const BURST_PARTS_MAX: u64 = 8;
 /// Splits do not lack this many changes by chance.
 const SPLIT_CHANGES: u64 = 64;
 /// A stretch at the end of a split probably goes on in the next, and so counts from this many.
 const END_CHANGES: u64 = 2000;
 /// The stretches that are kept for each input. That many of the shortest ones prove a collapse.
 const STRETCHES_MAX: usize = 256;
-/// The groups that are kept, which is enough for the hours of a year.
-const GROUPS_MAX: usize = 1 << 14;
-
-/// The rows that have one value of one input or label.
-type Group = (usize, Option<u64>);
-
-/// Returns the group of all rows of a file.
-fn file_group(split: &Split) -> Group {
-    (usize::MAX, Some(salt(&split.file)))
-}
 
 /// Consecutive rows in which an input has one value.
 #[derive(Clone)]
@@ -48,14 +35,6 @@ pub(super) struct Stretch {
     position: u64,
     split: Arc<Split>,
     groups: BTreeSet<Group>,
-}
-
-/// The first values of a column in a part.
-#[derive(Clone, Default)]
-pub(super) struct Runs {
-    pub(super) values: Vec<Option<u64>>,
-    /// For each value, the number of consecutive rows that have it.
-    lengths: Vec<usize>,
 }
 
 /// Where a stretch lies in its split.
@@ -93,18 +72,18 @@ struct Column {
     is_id: bool,
     /// Whether all of the model's earlier data had it.
     is_established: bool,
-    /// The number of parts in which it varies, and the position of the earliest.
+    /// The number of parts in which it varies, and the positions of the earliest and the latest.
     varying_parts: u64,
     first_position: Option<u64>,
+    last_position: u64,
     /// The rows that it was learned from, those of them that alternate, and their changes.
     learned_rows: u64,
     alternating_rows: u64,
     changes: u64,
-    /// The most values in about [`PART_ROWS`] rows.
+    /// The most values in a part.
     distinct: usize,
-    /// A sparse column pools the values of several parts, until they add up to [`PART_ROWS`] rows.
-    pooled: BTreeSet<Option<u64>>,
-    pooled_rows: usize,
+    /// How often it has varied again within a split after a stretch, by whether that was missing.
+    comebacks: [u64; 2],
     /// Until it is learned, the rows of the parts in which it is never missing, and of those in
     /// which it is [wide](Variation::is_wide).
     complete_rows: u64,
@@ -112,9 +91,9 @@ struct Column {
     stretches: VecDeque<Stretch>,
 }
 
-#[derive(Default)]
 pub(super) struct Evidence {
     columns: Vec<Column>,
+    timeline: Timeline,
     parts: u64,
     /// For each group, whether each column has varied in it.
     groups: BTreeMap<Group, Vec<bool>>,
@@ -122,36 +101,6 @@ pub(super) struct Evidence {
     has_news: bool,
     /// The worst change so far, by input and by whether it was missing.
     changes: BTreeMap<(usize, bool), (Severity, Change)>,
-}
-
-impl Runs {
-    pub(super) fn push(&mut self, value: Option<u64>) {
-        match self.lengths.last_mut() {
-            Some(length) if self.values.last() == Some(&value) => *length += 1,
-            _ => {
-                self.values.push(value);
-                self.lengths.push(1);
-            }
-        }
-    }
-
-    pub(super) fn rows(&self) -> usize {
-        self.lengths.iter().sum()
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.values.clear();
-        self.lengths.clear();
-    }
-
-    fn varies(&self) -> bool {
-        self.values.len() > CHANGES_MIN
-    }
-
-    fn rows_without(&self, value: Option<u64>) -> usize {
-        let runs = self.values.iter().zip(&self.lengths);
-        runs.filter(|(other, _)| **other != value).map(|(_, length)| length).sum()
-    }
 }
 
 impl Stretch {
@@ -222,6 +171,23 @@ impl Column {
         }
     }
 
+    /// `earliest` adds what the [`Timeline`] knows of the column.
+    fn anomaly(
+        &self,
+        is_missing: bool,
+        earliest: Option<&Variation>,
+        explanation: Explanation,
+    ) -> Anomaly {
+        let distinct = earliest.map_or(0, |earliest| earliest.distinct).max(self.distinct);
+        let was_wide = earliest.is_some_and(|earliest| earliest.is_wide) && !self.is_sorted;
+        Anomaly {
+            is_missing,
+            is_narrow: distinct < DISTINCT_MIN,
+            is_wide: self.is_wide() || was_wide,
+            explanation,
+        }
+    }
+
     /// Returns the change that the stretches which `count` add up to.
     fn change(&self, counts: impl Fn(&Stretch) -> bool) -> Option<Change> {
         let mut by_value = BTreeMap::<Option<u64>, u64>::new();
@@ -244,7 +210,14 @@ impl Evidence {
         let columns = series.iter().map(|&Series { input, is_checked, skips_missing, .. }| {
             Column { input, is_checked, skips_missing, ..Column::default() }
         });
-        Self { columns: columns.collect(), ..Self::default() }
+        Self {
+            columns: columns.collect(),
+            timeline: Timeline::new(series),
+            parts: 0,
+            groups: BTreeMap::new(),
+            has_news: false,
+            changes: BTreeMap::new(),
+        }
     }
 
     /// Takes what a chunk of the sample has shown of an input.
@@ -276,7 +249,8 @@ impl Evidence {
     /// Takes all values of a column in a part.
     pub(super) fn learn(&mut self, column: usize, place: Place, runs: &Runs) {
         let rows = runs.rows();
-        let Variation { alternates, is_wide, .. } = Variation::new(place, &runs.values, rows);
+        let Variation { alternates, is_wide, distinct, .. } =
+            Variation::new(place, &runs.values, rows);
         let column = &mut self.columns[column];
         column.complete_rows += if runs.values.contains(&None) { 0 } else { rows as u64 };
         // The few values of a sparse input may all differ by chance.
@@ -288,26 +262,12 @@ impl Evidence {
         column.learned_rows += rows as u64;
         column.alternating_rows += if alternates { rows as u64 } else { 0 };
         column.changes += runs.values.len() as u64 - 1;
-        column.pooled.extend(&runs.values);
-        column.pooled_rows += rows;
-        column.distinct = column.distinct.max(column.pooled.len());
-        if column.pooled_rows >= PART_ROWS || !is_sparse {
-            let distinct = std::mem::take(&mut column.pooled).len();
-            let pooled_rows = std::mem::take(&mut column.pooled_rows);
-            if is_sparse && has_many_values(distinct, pooled_rows) {
-                column.wide_rows += pooled_rows as u64;
-            }
-        }
+        column.distinct = column.distinct.max(distinct);
     }
 
-    /// Takes the `runs` of each column in a part of some `rows`. Returns the part's groups.
-    pub(super) fn add_part(
-        &mut self,
-        split: &Split,
-        position: u64,
-        rows: usize,
-        runs: &[Runs],
-    ) -> Vec<Group> {
+    /// Records which columns vary in a part, and returns its groups.
+    pub(super) fn add_part(&mut self, part: &Part) -> Vec<Group> {
+        let &Part { split, position, rows, runs } = part;
         self.parts += 1;
         let mut varying = Vec::new();
         let mut groups = Vec::new();
@@ -315,16 +275,19 @@ impl Evidence {
             varying.push(column.varies_as_usual(runs));
             if runs.varies() {
                 column.varying_parts += 1;
+                column.last_position = column.last_position.max(position);
                 column.first_position =
                     Some(column.first_position.unwrap_or(position).min(position));
             } else if let [value] = runs.values[..]
                 && 2 * runs.rows() >= rows
                 && column.can_form_group(value)
             {
-                groups.push((column.input, value));
+                groups.push(Group::Value { input: column.input, value });
             }
         }
-        let file = self.columns.iter().any(|column| column.is_sorted).then(|| file_group(split));
+        let file =
+            self.columns.iter().any(|column| column.is_sorted).then(|| Group::file_of(split));
+        self.timeline.add(part, groups.iter().copied().chain(file));
         for group in groups.iter().chain(&file) {
             if let Some(known) = self.groups.get_mut(group) {
                 for (has_varied, &varies) in known.iter_mut().zip(&varying) {
@@ -352,6 +315,11 @@ impl Evidence {
         let column = &self.columns[column];
         let is_unusual = if value.is_none() { column.is_complete() } else { column.is_wide() };
         column.is_checked && (column.changes > 0 || is_unusual)
+    }
+
+    /// Notes that a column varies again after a stretch in the same split.
+    pub(super) fn add_comeback(&mut self, column: usize, was_missing: bool) {
+        self.columns[column].comebacks[usize::from(was_missing)] += 1;
     }
 
     /// Takes an `open` stretch if it counts. A burst within a split must reach the limit by itself.
@@ -389,48 +357,93 @@ impl Evidence {
                 self.judge_column(index, false, &mut judgment);
             }
         }
+        if self.change().is_none() {
+            let can_form_group = |index: usize, value| self.columns[index].can_form_group(value);
+            for overdue in self.timeline.judge(can_form_group) {
+                self.judge_run(&overdue, &mut judgment);
+            }
+        }
         judgment.has_alarm |= self.change().is_some();
         judgment
     }
 
     fn judge_column(&mut self, index: usize, is_missing: bool, judgment: &mut Judgment) {
         let column = &self.columns[index];
-        let subject = (column.input, is_missing);
-        let known = self.changes.get(&subject).map(|&(severity, _)| severity);
+        if column.stretches.iter().all(|stretch| stretch.value.is_none() != is_missing) {
+            return;
+        }
+        // A part has too few values of a sparse input to show how many there are.
+        let variation = column.skips_missing.then(|| self.timeline.variation(index)).flatten();
+        let variation = variation.filter(|variation| variation.alternates);
+        let is_bursty = self.is_bursty(index, is_missing);
+        let known = self.severity(column.input, is_missing);
         let severities = [Severity::Error, Severity::Warning, Severity::Note];
         for severity in severities.into_iter().filter(|&severity| Some(severity) > known) {
             let counts = |stretch: &Stretch| {
+                // Only the timeline can tell the end of the bursts from a pause.
+                let explanation =
+                    if is_bursty { Explanation::Likely } else { self.explanation(index, stretch) };
                 stretch.value.is_none() == is_missing
-                    && self.anomaly(index, stretch).severity() >= severity
+                    && column.anomaly(is_missing, variation.as_ref(), explanation).severity()
+                        >= severity
             };
-            let Some(change) = column.change(counts) else { continue };
-            if severity == Severity::Note {
-                judgment.notes.push(change.clone());
-            } else {
-                judgment.has_alarm = true;
+            if let Some(change) = column.change(counts) {
+                return self.report(severity, change, judgment);
             }
-            self.changes.insert(subject, (severity, change));
-            return;
         }
     }
 
-    fn anomaly(&self, index: usize, stretch: &Stretch) -> Anomaly {
+    fn judge_run(&mut self, run: &JudgedRun, judgment: &mut Judgment) {
+        let column = &self.columns[run.series];
+        let explanation = match run.explanation {
+            Explanation::None if column.is_sorted => Explanation::Possible,
+            other => other,
+        };
+        let is_missing = run.is_missing;
+        let severity = column.anomaly(is_missing, Some(&run.variation), explanation).severity();
+        if Some(severity) > self.severity(column.input, is_missing) {
+            let change = Change { input: column.input, is_missing, split: run.split.to_string() };
+            self.report(severity, change, judgment);
+        }
+    }
+
+    /// Returns the severity of the worst report so far.
+    fn severity(&self, input: usize, is_missing: bool) -> Option<Severity> {
+        self.changes.get(&(input, is_missing)).map(|&(severity, _)| severity)
+    }
+
+    fn report(&mut self, severity: Severity, change: Change, judgment: &mut Judgment) {
+        if severity == Severity::Note {
+            judgment.notes.push(change.clone());
+        } else {
+            judgment.has_alarm = true;
+        }
+        self.changes.insert((change.input, change.is_missing), (severity, change));
+    }
+
+    fn is_bursty(&self, index: usize, is_missing: bool) -> bool {
+        let Column { varying_parts, comebacks, first_position, last_position, .. } =
+            self.columns[index];
+        let Some(first_position) = first_position else { return false };
+        let are_short = varying_parts < comebacks[usize::from(is_missing)] * BURST_PARTS_MAX;
+        let varying = first_position..=last_position;
+        // Small files of which every other one has changed must not pass for bursts.
+        (are_short && 2 * varying_parts < self.parts)
+            || (4 * varying_parts < self.parts
+                && self.timeline.has_bursts_across_splits(index, &varying))
+    }
+
+    fn explanation(&self, index: usize, stretch: &Stretch) -> Explanation {
         let column = &self.columns[index];
         let is_rare = column.varying_parts * RARE_PARTS < self.parts;
         let is_common = column.is_established || (column.is_learned() && !is_rare);
         let was_dense = column.is_complete() || (column.is_learned() && column.is_dense());
-        let explanation = if !is_common && !was_dense {
+        if !is_common && !was_dense {
             Explanation::Likely
         } else if !is_common || !column.alternates() || self.order_explains(index, stretch) {
             Explanation::Possible
         } else {
             Explanation::None
-        };
-        Anomaly {
-            is_missing: stretch.value.is_none(),
-            is_narrow: column.distinct < DISTINCT_MIN,
-            is_wide: column.is_wide(),
-            explanation,
         }
     }
 
@@ -441,7 +454,7 @@ impl Evidence {
         let is_older = column.first_position > Some(stretch.position) && !is_expected;
         let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[index]);
         // In a sorted file, the input may depend on a range of the sort key.
-        let is_range = has_varied(&file_group(&stretch.split));
+        let is_range = has_varied(&Group::file_of(&stretch.split));
         is_older || is_range || !stretch.groups.iter().all(has_varied)
     }
 

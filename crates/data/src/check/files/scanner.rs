@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::FileMonitor;
-use super::evidence::{Extent, Runs, Stretch};
+use super::evidence::{Extent, Stretch};
+use super::part::{Part, Runs};
 use crate::batches::Watcher;
 use crate::check::rules::PART_ROWS;
 use crate::{Encoded, Origin, RowOrder};
@@ -16,6 +17,8 @@ pub(super) struct Scanner {
     part_rows: usize,
     /// For each column, the number of values that were looked at in the split before that part.
     split_counts: Vec<u64>,
+    /// For each column that has stopped varying in the split, whether it was missing.
+    was_missing: Vec<Option<bool>>,
     /// For each column, its runs in the part.
     runs: Vec<Runs>,
     /// For each column, the number of those after which the rest of the part does not matter.
@@ -33,6 +36,7 @@ impl Scanner {
             first: None,
             part_rows: 0,
             split_counts: vec![0; columns],
+            was_missing: vec![None; columns],
             runs: vec![Runs::default(); columns],
             wanted,
             stretches: vec![None; columns],
@@ -49,14 +53,19 @@ impl Scanner {
                 evidence.learn(column, series.place, runs);
             }
         }
-        let groups = evidence.add_part(&split, position, rows, &self.runs);
+        let groups = evidence.add_part(&Part { split: &split, position, rows, runs: &self.runs });
         for (column, (runs, open)) in self.runs.iter().zip(&mut self.stretches).enumerate() {
             let count = runs.rows() as u64;
             if count == 0 {
                 continue;
             }
-            self.split_counts[column] += count;
             let only_value = evidence.only_value(column, runs);
+            if let Some(value) = only_value {
+                self.was_missing[column] = Some(value.is_none());
+            } else if let Some(was_missing) = self.was_missing[column].take_if(|_| runs.varies()) {
+                evidence.add_comeback(column, was_missing);
+            }
+            self.split_counts[column] += count;
             open.take_if(|stretch| only_value != Some(&stretch.value));
             if let Some(&value) = only_value
                 && evidence.is_watched(column, value)
@@ -96,6 +105,7 @@ impl Watcher for Scanner {
     /// A stretch that is too short to count goes on if it fills the split.
     fn end_split(&mut self) {
         self.end_part();
+        self.was_missing.fill(None);
         let mut evidence = self.monitor.evidence.lock();
         for (column, open) in self.stretches.iter_mut().enumerate() {
             let count = std::mem::take(&mut self.split_counts[column]);

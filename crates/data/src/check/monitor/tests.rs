@@ -85,6 +85,35 @@ fn other_workers_neither_erase_nor_explain_a_stop() {
 }
 
 #[test]
+fn a_worker_that_sees_only_changed_records_erases_no_rate() {
+    let schema = schema();
+    for value in [None, Some(7)] {
+        let record = |at| [Some(mix64(at)), if at < 5000 { Some(mix64(at) % 50) } else { value }];
+        let mut stored = InputPatterns::default();
+        let mut idle = InputMonitor::new(&schema, stored.clone());
+        for records in [0..5000, 5000..10_000] {
+            let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+            assert_eq!(feed(&mut monitor, records, record), None);
+            stored.update(monitor.news().unwrap());
+        }
+        idle.recall(stored);
+        assert!(feed(&mut idle, 10_000..25_000, record).is_some());
+    }
+}
+
+#[test]
+fn an_early_outage_does_not_hide_the_end_of_a_sparse_input() {
+    let schema = schema();
+    let record = |at: u64| {
+        let is_sent = at < 8000 || (48_000..60_000).contains(&at);
+        [None, (is_sent && mix64(at).is_multiple_of(100)).then_some(at)]
+    };
+    let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
+    assert_eq!(feed(&mut monitor, 0..130_000, record), None);
+    assert!(feed(&mut monitor, 130_000..300_000, record).is_some());
+}
+
+#[test]
 fn a_short_run_learns_a_sparse_input() {
     let schema = schema();
     let record = |at: u64| [None, at.is_multiple_of(5).then(|| mix64(at.min(5000)))];

@@ -49,7 +49,7 @@ impl KnownInputs {
         })
     }
 
-    /// Returns the job's current patterns, which tell if another worker has stopped meanwhile.
+    /// Returns the job's current patterns, with what other workers have found meanwhile.
     pub(super) fn fetch_patterns(&self) -> Result<InputPatterns> {
         let Some((cluster, _, name)) = &self.owner else { return Ok(InputPatterns::default()) };
         let labels = cluster.block_on_interruptible(fetch_labels(cluster, name))?;

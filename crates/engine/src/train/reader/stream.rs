@@ -153,8 +153,8 @@ impl<'a> StreamReader<'a> {
         let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
-        if self.tasks.may_be_abandoned(task) {
-            self.monitor.recall_stops(self.known.fetch_patterns()?);
+        if self.monitor.is_new() || self.tasks.may_be_abandoned(task) {
+            self.monitor.recall(self.known.fetch_patterns()?);
         }
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
