@@ -302,6 +302,26 @@ def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
     assert sum(counts(job)) == 2 * len(keys)
 
 
+def test_any_input_that_is_constant_in_later_files_is_named(job, tmp_path, capsys):
+    rows = np.arange(110_000)
+    coupon = pd.Series(rows * 7919 % 1009, dtype="Int64").where(rows % 50 == 0)
+    first = pd.DataFrame({"key": coupon, "price": rows * 31 % 997, "hour": rows % 24})
+    schema = SCHEMA | {"number": [{"columns": ["price", "hour"]}]}
+    counter = Counter(job)
+
+    def read(name, data):
+        data.to_parquet(tmp_path / f"{name}.parquet")
+        for _ in job.loader(tmp_path / f"{name}.parquet", schema, 8192):
+            counter.push([1])
+
+    read("first", first[:20_000])
+    for name in ["key", "price"]:
+        with pytest.raises(DataError, match=f'"{name}" has the same value'):
+            read(name, first.assign(**{name: first[name] * 0 + 7}))
+    read("hour", first[:2000].assign(hour=9))
+    assert capsys.readouterr().err.count('"hour" has the same value') == 1
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_stray_quotes_do_not_hide_lines_in_one_bad_record(job, folder, is_stream):
     lines = [f"{key},1\n" for key in range(2000)]
@@ -428,7 +448,8 @@ def test_nulls_and_list_lengths_do_not_hide_a_collapse(job, folder, is_stream, i
 
 def test_a_sparse_id_that_collapses_in_files_stops_every_start(job, folder):
     rows = np.arange(600_000)
-    keys = pd.Series(np.where(rows < 100_000, rows * 7919 % 1009, 7), dtype="Int64")
+    ids = np.random.default_rng(0).integers(1000, size=len(rows))
+    keys = pd.Series(np.where(rows < 100_000, ids, 7), dtype="Int64")
     folder.add(key=keys.where(rows % 40 == 0))
     counter = Counter(job)
 

@@ -29,7 +29,7 @@ use crate::{
 };
 use files::FileMonitor;
 use findings::Findings;
-pub use inputs::NOTE_TARGET;
+pub use inputs::{Cardinality, NOTE_TARGET};
 pub use monitor::{InputMonitor, InputPatterns};
 pub use tally::LargeValues;
 use tally::Tally;
@@ -166,6 +166,7 @@ impl DataCheck {
             if sampled.insert(&split.file)
                 || check.is_open()
                 || check.schema.spec().condition.is_some()
+                || (options.trains && check.tally().inputs.needs_more_values())
                 || (index < LIST_SPLITS && has_lists())
             {
                 let mut reader = SplitReader::open(check.dataset.clone(), &encoder, split.clone())?;

@@ -48,7 +48,8 @@ pub use arrow_array::RecordBatch;
 pub use batches::Batches;
 pub use catalog::Catalog;
 pub use check::{
-    CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues, NOTE_TARGET,
+    Cardinality, CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues,
+    NOTE_TARGET,
 };
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};

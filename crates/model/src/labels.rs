@@ -13,7 +13,7 @@ use std::str::FromStr;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_data::{InputPatterns, Inventory};
+use downpour_data::{Cardinality, InputPatterns, Inventory};
 use downpour_proto::v1;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -45,8 +45,8 @@ pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
 /// For each input, how many of a thousand rows of the job's first files had it.
 pub static INPUT_PRESENCE: Label<Vec<u16>> = Label::json("input-presence");
-/// The features that have had hundreds of keys in the job's files.
-pub static ID_FEATURES: Label<BTreeSet<String>> = Label::json("id-features");
+/// For each input, the highest cardinality that it has had in the job's files.
+pub static INPUT_CARDINALITIES: Label<Vec<Cardinality>> = Label::json("input-cardinalities");
 /// How the inputs vary in the job's stream, and which change has stopped a worker.
 pub static INPUT_PATTERNS: Label<InputPatterns> = Label::json("input-patterns");
 /// The latest datasets that the model was trained on, oldest first.

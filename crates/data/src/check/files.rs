@@ -79,7 +79,9 @@ impl FileMonitor {
             let is_known = self.evidence.lock().is_sorted(index);
             let is_sorted =
                 is_known || input.columns.iter().any(|name| is_sorted(encoder, chunk, name));
-            self.evidence.lock().describe(index, is_sorted, tally.is_id(index));
+            let is_id =
+                matches!(input.place, Place::Feature(_)) && tally.has_hundreds_of_values(index);
+            self.evidence.lock().describe(index, is_sorted, is_id);
         }
         let mut scanner = Scanner::new(self.clone());
         scanner.add(batch, 0);

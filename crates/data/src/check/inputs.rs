@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use super::{DataCheck, SAMPLE_SPLITS, spread};
+use serde::{Deserialize, Serialize};
+
+use super::{DataCheck, SAMPLE_SPLITS, SEARCH_SPLITS, spread};
 use crate::split_reader::SplitReader;
 use crate::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
 
@@ -23,6 +25,22 @@ const LIST_SHARE_MIN: f64 = 0.01;
 /// A feature with this many keys is an ID. One with fewer, such as the hour or the country, may
 /// well be constant or missing in some files.
 pub(super) const ID_KEYS_MIN: usize = 400;
+/// An input is sparse if fewer than one of this many rows has it.
+const SPARSE_ROWS: u64 = 10;
+/// The sample has few rows with a sparse input, so this many values show a high cardinality.
+const SPARSE_VALUES_MIN: usize = 64;
+
+/// How many values an input has had in a sample of files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cardinality {
+    /// At most one value.
+    One,
+    /// Several values, as an hour has. Other files may well have only one of them.
+    Low,
+    /// Many values, as an ID or a price has.
+    High,
+}
 
 /// A feature or a column of numbers.
 pub(super) struct Input<'a> {
@@ -125,20 +143,21 @@ pub(super) struct InputTally {
     forms: BTreeMap<String, [u64; 2]>,
     /// By feature, what the first sizable batch suggests to be wrong.
     doubts: BTreeMap<usize, Option<&'static str>>,
-    /// For each feature, its first [`ID_KEYS_MIN`] keys.
+    /// For each [`Input`], its first [`ID_KEYS_MIN`] keys or numbers.
     keys: Vec<BTreeSet<u64>>,
 }
 
 impl InputTally {
     pub(super) fn new(schema: &Schema) -> Self {
         let present = vec![0; Input::all(schema).len()];
+        let keys = vec![BTreeSet::new(); present.len()];
         Self {
             rows_read: 0,
             rows: 0,
             present,
             forms: BTreeMap::new(),
             doubts: BTreeMap::new(),
-            keys: vec![BTreeSet::new(); schema.features().len()],
+            keys,
         }
     }
 
@@ -146,9 +165,13 @@ impl InputTally {
     pub(super) fn add(&mut self, schema: &Schema, chunk: &Chunk, batch: &Encoded) {
         self.rows_read += chunk.rows.len() as u64;
         self.rows += batch.rows() as u64;
-        for (input, present) in Input::all(schema).iter().zip(&mut self.present) {
-            *present +=
-                (0..batch.rows()).filter_map(|row| input.place.value(batch, row)).count() as u64;
+        for (index, input) in Input::all(schema).iter().enumerate() {
+            let values = (0..batch.rows()).filter_map(|row| input.place.value(batch, row));
+            self.present[index] += values.clone().count() as u64;
+            match input.place {
+                Place::Feature(at) => self.add_keys(index, batch.features[at].keys.iter().copied()),
+                _ => self.add_keys(index, values),
+            }
         }
         for (field, values) in chunk.batch.schema_ref().fields().iter().zip(chunk.batch.columns()) {
             if !field.data_type().is_null() {
@@ -158,20 +181,42 @@ impl InputTally {
             }
         }
         for (index, (feature, keys)) in schema.features().iter().zip(&batch.features).enumerate() {
-            for &key in &keys.keys {
-                if self.is_id(index) {
-                    break;
-                }
-                self.keys[index].insert(key);
-            }
             if batch.rows() as u64 >= ROWS_MIN && feature.weight_column().is_none() {
                 self.doubts.entry(index).or_insert_with(|| doubt(keys, batch.rows()));
             }
         }
     }
 
-    pub(super) fn is_id(&self, input: usize) -> bool {
-        self.keys.get(input).is_some_and(|keys| keys.len() >= ID_KEYS_MIN)
+    fn add_keys(&mut self, input: usize, keys: impl Iterator<Item = u64>) {
+        for key in keys {
+            if self.has_hundreds_of_values(input) {
+                break;
+            }
+            self.keys[input].insert(key);
+        }
+    }
+
+    pub(super) fn has_hundreds_of_values(&self, input: usize) -> bool {
+        self.keys[input].len() >= ID_KEYS_MIN
+    }
+
+    fn is_sparse(&self, input: usize) -> bool {
+        self.present[input] * SPARSE_ROWS < self.rows
+    }
+
+    /// Returns true if more rows may show that a sparse input has a high cardinality.
+    pub(super) fn needs_more_values(&self) -> bool {
+        (0..self.keys.len())
+            .any(|input| self.is_sparse(input) && self.cardinality(input) < Cardinality::High)
+    }
+
+    fn cardinality(&self, input: usize) -> Cardinality {
+        match self.keys[input].len() {
+            0 | 1 => Cardinality::One,
+            ID_KEYS_MIN.. => Cardinality::High,
+            SPARSE_VALUES_MIN.. if self.is_sparse(input) => Cardinality::High,
+            _ => Cardinality::Low,
+        }
     }
 
     /// Returns the share of a column's values that are lists, maps or vectors, if it has a type.
@@ -253,46 +298,69 @@ impl DataCheck {
         Ok(())
     }
 
-    /// Adds the features that the sample shows to be IDs to `known`.
+    /// Adds the sample to `known`, which has the highest cardinality of each input so far.
+    pub fn update_cardinalities(&self, known: &mut Vec<Cardinality>) {
+        let inputs = &self.tally().inputs;
+        known.resize(inputs.keys.len(), Cardinality::One);
+        for (index, cardinality) in known.iter_mut().enumerate() {
+            *cardinality = inputs.cardinality(index).max(*cardinality);
+        }
+    }
+
+    /// Compares the data with the cardinalities in a model's `earlier` data, and logs a note for
+    /// each input that had a low one and now has one value.
     ///
     /// # Errors
-    /// Fails if a known ID has collapsed to one key, or if the data cannot be read.
-    pub fn update_ids(&self, known: &mut BTreeSet<String>) -> Result<()> {
-        let inputs = Input::all(&self.schema).into_iter().take(self.schema.features().len());
-        for (index, input) in inputs.enumerate() {
-            if self.tally().inputs.is_id(index) {
-                known.insert(input.name.into());
-            } else if known.contains(input.name)
-                && input.is_checked(&self.schema)
-                && let rows @ VANISHED_VALUES.. = self.rows_with_one_key(index)?
-            {
-                let how = format!(
-                    "has the same value in {rows} rows from all over the data, but had hundreds in \
-                     the model's earlier data"
-                );
+    /// Fails if an input had a high cardinality and now has one value, or if the data cannot be
+    /// read.
+    pub fn require_cardinalities(&self, earlier: &[Cardinality]) -> Result<()> {
+        for (index, (input, &earlier)) in Input::all(&self.schema).iter().zip(earlier).enumerate() {
+            if earlier == Cardinality::One || !input.is_checked(&self.schema) {
+                continue;
+            }
+            let is_high = earlier == Cardinality::High;
+            let rows = self.rows_with_one_value(index, is_high)?;
+            let how = format!(
+                "has the same value in {rows} rows from all over the data, but had {} in the \
+                 model's earlier data",
+                if is_high { "many" } else { "several" }
+            );
+            if is_high && rows >= VANISHED_VALUES {
                 return Err(input.changed(&self.name, &how));
+            }
+            if rows >= ROWS_MIN {
+                input.note(&self.name, how);
             }
         }
         Ok(())
     }
 
-    /// Reads whole splits while a feature has a single key. Returns 0 if it has several.
-    fn rows_with_one_key(&self, feature: usize) -> Result<u64> {
-        let has_one_key = || self.tally().inputs.keys[feature].len() == 1;
-        let mut rows = 0;
-        if has_one_key() {
-            let encoder = self.encoder();
-            for split in spread(self.dataset.splits()?).into_iter().take(SAMPLE_SPLITS) {
-                let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split)?;
-                while let Some(batch) = self.sample(&encoder, &mut reader)? {
-                    if !has_one_key() {
-                        return Ok(0);
-                    }
-                    rows += batch.features[feature].keys.len().min(batch.rows()) as u64;
+    /// Reads splits while an input has a single value, and returns 0 if it has several. A search
+    /// that `is_thorough` reads whole splits, and enough of them to prove a collapse.
+    fn rows_with_one_value(&self, input: usize, is_thorough: bool) -> Result<u64> {
+        let has_one_value = || self.tally().inputs.keys[input].len() == 1;
+        if !has_one_value() {
+            return Ok(0);
+        }
+        let sampled = self.tally().inputs.present[input];
+        let rows = || self.tally().inputs.present[input] - sampled;
+        let encoder = self.encoder();
+        let splits = spread(self.dataset.splits()?).into_iter().take(SEARCH_SPLITS);
+        for (index, split) in splits.enumerate() {
+            if index >= SAMPLE_SPLITS && (!is_thorough || rows() >= VANISHED_VALUES) {
+                break;
+            }
+            let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split)?;
+            while self.sample(&encoder, &mut reader)?.is_some() {
+                if !has_one_value() {
+                    return Ok(0);
+                }
+                if !is_thorough {
+                    break;
                 }
             }
         }
-        Ok(rows)
+        Ok(rows())
     }
 
     /// Adds the sample to `known`, which says for each feature whether it has lists. The few odd

@@ -6,7 +6,7 @@ use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
 use downpour_model::labels::{
-    DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, ID_FEATURES, INPUT_PRESENCE, LIST_FEATURES,
+    DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, INPUT_CARDINALITIES, INPUT_PRESENCE, LIST_FEATURES,
 };
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
@@ -212,14 +212,13 @@ impl Job {
                 Ok(data.require_presence(usual.as_deref().unwrap_or_default())?)
             })?;
             // The check may read splits, which a retry of the update should not repeat.
-            let mut ids = self.labels().get(ID_FEATURES)?.unwrap_or_default();
-            data.update_ids(&mut ids)?;
-            if !ids.is_empty() {
-                self.labels().update(ID_FEATURES, |known| {
-                    known.get_or_insert_default().extend(ids.iter().cloned());
-                    Ok(())
-                })?;
-            }
+            data.require_cardinalities(
+                &self.labels().get(INPUT_CARDINALITIES)?.unwrap_or_default(),
+            )?;
+            self.labels().update(INPUT_CARDINALITIES, |known| {
+                data.update_cardinalities(known.get_or_insert_default());
+                Ok(())
+            })?;
         }
         Ok(())
     }
