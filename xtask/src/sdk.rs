@@ -302,6 +302,11 @@ pub(crate) fn check_device(root: &Path, device: &str) -> Result<()> {
     Ok(())
 }
 
+/// Downloads the packages of the default tier's `python` step ahead of time.
+pub(crate) fn prepare(root: &Path) -> Result<()> {
+    Environment::for_tests(root, "default").map(drop)
+}
+
 /// Runs the `python` step of `cargo xtask test`, on the native module of the `build` step.
 pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     build_module(root)?;

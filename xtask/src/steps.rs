@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::wheels::{self, Keep, Package, Wheel};
@@ -136,11 +137,15 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()
     for (index, step) in steps.iter().enumerate() {
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
-        if step.name == "test"
-            && tier == Tier::Default
-            && steps[index..].iter().any(|later| later.name == "sim")
-        {
-            simulation = Some(sim::Background::start(root)?);
+        let will_run = |name| steps[index..].iter().any(|later| later.name == name);
+        if step.name == "test" && tier == Tier::Default && will_run("sim") {
+            simulation = Some(thread::scope(|scope| {
+                // The simulator's build leaves a core idle. The `python` step repeats any failure.
+                if will_run("python") {
+                    scope.spawn(|| sdk::prepare(root));
+                }
+                sim::Background::start(root)
+            })?);
         }
         let result = match simulation.take_if(|_| step.name == "sim") {
             Some(simulation) => simulation.finish(),
