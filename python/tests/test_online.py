@@ -302,6 +302,14 @@ def test_later_files_must_have_the_inputs_of_the_first(job, values, words):
     assert sum(counts(job)) == 2 * len(keys)
 
 
+def test_an_id_that_a_stream_has_lost_from_its_start_is_named(job, folder, caplog):
+    counter = Counter(job)
+    train(job, counter, {"key": range(500)})
+    folder.add(key=[7] * 2100)
+    train(job, counter, folder.new())
+    assert caplog.text.count('"key" has had the same value') == 1
+
+
 def test_any_input_that_is_constant_in_later_files_is_named(job, tmp_path, capsys):
     rows = np.arange(110_000)
     coupon = pd.Series(rows * 7919 % 1009, dtype="Int64").where(rows % 50 == 0)

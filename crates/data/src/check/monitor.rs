@@ -15,7 +15,7 @@ use downpour_core::hash::mix64;
 use serde::{Deserialize, Serialize};
 
 use super::files::Change;
-use super::inputs::{Input, PER_MILLE, Place, VANISHED_VALUES};
+use super::inputs::{Cardinality, Input, PER_MILLE, Place, VANISHED_VALUES};
 use super::rules::{
     Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX, Series, Severity,
     Variation, overdue_limit, schema_hash, strays_max,
@@ -127,6 +127,8 @@ pub struct InputMonitor<'a> {
     schema: &'a Schema,
     inputs: Vec<Input<'a>>,
     series: Vec<Series>,
+    /// The cardinality of each input in the job's files. Empty if it has trained none.
+    in_files: &'a [Cardinality],
     patterns: InputPatterns,
     is_stored: bool,
     /// The number of records that have been checked.
@@ -263,7 +265,7 @@ impl fmt::Display for Run {
             Some(_) => "had the same value",
         };
         let rows = self.rows;
-        write!(formatter, "has {state} in the last {rows} records, unlike earlier in the stream")
+        write!(formatter, "has {state} in the last {rows} records, unlike in earlier data")
     }
 }
 
@@ -405,6 +407,7 @@ impl<'a> InputMonitor<'a> {
             schema,
             inputs: Input::all(schema),
             series,
+            in_files: &[],
             first: patterns.rates.iter().map(|rate| rate.is_none().then(Vec::new)).collect(),
             earlier_keys: patterns.group_keys.clone(),
             patterns,
@@ -416,6 +419,12 @@ impl<'a> InputMonitor<'a> {
             reported: BTreeMap::new(),
             warnings: Vec::new(),
         }
+    }
+
+    /// Also reports the inputs that varied `in_files`, but have one value from the first record on.
+    #[must_use]
+    pub fn after_files(self, in_files: &'a [Cardinality]) -> Self {
+        Self { in_files, ..self }
     }
 
     /// Returns the patterns if they have changed since the last call. The job should store them.
@@ -433,7 +442,7 @@ impl<'a> InputMonitor<'a> {
     /// everything, because its first records may be changed ones.
     pub fn recall(&mut self, stored: InputPatterns) {
         if self.is_new() {
-            *self = Self::new(self.schema, stored);
+            *self = Self::new(self.schema, stored).after_files(self.in_files);
         } else {
             self.patterns.stops = stored.stops;
         }
@@ -478,8 +487,27 @@ impl<'a> InputMonitor<'a> {
                 }
             }
         }
+        self.compare_with_files(stream);
         self.record_groups();
         Ok(())
+    }
+
+    /// Reports the inputs that have never varied in the stream. They do not stop a worker, because
+    /// a date also has many values in the files and one in the stream.
+    fn compare_with_files(&mut self, stream: &str) {
+        for index in 0..self.series.len() {
+            let Series { input, is_checked, skips_missing, .. } = self.series[index];
+            let run = self.runs[index];
+            let severity = match self.in_files.get(input) {
+                Some(Cardinality::High) => Severity::Warning,
+                Some(Cardinality::Low) => Severity::Note,
+                Some(Cardinality::One) | None => continue,
+            };
+            let has_varied = run.follows_another || self.patterns.rates[index] > Some(0);
+            if is_checked && skips_missing && !has_varied && run.values() >= LEARNED_ROWS as u64 {
+                self.report(stream, input, run, severity);
+            }
+        }
     }
 
     /// Returns a hash of the schema and of the values of a series.

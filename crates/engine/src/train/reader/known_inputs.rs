@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_core::id::JobId;
-use downpour_data::{DataCheck, InputPatterns, Schema};
-use downpour_model::labels::{INPUT_PATTERNS, LIST_FEATURES};
+use downpour_data::{Cardinality, DataCheck, InputPatterns, Schema};
+use downpour_model::labels::{INPUT_CARDINALITIES, INPUT_PATTERNS, LIST_FEATURES};
 
 use super::ReaderExit;
 use crate::Result;
@@ -17,6 +17,7 @@ pub(crate) struct KnownInputs {
     /// The loop's schema, in which features that have had only single values accept no others.
     pub(super) schema: Arc<Schema>,
     pub(super) patterns: InputPatterns,
+    pub(super) cardinalities: Vec<Cardinality>,
     /// Where the patterns are stored, if the schema is the job's.
     owner: Option<(Cluster, JobId, String)>,
 }
@@ -30,6 +31,7 @@ impl KnownInputs {
         Ok(Box::new(Self {
             schema: layout.schema.for_training(single.collect()).into(),
             patterns: INPUT_PATTERNS.get(&labels)?.unwrap_or_default(),
+            cardinalities: INPUT_CARDINALITIES.get(&labels)?.unwrap_or_default(),
             owner: is_checked.then(|| (job.cluster().clone(), job.session().job(), job.job_name())),
         }))
     }

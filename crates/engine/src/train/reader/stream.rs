@@ -106,7 +106,8 @@ impl<'a> StreamReader<'a> {
         source: &'a Arc<StreamSource>,
         known: &'a KnownInputs,
     ) -> Self {
-        let monitor = InputMonitor::new(&known.schema, known.patterns.clone());
+        let monitor = InputMonitor::new(&known.schema, known.patterns.clone())
+            .after_files(&known.cardinalities);
         Self {
             reader,
             tasks,
