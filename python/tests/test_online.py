@@ -111,6 +111,15 @@ def test_a_warm_start_goes_on_in_the_middle_of_a_task(cluster, job, folder, tmp_
     cluster.delete_job(warm.name)
 
 
+def test_the_lag_has_the_rest_of_a_task_whose_worker_has_stopped(cluster, job, folder):
+    folder.add(key=np.resize(KEYS, 32))
+    count(job, Counter(job), folder.new(), steps=3)
+    untrained = 32 - sum(counts(job))
+    assert stream_command(cluster, job, "show")["lag_records"] == untrained > 0
+    seek = stream_command(cluster, job, "seek", "2020-01-01T00:00:00Z", "--repeat", "--dry-run")
+    assert seek["dropped_records"] == untrained
+
+
 def train_until_evicted(cluster, job, data, schema=SCHEMA, batch_size=2, steps=3):
     """Trains some steps of a task, of which only the shards know."""
     counter = Counter(job)

@@ -225,6 +225,10 @@ class Lifecycle(RuleBasedStateMachine):
         self.arrived.append(keys * 3)
         return downpour.Stream(folder, follow=False, **options)
 
+    def lag_records(self):
+        shown = self.cluster.psctl("stream", "show", JOB, "-o", "json")
+        return json.loads(shown.stdout)["lag_records"]
+
     def is_bounded(self):
         tables = json.loads(self.cluster.psctl("table", "list", JOB, "-o", "json").stdout)
         [storage] = [table["storage"] for table in tables if table["name"] == "t"]
@@ -298,6 +302,7 @@ class Lifecycle(RuleBasedStateMachine):
                 self.job.save()
         self.cluster.leave()
         self.forget_checkpoints_of_this_life()
+        assert self.lag_records() > 0
         if way == "leave":
             self.cluster.psctl("stream", "leave", JOB)
             self.join()
@@ -306,6 +311,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.join(fresh=True, warm_start=self.own / JOB)
             self.live = replace(self.live, life=next(self.numbers), item_id="key")
         self.catch_up(stream, 2)
+        assert self.lag_records() == 0
         self.export(negated=False)
         self.promote()
 

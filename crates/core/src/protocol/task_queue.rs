@@ -515,7 +515,6 @@ impl TaskQueue {
         for progress in &completed {
             self.complete(progress);
             self.record_report(progress.position, &request.stream);
-            self.end_wait(progress.position);
         }
         if request.leave {
             self.hand_over(session, request);

@@ -70,6 +70,10 @@ impl TaskQueue {
     pub(super) fn complete(&mut self, progress: &TaskProgress) {
         self.totals.tasks += 1;
         self.count_progress(progress);
+        if let Some(task) = self.stream_task_mut(progress.position) {
+            task.records = 0;
+            task.cut_ms = 0;
+        }
         if !planted(Bug::KeepTaskOffset) {
             self.offsets.remove(&progress.position);
         }
@@ -79,6 +83,10 @@ impl TaskQueue {
         let new_rows = progress.rows.saturating_sub(self.offset(progress.position));
         self.totals.samples = self.totals.samples.saturating_add(new_rows);
         self.totals.clock = self.totals.clock.max(progress.clock.saturating_add(1));
+        if let Some(task) = self.stream_task_mut(progress.position) {
+            // The estimate may have been too low, but an unfinished task must count in the lag.
+            task.records = task.records.saturating_sub(new_rows).max(1);
+        }
     }
 
     /// Makes the rest of a completed task pending again, as a part of the current epoch.
@@ -98,7 +106,11 @@ impl TaskQueue {
             self.returned.insert(position);
             self.offsets.insert(position, offset);
             self.totals.tasks = self.totals.tasks.saturating_sub(1);
-            self.totals.samples = self.totals.samples.saturating_sub(rows.saturating_sub(offset));
+            let untrained = rows.saturating_sub(offset);
+            self.totals.samples = self.totals.samples.saturating_sub(untrained);
+            if let Some(task) = self.stream_task_mut(position) {
+                task.records = untrained;
+            }
         }
     }
 

@@ -59,7 +59,7 @@ pub struct StreamState {
 pub struct StreamTask {
     /// Says which records the task has.
     pub definition: Arc<str>,
-    /// The estimated number of its records, or 0 once it is done.
+    /// The estimated number of its untrained records, as of its last hand-over.
     pub records: u64,
     /// Whether the model may have seen some of the records, so that their scores are too good.
     pub is_replay: bool,
@@ -163,9 +163,9 @@ impl StreamState {
     /// Returns the time up to which the stream is trained, in milliseconds, or 0 if it is unknown.
     #[must_use]
     pub fn trained_ms(&self) -> u64 {
-        let waiting =
-            self.definitions.values().map(|task| task.cut_ms).filter(|&cut_ms| cut_ms > 0);
-        waiting.fold(self.written_ms.max(self.caught_up_ms), u64::min)
+        let newest_ms = self.written_ms.max(self.caught_up_ms);
+        let waiting = self.definitions.values().map(|task| task.cut_ms);
+        waiting.chain([newest_ms]).filter(|&time_ms| time_ms > 0).min().unwrap_or(0)
     }
 
     /// Returns true if model servers must not use a checkpoint that has this state.
@@ -250,7 +250,6 @@ impl TaskQueue {
     /// Records what the worker has seen in the task at `position`, which it has completed or left.
     pub(super) fn record_report(&mut self, position: u32, request: &StreamRequest) {
         let Some(stream) = &mut self.stream else { return };
-        stream.definitions.entry(position).and_modify(|task| task.records = 0);
         if let Some(report) = request.reports.get(&position) {
             // One record from the future must not hide the lag of all later ones.
             stream.written_ms = stream.written_ms.max(report.written_ms.min(request.clock_ms));
@@ -261,11 +260,8 @@ impl TaskQueue {
         }
     }
 
-    /// Takes a completed task out of the lag.
-    pub(super) fn end_wait(&mut self, position: u32) {
-        if let Some(stream) = &mut self.stream {
-            stream.definitions.entry(position).and_modify(|task| task.cut_ms = 0);
-        }
+    pub(super) fn stream_task_mut(&mut self, position: u32) -> Option<&mut StreamTask> {
+        self.stream.as_mut()?.definitions.get_mut(&position)
     }
 
     /// Forgets the tasks that cannot become pending again, even above the floor. An unpushed task
@@ -323,6 +319,42 @@ mod tests {
 
     fn queue() -> TaskQueue {
         TaskQueue::new(Plan::stream("clicks".into(), 4), 1)
+    }
+
+    /// Returns a queue whose worker has started two tasks of 10 records, which were cut at 100 ms.
+    fn lagging() -> TaskQueue {
+        let mut queue = queue();
+        let mut request = propose(1, 0, "20", false);
+        request.stream.clock_ms = 100;
+        request.stream.proposal.as_mut().unwrap().records = 20;
+        queue.advance(WORKER, &request);
+        queue
+    }
+
+    #[test]
+    fn lag_counts_before_any_task_is_done() {
+        assert_eq!(queue().stream().unwrap().trained_ms(), 0);
+        assert_eq!(lagging().stream().unwrap().trained_ms(), 100);
+    }
+
+    #[test]
+    fn lag_has_the_rest_of_a_task_that_was_handed_over() {
+        for (rows, rest) in [(4, 6), (12, 1)] {
+            let mut queue = lagging();
+            let unfinished = Some(TaskProgress { position: 1, clock: 0, rows });
+            queue.advance(WORKER, &Advance { leave: true, unfinished, ..report(2, &[0]) });
+            assert_eq!(queue.stream().unwrap().lag_records(), rest);
+        }
+    }
+
+    #[test]
+    fn lag_has_the_unpushed_records_of_a_dead_worker() {
+        let mut queue = lagging();
+        let unpushed = vec![UnpushedTask { epoch: 0, position: 1, offset: 1, rows: 4 }];
+        queue.advance(WORKER, &Advance { unpushed, ..report(2, &[0, 1]) });
+        assert_eq!(queue.stream().unwrap().lag_records(), 0);
+        queue.release(WORKER);
+        assert_eq!(queue.stream().unwrap().lag_records(), 3);
     }
 
     #[test]
