@@ -59,16 +59,15 @@ pub(super) enum Place {
 
 impl Place {
     /// Returns a number that stands for the value in a row, or `None` if it is missing.
-    #[inline]
+    #[inline(always)]
+    #[allow(clippy::inline_always, reason = "the checks look at every row of a sparse input")]
     pub(super) fn value(self, batch: &Encoded, row: usize) -> Option<u64> {
         match self {
-            Self::Feature(index) => {
-                let keys = batch.features[index].row(row);
-                let (&first, rest) = keys.split_first()?;
-                // Lists that have collapsed to one key still differ in length.
-                let others = rest.iter().copied().filter(|&key| key != first);
-                Some(others.fold(first, u64::wrapping_add))
-            }
+            Self::Feature(index) => match *batch.features[index].row(row) {
+                [] => None,
+                [key] => Some(key),
+                [first, ref rest @ ..] => Some(list_value(first, rest)),
+            },
             Self::Number { index, width } => {
                 let at = row * width + index;
                 (!batch.missing_numbers[at]).then(|| batch.numbers[at].to_bits().into())
@@ -78,6 +77,12 @@ impl Place {
             }
         }
     }
+}
+
+/// Lists that have collapsed to one key still differ in length, so repeats of it do not count.
+#[inline(never)]
+fn list_value(first: u64, rest: &[u64]) -> u64 {
+    rest.iter().copied().filter(|&key| key != first).fold(first, u64::wrapping_add)
 }
 
 impl<'a> Input<'a> {
@@ -200,6 +205,10 @@ impl InputTally {
         self.keys[input].len() >= ID_KEYS_MIN
     }
 
+    fn has_one_value(&self, input: usize) -> bool {
+        self.keys[input].len() == 1
+    }
+
     fn is_sparse(&self, input: usize) -> bool {
         self.present[input] * SPARSE_ROWS < self.rows
     }
@@ -232,6 +241,21 @@ impl InputTally {
                 .checks(&feature.columns())
                 .then(|| format!("feature {:?} {problem}", feature.name))
         })
+    }
+}
+
+/// An input that has one value in the sample, but had more in a model's earlier data.
+struct ConstantInput {
+    index: usize,
+    was_high: bool,
+    /// The rows with the value before the search for another one, which reads them again.
+    sampled_rows: u64,
+}
+
+impl ConstantInput {
+    /// Returns the rows in which the search has found the value.
+    fn rows(&self, tally: &InputTally) -> u64 {
+        tally.present[self.index] - self.sampled_rows
     }
 }
 
@@ -314,18 +338,32 @@ impl DataCheck {
     /// Fails if an input had a high cardinality and now has one value, or if the data cannot be
     /// read.
     pub fn require_cardinalities(&self, earlier: &[Cardinality]) -> Result<()> {
-        for (index, (input, &earlier)) in Input::all(&self.schema).iter().zip(earlier).enumerate() {
-            if earlier == Cardinality::One || !input.is_checked(&self.schema) {
-                continue;
+        let inputs = Input::all(&self.schema);
+        let mut constants = Vec::new();
+        for (index, (input, &earlier)) in inputs.iter().zip(earlier).enumerate() {
+            let tally = &self.tally().inputs;
+            if earlier > Cardinality::One
+                && tally.has_one_value(index)
+                && input.is_checked(&self.schema)
+            {
+                let was_high = earlier == Cardinality::High;
+                constants.push(ConstantInput {
+                    index,
+                    was_high,
+                    sampled_rows: tally.present[index],
+                });
             }
-            let is_high = earlier == Cardinality::High;
-            let rows = self.rows_with_one_value(index, is_high)?;
+        }
+        self.retain_constant(&mut constants)?;
+        for constant in constants {
+            let input = &inputs[constant.index];
+            let rows = constant.rows(&self.tally().inputs);
             let how = format!(
                 "has the same value in {rows} rows from all over the data, but had {} in the \
                  model's earlier data",
-                if is_high { "many" } else { "several" }
+                if constant.was_high { "many" } else { "several" }
             );
-            if is_high && rows >= VANISHED_VALUES {
+            if constant.was_high && rows >= VANISHED_VALUES {
                 return Err(input.changed(&self.name, &how));
             }
             if rows >= ROWS_MIN {
@@ -335,32 +373,31 @@ impl DataCheck {
         Ok(())
     }
 
-    /// Reads splits while an input has a single value, and returns 0 if it has several. A search
-    /// that `is_thorough` reads whole splits, and enough of them to prove a collapse.
-    fn rows_with_one_value(&self, input: usize, is_thorough: bool) -> Result<u64> {
-        let has_one_value = || self.tally().inputs.keys[input].len() == 1;
-        if !has_one_value() {
-            return Ok(0);
+    /// Reads more splits, and removes the inputs that have a second value. For an input that had a
+    /// high cardinality, it reads whole splits, and enough of them to prove a collapse.
+    fn retain_constant(&self, constants: &mut Vec<ConstantInput>) -> Result<()> {
+        if constants.is_empty() {
+            return Ok(());
         }
-        let sampled = self.tally().inputs.present[input];
-        let rows = || self.tally().inputs.present[input] - sampled;
         let encoder = self.encoder();
         let splits = spread(self.dataset.splits()?).into_iter().take(SEARCH_SPLITS);
         for (index, split) in splits.enumerate() {
-            if index >= SAMPLE_SPLITS && (!is_thorough || rows() >= VANISHED_VALUES) {
+            let needs_split = |constant: &ConstantInput| {
+                index < SAMPLE_SPLITS
+                    || (constant.was_high && constant.rows(&self.tally().inputs) < VANISHED_VALUES)
+            };
+            if !constants.iter().any(needs_split) {
                 break;
             }
             let mut reader = SplitReader::open(self.dataset.clone(), &encoder, split)?;
             while self.sample(&encoder, &mut reader)?.is_some() {
-                if !has_one_value() {
-                    return Ok(0);
-                }
-                if !is_thorough {
+                constants.retain(|constant| self.tally().inputs.has_one_value(constant.index));
+                if !constants.iter().any(|constant| constant.was_high) {
                     break;
                 }
             }
         }
-        Ok(rows())
+        Ok(())
     }
 
     /// Adds the sample to `known`, which says for each feature whether it has lists. The few odd

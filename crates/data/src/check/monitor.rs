@@ -8,7 +8,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use downpour_core::hash::mix64;
@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::files::Change;
 use super::inputs::{Cardinality, Input, PER_MILLE, Place, VANISHED_VALUES};
 use super::rules::{
-    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX, Series, Severity,
-    Variation, overdue_limit, schema_hash, strays_max,
+    Anomaly, CHANCE_CHANGES, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, STRAY_VALUES_MAX,
+    Series, Severity, Variation, overdue_limit, schema_hash, strays_max,
 };
 use crate::{Encoded, Error, Result, Schema};
 
@@ -30,8 +30,6 @@ const RECOVERED_ROWS: u64 = 1_000_000;
 const SORTED_RUNS_MIN: u8 = 2;
 /// The values of a sparse input that show the mean gap between them.
 const GAP_VALUES_MIN: u64 = 16;
-/// Sound records do not lack this many changes by chance.
-const CHANCE_CHANGES: u64 = 64;
 /// Sound records do not lack an input for this many [long pauses](Pauses::long) by chance.
 const CHANCE_PAUSES: u64 = 4;
 /// The parts with a value that show how long the [`Pauses`] of an input are.
@@ -47,22 +45,9 @@ const STOPS_MAX: usize = 64;
 // Every index refers to `Series::all`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InputPatterns {
-    /// The changes per thousand values. `None` while a series has had too few.
-    rates: Vec<Option<u16>>,
-    /// The series that do not [alternate](Variation::alternates), and so never stop a worker.
+    /// The pattern of each series, or `None` while it has had too few values.
     #[serde(default)]
-    ordered: BTreeSet<usize>,
-    /// The series that were never missing.
-    #[serde(default)]
-    complete: BTreeSet<usize>,
-    /// The [wide](Variation::is_wide) series.
-    #[serde(default)]
-    wide: BTreeSet<usize>,
-    /// The series that have fewer than [`DISTINCT_MIN`] values.
-    narrow: BTreeSet<usize>,
-    /// The series that are too rare, or come in too few bursts, for their rate to mean much.
-    #[serde(default)]
-    pauses: BTreeMap<usize, Pauses>,
+    series: Vec<Option<Pattern>>,
     /// By series, the value of a [group](Run::is_group) that has not ended. A worker that starts
     /// within it has not seen it begin.
     #[serde(default)]
@@ -77,6 +62,28 @@ pub struct InputPatterns {
     #[serde(default)]
     pub(super) stop_in_files: Option<(u64, Change)>,
 }
+
+/// How a series varies in its first values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredPattern", into = "StoredPattern")]
+struct Pattern {
+    /// The changes per thousand values.
+    rate: u64,
+    /// A series that does not [alternate](Variation::alternates) seldom stops a worker.
+    alternates: bool,
+    /// Whether it was never missing.
+    is_complete: bool,
+    /// See [`Variation::is_wide`].
+    is_wide: bool,
+    /// Whether it has fewer than [`DISTINCT_MIN`] values.
+    is_narrow: bool,
+    /// Set if it is too rare, or comes in too few bursts, for its rate to mean much.
+    pauses: Option<Pauses>,
+}
+
+/// A [`Pattern`] without the names of its fields, so that thousands fit into a job's labels.
+#[derive(Serialize, Deserialize)]
+struct StoredPattern(u64, [u8; 4], Option<Pauses>);
 
 /// How long a mostly missing input has stayed away between its first values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +153,65 @@ pub struct InputMonitor<'a> {
     warnings: Vec<String>,
 }
 
+impl From<Pattern> for StoredPattern {
+    fn from(pattern: Pattern) -> Self {
+        let Pattern { rate, alternates, is_complete, is_wide, is_narrow, pauses } = pattern;
+        Self(rate, [alternates, is_complete, is_wide, is_narrow].map(u8::from), pauses)
+    }
+}
+
+impl From<StoredPattern> for Pattern {
+    fn from(StoredPattern(rate, flags, pauses): StoredPattern) -> Self {
+        let [alternates, is_complete, is_wide, is_narrow] = flags.map(|flag| flag != 0);
+        Self { rate, alternates, is_complete, is_wide, is_narrow, pauses }
+    }
+}
+
+impl Pattern {
+    fn new(place: Place, first: &[Option<u64>]) -> Self {
+        let mut values = first.to_vec();
+        values.dedup();
+        let variation = Variation::new(place, &values, first.len());
+        Self {
+            rate: variation.rate,
+            alternates: variation.alternates,
+            is_complete: !values.contains(&None),
+            is_wide: variation.is_wide,
+            is_narrow: variation.distinct < DISTINCT_MIN,
+            pauses: Pauses::new(first),
+        }
+    }
+
+    /// Returns the rate of a series that alternates, and 0 for another one.
+    fn alternation(self) -> u64 {
+        if self.alternates { self.rate } else { 0 }
+    }
+
+    fn is_dense(self) -> bool {
+        self.alternation() >= DENSE_RATE
+    }
+
+    fn can_stop(self) -> bool {
+        self.alternation() > 0 || self.pauses.is_some()
+    }
+
+    /// Returns how many equal values sound data may have by chance.
+    fn chance_values(self) -> u64 {
+        match self.pauses {
+            Some(pauses) => CHANCE_PAUSES * pauses.long,
+            None => (CHANCE_CHANGES * PER_MILLE).checked_div(self.alternation()).unwrap_or(0),
+        }
+    }
+
+    /// Returns true if an input that seldom changes, such as the hour, has long been missing.
+    fn is_lost(self, run: Run) -> bool {
+        run.value.is_none()
+            && run.values() >= VANISHED_VALUES
+            && self.is_complete
+            && !self.is_dense()
+    }
+}
+
 impl Pauses {
     /// Returns `None` unless the `first` values are mostly missing, and for a whole part at a time.
     fn new(first: &[Option<u64>]) -> Option<Self> {
@@ -166,6 +232,13 @@ impl Pauses {
         self.parts += 1;
         self.long = self.long.max(pause.min(self.longest));
         self.longest = self.longest.max(pause);
+    }
+
+    /// Adds what another worker has learned.
+    fn merge(&mut self, other: Self) {
+        self.parts = self.parts.max(other.parts);
+        self.longest = self.longest.max(other.longest);
+        self.long = self.long.max(other.long);
     }
 
     fn is_learned(self) -> bool {
@@ -274,21 +347,21 @@ impl InputPatterns {
     /// of other workers, and the series that they know better.
     pub fn update(&mut self, news: &Self) {
         let mut stored = std::mem::replace(self, news.clone());
-        for (index, &rate) in news.rates.iter().enumerate() {
+        for (index, (kept, &known)) in self.series.iter_mut().zip(&stored.series).enumerate() {
+            let Some(known) = known else { continue };
+            let new = *kept;
             // A worker that has learned from changed records has a much lower rate.
-            let rate_min = stored.rates.get(index).and_then(|&rate| Some(rate?.div_ceil(2)));
-            if rate < rate_min {
-                self.copy_series(index, &stored);
-                if rate.is_some() {
+            if new.is_none_or(|new| new.rate < known.rate.div_ceil(2)) {
+                *kept = Some(known);
+                self.groups.extend(stored.groups.get_key_value(&index));
+                if new.is_some() {
                     // The worker may be in a group instead, which must look new to the next one.
                     self.group_keys.extend(&stored.group_keys);
                 }
             }
-            if let Some(pauses) = self.pauses.get_mut(&index) {
-                for other in [&stored, news].iter().filter_map(|other| other.pauses.get(&index)) {
-                    pauses.parts = pauses.parts.max(other.parts);
-                    pauses.longest = pauses.longest.max(other.longest);
-                    pauses.long = pauses.long.max(other.long);
+            if let Some(Pattern { pauses: Some(pauses), .. }) = kept {
+                for other in known.pauses.into_iter().chain(new.and_then(|new| new.pauses)) {
+                    pauses.merge(other);
                 }
             }
         }
@@ -299,76 +372,27 @@ impl InputPatterns {
         self.stop_in_files = stored.stop_in_files;
     }
 
-    fn copy_series(&mut self, index: usize, other: &Self) {
-        self.forget(index);
-        self.rates[index] = other.rates[index];
-        self.ordered.extend(other.ordered.get(&index));
-        self.complete.extend(other.complete.get(&index));
-        self.wide.extend(other.wide.get(&index));
-        self.narrow.extend(other.narrow.get(&index));
-        self.pauses.extend(other.pauses.get_key_value(&index));
-        self.groups.extend(other.groups.get_key_value(&index));
-    }
-
-    fn forget(&mut self, index: usize) {
-        for set in [&mut self.ordered, &mut self.complete, &mut self.wide, &mut self.narrow] {
-            set.remove(&index);
-        }
-        self.pauses.remove(&index);
-    }
-
-    fn learn(&mut self, index: usize, place: Place, first: &[Option<u64>]) {
-        let mut values = first.to_vec();
-        values.dedup();
-        let variation = Variation::new(place, &values, first.len());
-        self.forget(index);
-        self.pauses.extend(Pauses::new(first).map(|pauses| (index, pauses)));
-        self.rates[index] = Some(variation.rate as u16);
-        self.ordered.extend((!variation.alternates).then_some(index));
-        self.complete.extend((!values.contains(&None)).then_some(index));
-        self.wide.extend(variation.is_wide.then_some(index));
-        self.narrow.extend((variation.distinct < DISTINCT_MIN).then_some(index));
-    }
-
-    /// Returns the rate of a series that alternates, and 0 for another one.
-    fn alternation(&self, index: usize) -> Option<u64> {
-        self.rates[index].map(|rate| if self.ordered.contains(&index) { 0 } else { rate.into() })
-    }
-
-    fn is_dense(&self, index: usize) -> bool {
-        self.alternation(index) >= Some(DENSE_RATE)
-    }
-
-    /// Returns how many equal values sound data may have by chance.
-    fn chance_values(&self, index: usize) -> u64 {
-        if let Some(pauses) = self.pauses.get(&index) {
-            return CHANCE_PAUSES * pauses.long;
-        }
-        let rate = self.alternation(index).unwrap_or(0);
-        (CHANCE_CHANGES * PER_MILLE).checked_div(rate).unwrap_or(0)
-    }
-
     /// Returns true for a number with few values, whose producer may leave out the zeros.
     fn may_be_flag(&self, series: Series) -> bool {
-        let present = self.rates.len() / 2 + series.input;
+        let present = self.series.len() / 2 + series.input;
         matches!(series.place, Place::Number { .. })
-            && (self.rates[present].is_none() || self.narrow.contains(&present))
+            && self.series[present].is_none_or(|pattern| pattern.is_narrow)
     }
 
     /// Returns `None` if `run` is too short to mean anything.
     fn anomaly(&self, index: usize, series: Series, run: Run) -> Option<Anomaly> {
-        let rate = u64::from(self.rates[index]?);
-        let pauses = self.pauses.get(&index).filter(|_| run.value.is_none());
+        let pattern = self.series[index]?;
+        let pauses = pattern.pauses.filter(|_| run.value.is_none());
         let is_pause = pauses.is_some_and(|pauses| run.rows < VANISHED_PAUSES * pauses.long);
         // The first records had too few values of a very rare input to give a rate.
-        let has_ended = !is_pause
-            && self.alternation(index) == Some(0)
-            && pauses.is_some_and(|pauses| pauses.is_learned());
-        let is_overdue = has_ended || run.values() * rate >= overdue_limit(run.value) * PER_MILLE;
-        if !is_overdue && !self.has_lost(index, run) {
+        let has_ended =
+            !is_pause && pattern.alternation() == 0 && pauses.is_some_and(Pauses::is_learned);
+        let is_overdue =
+            has_ended || run.values() * pattern.rate >= overdue_limit(run.value) * PER_MILLE;
+        if !is_overdue && !pattern.is_lost(run) {
             return None;
         }
-        let is_ordered = self.ordered.contains(&index) && (!has_ended || self.may_be_flag(series));
+        let is_ordered = !pattern.alternates && (!has_ended || self.may_be_flag(series));
         let explanation = if is_pause || run.long_runs_before >= SORTED_RUNS_MIN {
             Explanation::Likely
         } else if !is_overdue || run.is_group || is_ordered {
@@ -378,18 +402,10 @@ impl InputPatterns {
         };
         Some(Anomaly {
             is_missing: run.value.is_none(),
-            is_narrow: self.narrow.contains(&index),
-            is_wide: self.wide.contains(&index),
+            is_narrow: pattern.is_narrow,
+            is_wide: pattern.is_wide,
             explanation,
         })
-    }
-
-    /// Returns true if an input that seldom changes, such as the hour, has long been missing.
-    fn has_lost(&self, index: usize, run: Run) -> bool {
-        run.value.is_none()
-            && run.values() >= VANISHED_VALUES
-            && self.complete.contains(&index)
-            && !self.is_dense(index)
     }
 }
 
@@ -399,7 +415,7 @@ impl<'a> InputMonitor<'a> {
     pub fn new(schema: &'a Schema, mut patterns: InputPatterns) -> Self {
         let series = Series::all(schema);
         let count = series.len();
-        patterns.rates.resize(count, None);
+        patterns.series.resize(count, None);
         let group = |&value| Run { value, is_group: true, ..Run::default() };
         let runs = (0..count).map(|index| patterns.groups.get(&index).map(group));
         let runs = runs.map(Option::unwrap_or_default).collect();
@@ -408,7 +424,7 @@ impl<'a> InputMonitor<'a> {
             inputs: Input::all(schema),
             series,
             in_files: &[],
-            first: patterns.rates.iter().map(|rate| rate.is_none().then(Vec::new)).collect(),
+            first: patterns.series.iter().map(|known| known.is_none().then(Vec::new)).collect(),
             earlier_keys: patterns.group_keys.clone(),
             patterns,
             is_stored: true,
@@ -432,20 +448,9 @@ impl<'a> InputMonitor<'a> {
         (!std::mem::replace(&mut self.is_stored, true)).then_some(&self.patterns)
     }
 
-    /// Returns true if the monitor has checked no records yet.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.rows == 0
-    }
-
-    /// Takes the stops from the job's current patterns. A [new](Self::is_new) monitor takes
-    /// everything, because its first records may be changed ones.
-    pub fn recall(&mut self, stored: InputPatterns) {
-        if self.is_new() {
-            *self = Self::new(self.schema, stored).after_files(self.in_files);
-        } else {
-            self.patterns.stops = stored.stops;
-        }
+    /// Takes the stops from the job's current patterns.
+    pub fn recall_stops(&mut self, stored: InputPatterns) {
+        self.patterns.stops = stored.stops;
     }
 
     /// Returns the new warnings about changes that the order of the records may explain.
@@ -498,14 +503,20 @@ impl<'a> InputMonitor<'a> {
         for index in 0..self.series.len() {
             let Series { input, is_checked, skips_missing, .. } = self.series[index];
             let run = self.runs[index];
-            let severity = match self.in_files.get(input) {
-                Some(Cardinality::High) => Severity::Warning,
-                Some(Cardinality::Low) => Severity::Note,
-                Some(Cardinality::One) | None => continue,
-            };
-            let has_varied = run.follows_another || self.patterns.rates[index] > Some(0);
-            if is_checked && skips_missing && !has_varied && run.values() >= LEARNED_ROWS as u64 {
-                self.report(stream, input, run, severity);
+            let cardinality = self.in_files.get(input).copied().unwrap_or(Cardinality::One);
+            if cardinality == Cardinality::One || !is_checked || !skips_missing {
+                continue;
+            }
+            let has_varied = run.follows_another
+                || self.patterns.series[index].is_some_and(|pattern| pattern.rate > 0);
+            if !has_varied && run.values() >= LEARNED_ROWS as u64 {
+                let anomaly = Anomaly {
+                    is_missing: false,
+                    is_narrow: cardinality == Cardinality::Low,
+                    is_wide: cardinality == Cardinality::High,
+                    explanation: Explanation::Possible,
+                };
+                self.report(stream, input, run, anomaly.severity());
             }
         }
     }
@@ -541,9 +552,7 @@ impl<'a> InputMonitor<'a> {
 
     fn record_groups(&mut self) {
         let runs = self.runs.iter().enumerate();
-        let can_stop = |index| {
-            self.patterns.alternation(index) > Some(0) || self.patterns.pauses.contains_key(&index)
-        };
+        let can_stop = |index: usize| self.patterns.series[index].is_some_and(Pattern::can_stop);
         let open = runs.filter(|&(index, run)| run.is_group && can_stop(index));
         let groups = open.map(|(index, run)| (index, run.value)).collect();
         self.is_stored &= groups == self.patterns.groups;
@@ -553,8 +562,9 @@ impl<'a> InputMonitor<'a> {
     fn extend_runs(&mut self, block: &Encoded, part: &[usize]) {
         self.rows += part.len() as u64;
         for (index, (&series, run)) in self.series.iter().zip(&mut self.runs).enumerate() {
-            let is_wide = self.patterns.wide.contains(&index);
-            if let Some(pauses) = self.patterns.pauses.get_mut(&index)
+            let pattern = &mut self.patterns.series[index];
+            let is_wide = pattern.is_some_and(|pattern| pattern.is_wide);
+            if let Some(Pattern { pauses: Some(pauses), .. }) = pattern
                 && !pauses.is_learned()
                 && series.values(block, part.iter().copied()).any(|(_, value)| value.is_some())
             {
@@ -562,7 +572,7 @@ impl<'a> InputMonitor<'a> {
                 self.is_stored = false;
             }
             let lull = &mut self.lulls[index];
-            let continued = if self.patterns.is_dense(index) {
+            let continued = if pattern.is_some_and(Pattern::is_dense) {
                 *lull = lull.after(run.value, series, block, part);
                 run.despite_strays(series, block, part)
             } else {
@@ -577,11 +587,12 @@ impl<'a> InputMonitor<'a> {
     /// Returns true if the records may be sorted or grouped by a series, and are in a large group.
     fn forms_group(&self, index: usize) -> bool {
         let run = self.runs[index];
+        let Some(pattern) = self.patterns.series[index] else { return false };
         let is_sparse = match run.value {
             Some(_) => run.skipped > run.values(),
-            None => self.series[index].skips_missing || !self.patterns.complete.contains(&index),
+            None => self.series[index].skips_missing || !pattern.is_complete,
         };
-        (run.long_runs_before > 0 || self.patterns.alternation(index) == Some(0))
+        (run.long_runs_before > 0 || pattern.alternation() == 0)
             && !is_sparse
             && run.rows >= PART_ROWS as u64
     }
@@ -617,7 +628,7 @@ impl<'a> InputMonitor<'a> {
             lull.is_group |= group.began_with(lull.rows, 0);
             // A group may have a few exceptions, each of which starts another run.
             let known = &mut self.group_starts[index];
-            let chance = self.patterns.chance_values(index);
+            let chance = self.patterns.series[index].map_or(0, Pattern::chance_values);
             let gap = run.rows_with(chance.max(GAP_VALUES_MIN));
             if *known == start || group.began_with(run.rows, gap) {
                 run.is_group = true;
@@ -645,7 +656,7 @@ impl<'a> InputMonitor<'a> {
                 first.truncate(last_change.map_or(LEARNED_ROWS, |at| PART_ROWS.max(at + 2)));
             }
             if is_final || is_estimate {
-                self.patterns.learn(index, series.place, first);
+                self.patterns.series[index] = Some(Pattern::new(series.place, first));
                 self.is_stored = false;
             }
             if is_final {

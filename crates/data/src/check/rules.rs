@@ -9,6 +9,8 @@ use crate::{Encoded, Schema};
 
 /// The overdue changes that show a collapse. One busy user or item can fill a shorter run.
 const COLLAPSED_CHANGES: u64 = 10_000;
+/// Sound rows do not lack this many changes by chance.
+pub(super) const CHANCE_CHANGES: u64 = 64;
 /// An input with fewer values, such as a country, may well have only one of them for a while.
 pub(super) const DISTINCT_MIN: usize = 16;
 /// In sorted data, a value hardly ever comes back after another one.
@@ -62,6 +64,7 @@ impl Series {
 }
 
 /// How an input varies in some consecutive records.
+#[derive(Clone, Copy)]
 pub(super) struct Variation {
     /// The changes per thousand records.
     pub(super) rate: u64,

@@ -6,21 +6,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::part::{GROUPS_MAX, Group, Part, RARE_PARTS, Runs, STRAY_CHANGES_MAX};
+use super::part::{Group, Part, RARE_PARTS, Runs, STRAY_CHANGES_MAX};
 use super::timeline::{JudgedRun, Timeline};
 use crate::Split;
 use crate::check::inputs::{PER_MILLE, Place};
 use crate::check::rules::{
-    Anomaly, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN, Series,
-    Severity, Variation, overdue_limit, strays_max,
+    Anomaly, CHANCE_CHANGES, DENSE_RATE, DISTINCT_MIN, Explanation, PART_ROWS, SESSION_CHANGES_MIN,
+    Series, Severity, Variation, overdue_limit, strays_max,
 };
 
 /// The rows of varying parts that show how a column varies. Half of them suffice for a judgment.
 const LEARNED_ROWS: u64 = 4096;
 /// On average, a burst of an input has fewer parts than this.
 const BURST_PARTS_MAX: u64 = 8;
-/// Splits do not lack this many changes by chance.
-const SPLIT_CHANGES: u64 = 64;
 /// A stretch at the end of a split probably goes on in the next, and so counts from this many.
 const END_CHANGES: u64 = 2000;
 /// The stretches that are kept for each input. That many of the shortest ones prove a collapse.
@@ -95,8 +93,6 @@ pub(super) struct Evidence {
     columns: Vec<Column>,
     timeline: Timeline,
     parts: u64,
-    /// For each group, whether each column has varied in it.
-    groups: BTreeMap<Group, Vec<bool>>,
     /// Whether a stretch or a group's column was added since the last judgment.
     has_news: bool,
     /// The worst change so far, by input and by whether it was missing.
@@ -152,10 +148,11 @@ impl Column {
     }
 
     /// Inputs that vanish or collapse together must not explain each other.
-    fn can_form_group(&self, value: Option<u64>) -> bool {
-        match value {
-            Some(_) => !self.alternates(),
-            None => self.is_sorted || !(self.is_learned() || self.alternates()),
+    fn can_form_group(&self, is_missing: bool) -> bool {
+        if is_missing {
+            self.is_sorted || !(self.is_learned() || self.alternates())
+        } else {
+            !self.alternates()
         }
     }
 
@@ -214,7 +211,6 @@ impl Evidence {
             columns: columns.collect(),
             timeline: Timeline::new(series),
             parts: 0,
-            groups: BTreeMap::new(),
             has_news: false,
             changes: BTreeMap::new(),
         }
@@ -280,7 +276,7 @@ impl Evidence {
                     Some(column.first_position.unwrap_or(position).min(position));
             } else if let [value] = runs.values[..]
                 && 2 * runs.rows() >= rows
-                && column.can_form_group(value)
+                && column.can_form_group(value.is_none())
             {
                 groups.push(Group::Value { input: column.input, value });
             }
@@ -288,15 +284,8 @@ impl Evidence {
         let file =
             self.columns.iter().any(|column| column.is_sorted).then(|| Group::file_of(split));
         self.timeline.add(part, groups.iter().copied().chain(file));
-        for group in groups.iter().chain(&file) {
-            if let Some(known) = self.groups.get_mut(group) {
-                for (has_varied, &varies) in known.iter_mut().zip(&varying) {
-                    self.has_news |= varies & !*has_varied;
-                    *has_varied |= varies;
-                }
-            } else if self.groups.len() < GROUPS_MAX {
-                self.groups.insert(*group, varying.clone());
-            }
+        for &group in groups.iter().chain(&file) {
+            self.has_news |= self.timeline.mark_varied(group, &varying);
         }
         groups
     }
@@ -334,7 +323,7 @@ impl Evidence {
             let limit = match extent {
                 Extent::Within => overdue_limit(stretch.value),
                 Extent::End => END_CHANGES,
-                Extent::Whole => SPLIT_CHANGES,
+                Extent::Whole => CHANCE_CHANGES,
             };
             column.overdue(stretch) >= limit
         };
@@ -358,7 +347,8 @@ impl Evidence {
             }
         }
         if self.change().is_none() {
-            let can_form_group = |index: usize, value| self.columns[index].can_form_group(value);
+            let can_form_group =
+                |index: usize, is_missing| self.columns[index].can_form_group(is_missing);
             for overdue in self.timeline.judge(can_form_group) {
                 self.judge_run(&overdue, &mut judgment);
             }
@@ -380,12 +370,13 @@ impl Evidence {
         let severities = [Severity::Error, Severity::Warning, Severity::Note];
         for severity in severities.into_iter().filter(|&severity| Some(severity) > known) {
             let counts = |stretch: &Stretch| {
+                if stretch.value.is_none() != is_missing {
+                    return false;
+                }
                 // Only the timeline can tell the end of the bursts from a pause.
                 let explanation =
                     if is_bursty { Explanation::Likely } else { self.explanation(index, stretch) };
-                stretch.value.is_none() == is_missing
-                    && column.anomaly(is_missing, variation.as_ref(), explanation).severity()
-                        >= severity
+                column.anomaly(is_missing, variation.as_ref(), explanation).severity() >= severity
             };
             if let Some(change) = column.change(counts) {
                 return self.report(severity, change, judgment);
@@ -452,7 +443,7 @@ impl Evidence {
         let column = &self.columns[index];
         let is_expected = column.is_established && stretch.value.is_none();
         let is_older = column.first_position > Some(stretch.position) && !is_expected;
-        let has_varied = |group: &Group| self.groups.get(group).is_some_and(|varied| varied[index]);
+        let has_varied = |&group: &Group| self.timeline.has_varied(group, index);
         // In a sorted file, the input may depend on a range of the sort key.
         let is_range = has_varied(&Group::file_of(&stretch.split));
         is_older || is_range || !stretch.groups.iter().all(has_varied)

@@ -14,7 +14,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::part::{GROUPS_MAX, Group, Part, RARE_PARTS, Runs, STRAY_CHANGES_MAX};
-use crate::check::rules::{Explanation, PART_ROWS, Series, Variation, overdue_limit};
+use crate::check::rules::{
+    CHANCE_CHANGES, Explanation, PART_ROWS, Series, Variation, overdue_limit,
+};
 use crate::{RowOrder, Split};
 
 /// The rows of a new span. Beyond [`SPANS_MAX`] spans, the smallest neighbors merge.
@@ -30,9 +32,6 @@ const ROWS_PER_CHANGE: usize = PART_ROWS / STRAY_CHANGES_MAX;
 const COUNTED_CHANGES_MIN: usize = 4;
 /// A run may be a pause between two bursts, unless it is this many times as long as earlier ones.
 const PAUSE_FACTOR: u64 = 4;
-/// A run did not begin with a group if this many changes are overdue at its groups' own rates.
-/// Those rates are low, because they include the run.
-const GROUP_CHANGES: f64 = 64.0;
 
 pub(super) struct Timeline {
     series: Vec<Series>,
@@ -77,6 +76,8 @@ struct GroupTally {
     rows: u64,
     /// The changes of each series.
     changes: Vec<u64>,
+    /// Whether each series has varied as usual in a part of the group.
+    varied: Vec<bool>,
 }
 
 /// The earliest parts in which a series changes, by position.
@@ -247,17 +248,40 @@ impl Timeline {
             tally.append(next);
         }
         for group in groups {
-            if self.groups.len() < GROUPS_MAX || self.groups.contains_key(&group) {
-                let new = || GroupTally { rows: 0, changes: vec![0; changes.len()] };
-                let tally = self.groups.entry(group).or_insert_with(new);
+            if let Some(tally) = self.group_tally(group) {
                 tally.rows += part.rows as u64;
                 tally.changes.iter_mut().zip(&changes).for_each(|(total, added)| *total += added);
-                span.groups.insert(Some(group));
+                self.spans[at].groups.insert(Some(group));
             } else if matches!(group, Group::Value { .. }) {
-                span.groups.insert(None);
+                self.spans[at].groups.insert(None);
             }
         }
         self.limit_spans();
+    }
+
+    /// Records which series are `varying` in a part of a group, and returns true if that is new.
+    pub(super) fn mark_varied(&mut self, group: Group, varying: &[bool]) -> bool {
+        let Some(tally) = self.group_tally(group) else { return false };
+        let mut is_new = false;
+        for (has_varied, &varies) in tally.varied.iter_mut().zip(varying) {
+            is_new |= varies & !*has_varied;
+            *has_varied |= varies;
+        }
+        is_new
+    }
+
+    pub(super) fn has_varied(&self, group: Group, series: usize) -> bool {
+        self.groups.get(&group).is_some_and(|tally| tally.varied[series])
+    }
+
+    /// Returns `None` for a group beyond [`GROUPS_MAX`].
+    fn group_tally(&mut self, group: Group) -> Option<&mut GroupTally> {
+        if self.groups.len() == GROUPS_MAX {
+            return self.groups.get_mut(&group);
+        }
+        let count = self.series.len();
+        let new = || GroupTally { rows: 0, changes: vec![0; count], varied: vec![false; count] };
+        Some(self.groups.entry(group).or_insert_with(new))
     }
 
     /// Returns the index of the span for a part that follows the `previous` one of its split.
@@ -312,26 +336,25 @@ impl Timeline {
     }
 
     /// Returns the overdue runs, or nothing if few rows were added since it last looked.
-    /// `can_form_group` tells for a series and a value what was unknown when some parts were added.
-    pub(super) fn judge(
-        &mut self,
-        can_form_group: impl Fn(usize, Option<u64>) -> bool,
-    ) -> Vec<JudgedRun> {
+    /// `can_form_group` takes a series and whether it is missing. It may have changed its answer
+    /// since a part was added.
+    pub(super) fn judge(&mut self, can_form_group: impl Fn(usize, bool) -> bool) -> Vec<JudgedRun> {
         if self.rows - self.judged_rows < SPAN_ROWS + self.judged_rows / SPANS_MAX as u64 {
             return Vec::new();
         }
         self.judged_rows = self.rows;
         let backgrounds = LazyCell::new(|| self.backgrounds());
-        let groups = LazyCell::new(|| self.confirmed_groups(&can_form_group));
+        let keys = LazyCell::new(|| self.group_keys(&can_form_group));
         let mut found = Vec::new();
         for series in (0..self.series.len()).filter(|&series| self.series[series].is_checked) {
+            let variation = LazyCell::new(|| self.variation(series));
             for run in self.overdue_runs(series) {
-                let Some(variation) = self.variation(series) else { break };
+                let Some(variation) = *variation else { break };
                 let explanation = if run.period.rows < PAUSE_FACTOR * run.longest_pause {
                     Explanation::Likely
                 } else if !variation.alternates
                     || run.before.rows * RARE_PARTS < self.rows
-                    || self.groups_explain(series, &run, &groups, &backgrounds)
+                    || self.groups_explain(series, &run, &keys, &backgrounds)
                 {
                     Explanation::Possible
                 } else {
@@ -400,19 +423,18 @@ impl Timeline {
         runs
     }
 
-    fn confirmed_groups(
-        &self,
-        can_form_group: impl Fn(usize, Option<u64>) -> bool,
-    ) -> BTreeSet<Group> {
-        let is_confirmed = |group: &Group| {
-            let &Group::Value { input, value } = group else { return true };
-            self.series.iter().enumerate().any(|(index, series)| {
-                series.input == input
-                    && (value.is_some() || !series.skips_missing)
-                    && can_form_group(index, value)
-            })
-        };
-        self.groups.keys().copied().filter(is_confirmed).collect()
+    /// Returns each input that can form a group, with whether it is missing in that group.
+    fn group_keys(&self, can_form_group: impl Fn(usize, bool) -> bool) -> BTreeSet<(usize, bool)> {
+        let mut keys = BTreeSet::new();
+        for (index, series) in self.series.iter().enumerate() {
+            if can_form_group(index, false) {
+                keys.insert((series.input, false));
+            }
+            if !series.skips_missing && can_form_group(index, true) {
+                keys.insert((series.input, true));
+            }
+        }
+        keys
     }
 
     /// Returns the [background](FirstRuns::background) of each input that has one.
@@ -427,7 +449,7 @@ impl Timeline {
         &self,
         series: usize,
         run: &OverdueRun,
-        confirmed: &BTreeSet<Group>,
+        keys: &BTreeSet<(usize, bool)>,
         backgrounds: &BTreeMap<usize, Option<u64>>,
     ) -> bool {
         // A sparse input seems to form a group between any two of its values, and once it is lost.
@@ -439,12 +461,13 @@ impl Timeline {
         let expected_changes = |span: &Span| {
             let in_groups = span.groups.iter().filter_map(|group| {
                 let Some(group) = group else { return Some(0.0) };
-                let GroupTally { rows, changes } = &self.groups[group];
+                let GroupTally { rows, changes, .. } = &self.groups[group];
                 match *group {
                     // In a sorted file, the input may depend on a range of the sort key.
                     Group::SortedFile(_) => (changes[series] > 0).then_some(0.0),
                     Group::Value { input, value }
-                        if is_scattered(input, value) || !confirmed.contains(group) =>
+                        if is_scattered(input, value)
+                            || !keys.contains(&(input, value.is_none())) =>
                     {
                         None
                     }
@@ -460,6 +483,7 @@ impl Timeline {
             overdue += expected;
             rows += if expected > 0.0 { span.rows } else { 0 };
         }
-        overdue < GROUP_CHANGES || rows < PAUSE_FACTOR * run.longest_pause
+        // The limit is low, because the rates of the groups include the run.
+        overdue < CHANCE_CHANGES as f64 || rows < PAUSE_FACTOR * run.longest_pause
     }
 }

@@ -90,14 +90,15 @@ fn a_worker_that_sees_only_changed_records_erases_no_rate() {
     for value in [None, Some(7)] {
         let record = |at| [Some(mix64(at)), if at < 5000 { Some(mix64(at) % 50) } else { value }];
         let mut stored = InputPatterns::default();
-        let mut idle = InputMonitor::new(&schema, stored.clone());
         for records in [0..5000, 5000..10_000] {
             let mut monitor = InputMonitor::new(&schema, InputPatterns::default());
             assert_eq!(feed(&mut monitor, records, record), None);
             stored.update(monitor.news().unwrap());
         }
-        idle.recall(stored);
-        assert!(feed(&mut idle, 10_000..25_000, record).is_some());
+        let label = serde_json::to_string(&stored).unwrap();
+        let mut next = InputMonitor::new(&schema, serde_json::from_str(&label).unwrap());
+        assert_eq!(next.patterns, stored);
+        assert!(feed(&mut next, 10_000..25_000, record).is_some());
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_core::id::JobId;
-use downpour_data::{Cardinality, DataCheck, InputPatterns, Schema};
+use downpour_data::{Cardinality, DataCheck, InputMonitor, InputPatterns, Schema};
 use downpour_model::labels::{INPUT_CARDINALITIES, INPUT_PATTERNS, LIST_FEATURES};
 
 use super::ReaderExit;
@@ -16,8 +16,8 @@ use crate::spec::Layout;
 pub(crate) struct KnownInputs {
     /// The loop's schema, in which features that have had only single values accept no others.
     pub(super) schema: Arc<Schema>,
-    pub(super) patterns: InputPatterns,
-    pub(super) cardinalities: Vec<Cardinality>,
+    patterns: InputPatterns,
+    cardinalities: Vec<Cardinality>,
     /// Where the patterns are stored, if the schema is the job's.
     owner: Option<(Cluster, JobId, String)>,
 }
@@ -49,6 +49,11 @@ impl KnownInputs {
                 self.update(|stored| files.record_change(stored));
             }
         })
+    }
+
+    /// Returns a monitor for a stream, with the job's current patterns.
+    pub(super) fn new_monitor(&self) -> Result<InputMonitor<'_>> {
+        Ok(InputMonitor::new(&self.schema, self.fetch_patterns()?).after_files(&self.cardinalities))
     }
 
     /// Returns the job's current patterns, with what other workers have found meanwhile.

@@ -95,7 +95,9 @@ pub(super) struct StreamReader<'a> {
     prefetched: Option<Fetch>,
     malformed: MalformedShare,
     known: &'a KnownInputs,
-    monitor: InputMonitor<'a>,
+    /// Starts at the first records. They may be changed ones, so it needs the patterns that other
+    /// workers have learned by then.
+    monitor: Option<InputMonitor<'a>>,
 }
 
 impl<'a> StreamReader<'a> {
@@ -106,15 +108,13 @@ impl<'a> StreamReader<'a> {
         source: &'a Arc<StreamSource>,
         known: &'a KnownInputs,
     ) -> Self {
-        let monitor = InputMonitor::new(&known.schema, known.patterns.clone())
-            .after_files(&known.cardinalities);
         Self {
             reader,
             tasks,
             marks,
             source,
             known,
-            monitor,
+            monitor: None,
             prefetched: None,
             malformed: MalformedShare::default(),
         }
@@ -154,8 +154,10 @@ impl<'a> StreamReader<'a> {
         let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
-        if self.monitor.is_new() || self.tasks.may_be_abandoned(task) {
-            self.monitor.recall(self.known.fetch_patterns()?);
+        if let Some(monitor) = &mut self.monitor
+            && self.tasks.may_be_abandoned(task)
+        {
+            monitor.recall_stops(self.known.fetch_patterns()?);
         }
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
@@ -278,11 +280,18 @@ impl<'a> StreamReader<'a> {
     }
 
     fn check_inputs(&mut self, id: u64, block: &Encoded, by_arrival: &[usize]) -> Result<()> {
-        let checked = self.monitor.check(&self.source.path, id, block, by_arrival);
-        if let Some(patterns) = self.monitor.news() {
+        if by_arrival.is_empty() {
+            return Ok(());
+        }
+        let monitor = match &mut self.monitor {
+            Some(monitor) => monitor,
+            empty => empty.insert(self.known.new_monitor()?),
+        };
+        let checked = monitor.check(&self.source.path, id, block, by_arrival);
+        if let Some(patterns) = monitor.news() {
             self.known.update(|stored| stored.update(patterns));
         }
-        for warning in self.monitor.take_warnings() {
+        for warning in monitor.take_warnings() {
             // A later incident can have the same words.
             self.reader.warnings.warn(&format!("{id} {warning}"), &warning);
         }
