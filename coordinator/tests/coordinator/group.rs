@@ -124,14 +124,16 @@ async fn invalid_requests_get_specific_errors() {
 async fn oversized_request_is_rejected_before_decoding() {
     let group = Group::start(1).await;
     group.leader().await;
-    let define = async |count| {
-        let variables = vec![v1::VariableSpec::default(); count];
+    let define = async |variables| {
         let request = v1::DefineVariablesRequest { job: 1, session: 1, variables };
         group.client(1).define_variables(request).await.unwrap_err()
     };
-    // An empty variable takes two bytes, so this request is just above the limit of 4 MiB.
-    assert_eq!(define(2 << 20).await.code(), Code::OutOfRange);
-    let rejected = define(10_000).await;
+    // One long name exceeds the limit of 4 MiB. Encoding millions of variables would instead block
+    // the connection for longer than its keepalive timeout.
+    let long = v1::VariableSpec { name: "x".repeat(4 << 20), ..Default::default() };
+    let rejected = define(vec![long]).await;
+    assert_eq!(rejected.code(), Code::OutOfRange, "{rejected}");
+    let rejected = define(vec![v1::VariableSpec::default(); 10_000]).await;
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(rejected.message().starts_with("variables"), "{rejected}");
 }
