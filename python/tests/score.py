@@ -381,12 +381,6 @@ def stored_rows(table, at):
     return rows * table["scales"][at, :1] + table["scales"][at, 1:] if "scales" in table else rows
 
 
-def round_to_bf16(x):
-    """Rounds 32-bit floats to their upper 16 bits, with ties to even."""
-    bits = x.view(np.uint32)
-    return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16 << 16).view(np.float32)
-
-
 def pooled(f):
     t, key = spec["tables"][f["table"]], key_function(f)
     bags = [[(key(v), w) for v, w in bag] for bag in values(f)]
@@ -397,8 +391,6 @@ def pooled(f):
     if len(stored_keys):
         rows[stored_keys[position] == keys] = stored_rows(tables[f["table"]], position[stored_keys[position] == keys])
     weight = np.array([w for bag in bags for _, w in bag], np.float32)
-    if t["bf16"]:
-        rows = round_to_bf16(rows)
 
     def sum_by_bag(x):
         sums = np.zeros((len(bags), *x.shape[1:]), np.float32)

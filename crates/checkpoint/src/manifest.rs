@@ -6,8 +6,6 @@
 //!
 //! The checksum covers the exact bytes of the `manifest` value.
 
-mod labels;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::attachment::AttachmentName;
@@ -131,9 +129,7 @@ struct ManifestJson {
     checkpoint: String,
     created_ms: u64,
     job: v1::JobSpec,
-    #[serde(default)]
     life: String,
-    #[serde(default)]
     writer_epoch: u64,
     variables: Vec<v1::Variable>,
     initialized: Vec<u32>,
@@ -280,7 +276,7 @@ impl Manifest {
         if chain.is_empty() && files.iter().any(|file| file.newer_than != Lsn::ZERO) {
             return Err(Malformed::new("chain", "is empty, but a shard file is incremental"));
         }
-        labels::upgrade(Manifest {
+        Ok(Manifest {
             checkpoint,
             created_ms: text.created_ms,
             job,

@@ -270,7 +270,6 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
             dim: table.dim as usize,
             salt: salt(&spec.name),
             init: table.init.into(),
-            bf16: false,
         };
         tables.insert(spec.name.clone(), info);
         plan.tables.push(planned);

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
-use downpour_core::model::row_format::{from_bf16, to_bf16};
 use downpour_core::routing::shard_of;
 use downpour_core::simd::prefetch::prefetch;
 use downpour_model::export::{Export, Features, TableFile};
@@ -68,7 +67,6 @@ pub(crate) enum Row<'a> {
 pub(crate) struct Table {
     pub(crate) name: String,
     pub(crate) dim: usize,
-    bf16: bool,
     /// `None` if unseen keys get zeros.
     initializer: Option<Initializer>,
     row_type: RowType,
@@ -115,7 +113,6 @@ impl Table {
             name: name.into(),
             index,
             dim: info.dim,
-            bf16: info.bf16,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
             row_type: features.row_type.of_table(name),
@@ -185,9 +182,6 @@ impl Table {
             (Row::Stored(file, index), _) => file.read(index, out),
             (Row::Unseen(key), Some(initializer)) => initializer.write(key, samples, out),
             (Row::Unseen(_), None) => out.fill(0.0),
-        }
-        if self.bf16 {
-            out.iter_mut().for_each(|x| *x = from_bf16(to_bf16(*x)));
         }
     }
 

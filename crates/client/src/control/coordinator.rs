@@ -1,6 +1,5 @@
 //! RPCs to the coordinator group, with leader discovery and retries.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -229,7 +228,7 @@ impl Coordinators {
             let request = request.clone();
             async move { member.get_cluster(request).await }
         });
-        Ok(brief_status(reply.await?, name))
+        Ok(reply.await?.jobs.pop())
     }
 
     /// Deletes a job and all its state.
@@ -458,20 +457,6 @@ fn view(view: Option<v1::JobView>) -> Result<JobView, Error> {
     JobView::try_from(view).map_err(|invalid| protocol_error(invalid.to_string()))
 }
 
-/// Extracts a job's brief status, also from the full response of an older coordinator.
-fn brief_status(cluster: v1::GetClusterResponse, name: &str) -> Option<v1::JobStatus> {
-    let mut status = cluster.jobs.into_iter().find(|job| {
-        job.view.as_ref().and_then(|view| view.spec.as_ref()).is_some_and(|spec| spec.name == name)
-    })?;
-    let alive = cluster.nodes.iter().filter(|node| node.alive);
-    let alive = BTreeSet::from_iter(alive.map(|node| (node.node, node.incarnation)));
-    let is_alive = |server: v1::ServerRef| alive.contains(&(server.node, server.incarnation));
-    status.view.as_mut()?.shards.retain(|route| !route.primary.is_some_and(is_alive));
-    let loaded = status.reports.drain(..).filter(|report| report.last_lsn > 0);
-    status.loaded_shards += loaded.count() as u32;
-    Some(status)
-}
-
 /// Returns an error for the first field in which two specs of a job differ.
 pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error> {
     let fields = [
@@ -487,26 +472,4 @@ pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error>
         cluster: cluster.to_string(),
         wanted: wanted_value.to_string(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::control::state::tests::{node, view};
-
-    #[test]
-    fn full_response_of_an_old_coordinator_is_made_brief() {
-        let report = |last_lsn| v1::ShardReport { last_lsn, ..Default::default() };
-        let view = Some((&view(1)).into());
-        let reports = vec![report(0), report(7)];
-        let cluster = v1::GetClusterResponse {
-            jobs: vec![v1::JobStatus { view, reports, ..Default::default() }],
-            nodes: vec![(&node(1, 1, true)).into(), (&node(2, 2, false)).into()],
-            ..Default::default()
-        };
-        assert_eq!(brief_status(cluster.clone(), "other"), None);
-        let status = brief_status(cluster, "job").unwrap();
-        let down = Vec::from_iter(status.view.unwrap().shards.iter().map(|route| route.shard));
-        assert_eq!((down, status.loaded_shards), (vec![1], 1));
-    }
 }

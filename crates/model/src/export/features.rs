@@ -147,8 +147,6 @@ pub struct TableInfo {
     pub salt: u64,
     /// The initializer.
     pub init: InitInfo,
-    /// Whether training rounded the rows to bfloat16 before it used them, as only 0.1 could.
-    pub bf16: bool,
 }
 
 /// An [`Init`] with `f64` fields, so that readers in other languages get the exact values.
