@@ -19,7 +19,7 @@ pub(super) fn ready(http: &str, path: &str) -> Result<(), String> {
 
 /// Sends `GET path` and returns the status and the body. Blocks the calling thread.
 pub(super) fn get(http: &str, path: &str) -> anyhow::Result<(StatusCode, String)> {
-    downpour_http::install_crypto_provider();
+    downpour_platform::install_crypto_provider();
     let request = async {
         // An empty list of certificates avoids loading those of the system.
         let client = Client::builder().tls_certs_only([]).no_proxy();

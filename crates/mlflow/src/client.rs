@@ -121,7 +121,7 @@ impl Client {
         let in_url = url.password().map(|password| (decode(url.username()), decode(password)));
         let login = get("USERNAME").zip(get("PASSWORD")).or(in_url);
         _ = (url.set_username(""), url.set_password(None));
-        downpour_http::install_crypto_provider();
+        downpour_platform::install_crypto_provider();
         let mut http = reqwest::Client::builder().timeout(TIMEOUT);
         if let Some(path) = get("SERVER_CERT_PATH") {
             let pem = std::fs::read(&path).map_err(|error| error.to_string());

@@ -1,4 +1,4 @@
-//! The system calls that only Linux has, each with a portable fallback.
+//! What a process needs from its platform: the system calls that only Linux has, and TLS.
 //!
 //! Every method of [`Platform`] has a default that needs only POSIX, and Linux overrides it. With
 //! `DOWNPOUR_PORTABLE=1`, Linux uses the defaults too, so that they can be tested there.
@@ -24,6 +24,15 @@ pub fn platform() -> &'static dyn Platform {
         return &linux::Linux;
     }
     &Portable
+}
+
+/// Makes ring the process's TLS implementation, unless it already has one.
+///
+/// Call this before building a `reqwest` client, or a library that builds one. `reqwest` is
+/// compiled without a provider, and panics without one even for plain HTTP.
+pub fn install_crypto_provider() {
+    // This fails only if there is a provider already.
+    _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 struct Portable;

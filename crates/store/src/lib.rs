@@ -89,7 +89,7 @@ impl<T: ObjectStore + MultipartStore> Bucket for T {}
 /// # Errors
 /// Returns a message if the scheme, the name or a variable is invalid.
 pub fn connect(path: BucketPath<'_>, retry: RetryConfig) -> Result<Arc<dyn Bucket>, String> {
-    downpour_http::install_crypto_provider();
+    downpour_platform::install_crypto_provider();
     let provider = Provider::of(path.root).ok_or_else(|| {
         format!("cannot read from {}://; use a local path, s3://, gs:// or az://", path.scheme)
     })?;

@@ -64,7 +64,7 @@ impl Service {
     }
 
     fn send(&self, url: Url, form: Option<String>) -> reqwest::Result<(StatusCode, Value)> {
-        downpour_http::install_crypto_provider();
+        downpour_platform::install_crypto_provider();
         let mut client = Client::builder().timeout(self.timeout);
         if url.scheme() == "http" {
             // The machine may have no certificates.

@@ -211,7 +211,7 @@ impl Settings {
                  OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
             );
         }
-        downpour_http::install_crypto_provider();
+        downpour_platform::install_crypto_provider();
         let url = self.endpoint.as_ref().map_or_else(String::new, |base| {
             format!("{}/v1/traces", base.trim_end_matches('/').trim_end_matches("/v1/traces"))
         });

@@ -88,7 +88,7 @@ impl StatefulSet {
             .map_err(|()| Exit::Usage(format!("--api-server {server} is not a valid server URL")))?
             .pop_if_empty()
             .extend(path);
-        downpour_http::install_crypto_provider();
+        downpour_platform::install_crypto_provider();
         let mut client = Client::builder().timeout(CALL_TIMEOUT).no_proxy();
         if encrypted {
             let authority = read(&args.service_account, "ca.crt")?;
