@@ -337,7 +337,6 @@ def main():
     args = parser.parse_args()
     if args.seconds < 400:
         parser.error("--seconds must be at least 400, or the cluster cannot recover between faults")
-    clusters.PROGRAMS = Path(sys.executable).parent
     directory = Path(tempfile.mkdtemp(prefix="downpour-soak-"))
     print(f"The logs are in {directory}, and are kept if the run fails", file=sys.stderr)
     with Soak(directory) as soak:

@@ -1,6 +1,7 @@
 """Models, data and comparisons with plain PyTorch that several test files use."""
 
 import copy
+import functools
 import itertools
 import json
 import os
@@ -34,10 +35,8 @@ if os.environ.get("DOWNPOUR_TEST_DEVICE") == "fake":
     import fake_device  # noqa: F401
 DEVICE = torch.device(os.environ.get("DOWNPOUR_TEST_DEVICE", "cpu"))
 
-#: The test build of the programs, which has `downpour-worker` too.
-PROGRAMS = (
-    Path(__file__).resolve().parents[2] / os.environ.get("CARGO_TARGET_DIR", "target") / "debug"
-)
+#: The programs of the package. They run the same native module as the tests.
+PROGRAMS = Path(sys.executable).parent
 
 #: The schema of `write_clicks`. The only number is the row's index.
 SCHEMA = {
@@ -200,11 +199,22 @@ def psctl(cluster: downpour.Cluster, *args: str) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
+@functools.cache
+def rust_programs() -> Path:
+    """Builds `downpour-worker`, which the package lacks, and returns its directory.
+
+    The `psctl` in that directory finds the worker there.
+    """
+    root = Path(__file__).resolve().parents[2]
+    output = subprocess.check_output(["cargo", "xtask", "programs"], cwd=root, text=True)
+    return Path(output.splitlines()[-1])
+
+
 def train_builtin(directory: Path, schema: str, data: Path, *flags: str) -> dict[str, Any]:
     """Trains the DeepFM job "ctr" with two workers and `directory / "checkpoints"`."""
     (directory / "schema.toml").write_text(schema)
-    command = [PROGRAMS / "psctl", "local", "--coordinators=1", "--servers=1", "-o", "json", "--"]
-    command += ["train", "--job=ctr", "--model=deepfm", "--hidden=8", "--shards=2", *flags]
+    command = [rust_programs() / "psctl", "local", "--coordinators=1", "--servers=1", "-o", "json"]
+    command += ["--", "train", "--job=ctr", "--model=deepfm", "--hidden=8", "--shards=2", *flags]
     command += [f"--schema={directory}/schema.toml", f"--train={data}", "--batch-size=50"]
     command += [f"--checkpoint-to=file://{directory}/checkpoints"]
     return json.loads(subprocess.check_output(command))

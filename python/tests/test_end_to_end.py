@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from pages import blocks, run
-from support import PROGRAMS, start_spark, train_builtin, write_parquet
+from support import rust_programs, start_spark, train_builtin, write_parquet
 from test_serve import clients, serve  # noqa: F401
 
 import downpour
@@ -110,7 +110,7 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
     data, export = write_rows(tmp_path / "test.parquet", 300, 30, 1), tmp_path / "export"
     table, checkpoints = pq.read_table(data), f"file://{tmp_path}/checkpoints"
     evaluate = ["evaluate", f"--checkpoint={checkpoints}", f"--data={data}"]
-    local = [PROGRAMS / "psctl", "local", "--coordinators=1", "--servers=1", "--"]
+    local = [rust_programs() / "psctl", "local", "--coordinators=1", "--servers=1", "--"]
     output(*local, *evaluate, f"--scores={tmp_path}/logits")
     expected = 1 / (1 + np.exp(-np.loadtxt(tmp_path / "logits")))
     assert expected.std() > 0.1

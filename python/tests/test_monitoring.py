@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import PROGRAMS
+from support import PROGRAMS, rust_programs
 
 import downpour
 
@@ -90,7 +90,7 @@ class Cluster:
     @contextmanager
     def training(self) -> Iterator[subprocess.Popen]:
         data = ROOT / "data/datasets/adult"
-        command = [PROGRAMS / "downpour-worker", "train", self.flag, "--job=team/adult"]
+        command = [rust_programs() / "downpour-worker", "train", self.flag, "--job=team/adult"]
         command += ["--model=lr", "--replicas=2", "--shards=6", "--epochs=100000"]
         command += [f"--schema={data}.toml", f"--train={data}/train.parquet"]
         command += [f"--eval-data={data}/test.parquet", "--eval-every=1epoch"]
@@ -104,7 +104,7 @@ class Cluster:
         folder = self.directory / "stream"
         folder.mkdir()
         shutil.copy(data / "test.parquet", folder)
-        command = [PROGRAMS / "downpour-worker", "train", self.flag, "--job=team/stream"]
+        command = [rust_programs() / "downpour-worker", "train", self.flag, "--job=team/stream"]
         command += ["--model=lr", f"--schema={data}.toml", f"--train={folder}", "--stream=follow"]
         with running(*command, "--window=1s") as worker:
             yield worker

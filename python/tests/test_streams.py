@@ -33,7 +33,7 @@ from clusters import (
 )
 from exactly_once import SCHEMA
 from sklearn.metrics import log_loss, roc_auc_score
-from support import PROGRAMS, in_two_workers, psctl
+from support import in_two_workers, psctl, rust_programs
 
 import downpour
 from downpour.errors import DataError, DownpourError, UsageError
@@ -572,7 +572,7 @@ def test_bad_window_is_not_served(tmp_path, folder, remedy):
 def test_rust_worker_catches_up_and_scores(cluster, tmp_path, folder):
     schema = tmp_path / "schema.toml"
     schema.write_text('dim = 2\n[[key]]\ncolumn = "key"\n[[label]]\ncolumn = "click"\n')
-    command = [PROGRAMS / "downpour-worker", "train", "--job=rust-stream", "--model=lr"]
+    command = [rust_programs() / "downpour-worker", "train", "--job=rust-stream", "--model=lr"]
     command += [f"--coordinators={cluster.address}", f"--schema={schema}", "--shards=2"]
     command += [f"--train={folder.path}", "--stream=catch-up", "--batch-size=128"]
     for _ in range(2):

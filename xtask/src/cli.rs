@@ -21,6 +21,9 @@ Examples:
   KUBECONFIG=~/.kube/config cargo xtask k8s --only dev --restarts 1
   cargo xtask fuzz requests --minutes 5
   cargo xtask dist
+  cargo xtask pytest python/tests/test_nn.py -x
+  cargo xtask test --changed
+  cargo xtask test --changed origin/main
   cargo xtask test --full
   cargo xtask test --only fmt --only tidy";
 
@@ -65,10 +68,17 @@ pub(crate) enum Command {
         /// Run only this step, even if it belongs to the full tier; can be repeated
         #[arg(long, value_name = "STEP", value_parser = step_parser())]
         only: Vec<&'static Step>,
+        /// Run only what the changes since a commit can affect [default: HEAD]
+        #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
+        changed: Option<String>,
         /// List the steps and their tiers instead of running them
         #[arg(long)]
         list: bool,
     },
+    /// Build only the Python package's native module, and pass all arguments to pytest
+    Pytest { args: Vec<OsString> },
+    /// Build the programs as the tests do, and print their directory
+    Programs,
     /// Build and check the wheel and the source distribution in target/dist; publishes nothing
     Dist,
     /// Check both SDKs on a CUDA GPU
@@ -116,10 +126,8 @@ fn step_parser() -> impl TypedValueParser<Value = &'static Step> {
 /// Parses a command line that starts with the program name.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Result<Command, clap::Error> {
     // Without this separator, clap would consume `--help` and a leading `--` itself.
-    if args
-        .get(1)
-        .is_some_and(|name| ["train", "chaos", "sim", "k8s"].iter().any(|one| name == *one))
-    {
+    let passing_through = ["train", "chaos", "sim", "k8s", "pytest"];
+    if args.get(1).is_some_and(|name| passing_through.iter().any(|one| name == *one)) {
         args.insert(2, "--".into());
     }
     Command::try_parse_from(args)
@@ -149,12 +157,13 @@ mod tests {
     }
 
     #[test]
-    fn train_chaos_sim_and_k8s_pass_all_arguments_through() {
+    fn wrappers_of_programs_pass_all_arguments_through() {
         for rest in ["", "--help -- -o json --only x", "-- train -h", "--seeds 1..3 --help"] {
-            for name in ["train", "chaos", "sim", "k8s"] {
+            for name in ["train", "chaos", "sim", "k8s", "pytest"] {
                 let ((Ok(Command::Train { args }), "train")
                 | (Ok(Command::Chaos { args }), "chaos")
                 | (Ok(Command::Sim { args }), "sim")
+                | (Ok(Command::Pytest { args }), "pytest")
                 | (Ok(Command::K8s { args }), "k8s")) =
                     (parse_line(&format!("{name} {rest}")), name)
                 else {

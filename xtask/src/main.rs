@@ -6,10 +6,12 @@
 //! - [`sdk`] builds, tests and packages the Python package, and builds the docs site.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules, [`cycles`] for imports and [`features`] for the wheel.
+//! - [`changed`] finds the steps and the packages that a change can affect.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
 //! - [`libtorch`], [`onnxruntime`], [`python`] and [`wheels`] download pinned dependencies.
 
 mod bench;
+mod changed;
 mod cli;
 mod cluster;
 mod cycles;
@@ -61,7 +63,12 @@ fn run(command: Command) -> Result<()> {
         }
         Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),
-        Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Test { tier, only, changed, .. } => {
+            let affected = changed.map(|commit| changed::since(root, &commit)).transpose()?;
+            steps::run(root, steps::select(only, tier), tier, affected.flatten())?;
+        }
+        Command::Pytest { args } => sdk::pytest(root, &args)?,
+        Command::Programs => println!("{}", steps::build_programs(root)?.display()),
         Command::Dist => sdk::dist(root)?,
         Command::Gpu { device } => sdk::check_device(root, &device)?,
         Command::Fuzz { target, minutes } => fuzz::run(root, target.as_deref(), minutes)?,

@@ -57,7 +57,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
 
 /// Builds the binaries and returns the file name and content of each page.
 fn pages(root: &Path) -> Result<[(&'static str, String); 3]> {
-    steps::build(root)?;
+    steps::build_programs(root)?;
     let [mut cli, mut configuration, mut metrics] =
         [CLI, CONFIGURATION, METRICS].map(|introduction| format!("{NOTICE}\n\n{introduction}"));
     for program in ["psctl", "downpour-worker", "downpour-gen"] {

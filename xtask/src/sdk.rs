@@ -3,7 +3,7 @@
 //! uv creates the environments. It is many times faster than pip with PyTorch's gigabytes of CUDA
 //! libraries, and environments with the same packages share their files.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, thread};
@@ -59,6 +59,7 @@ print(pathlib.Path(spec.origin).parents[1] if spec and spec.origin else '')";
 pub(crate) const STREAM_PACKAGES: &str =
     "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas psutil pytest";
 
+const DEFAULT_TIER: [&str; 2] = ["-m", "not full"];
 /// One pytest process keeps less than a core busy. The tests of a file share its fixtures.
 const IN_PARALLEL: [&str; 2] = ["--numprocesses=2", "--dist=loadfile"];
 
@@ -74,7 +75,7 @@ pub(crate) struct Environment<'a> {
     root: &'a Path,
     directory: PathBuf,
     /// The variables that activate the environment and configure uv, which tests may run too.
-    variables: Vec<(&'static str, std::ffi::OsString)>,
+    variables: Vec<(&'static str, OsString)>,
 }
 
 impl<'a> Environment<'a> {
@@ -262,13 +263,12 @@ fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     })
 }
 
-/// Builds the workspace, and puts its native module into the package.
+/// Builds the native module and nothing else, and puts it into the package.
 fn build_module(root: &Path) -> Result<()> {
-    steps::build(root)?;
-    copy_module(root)
-}
-
-fn copy_module(root: &Path) -> Result<()> {
+    let mut cargo =
+        if process::has_clippy(root) { process::linting_cargo(root) } else { process::cargo(root) };
+    // `--all-targets` adds the features of the dev-dependencies, which the tests have too.
+    process::run(cargo.args(["build", "--locked", "--package=downpour-python", "--all-targets"]))?;
     let library = format!("libdownpour_native{}", env::consts::DLL_SUFFIX);
     let library = process::binaries("debug")?.join(library);
     // Overwriting the module in place would crash the processes that have loaded it.
@@ -289,7 +289,7 @@ pub(crate) fn check_device(root: &Path, device: &str) -> Result<()> {
     let mut pytest = environment.command("pytest");
     process::run(pytest.args(["-m", "device and not cpu"]).env("DOWNPOUR_TEST_DEVICE", device))?;
     // The worker takes the CUDA libraries from the environment's PyTorch.
-    let mut psctl = environment.command(process::binaries("debug")?.join("psctl"));
+    let mut psctl = environment.command(steps::build_programs(root)?.join("psctl"));
     let report = process::stdout(psctl.args(RUST_ON_DEVICE.split_whitespace()).arg(device))?;
     let auc = report
         .split_once("\"test_auc\":")
@@ -307,9 +307,19 @@ pub(crate) fn prepare(root: &Path) -> Result<()> {
     Environment::for_tests(root, "default").map(drop)
 }
 
-/// Runs the `python` step of `cargo xtask test`, on the native module of the `build` step.
+/// Runs `cargo xtask pytest`.
+pub(crate) fn pytest(root: &Path, args: &[OsString]) -> Result<()> {
+    let environment = Environment::for_tests(root, "default")?;
+    build_module(root)?;
+    // A later `-m` of the user takes precedence.
+    process::exec(environment.command("pytest").args(DEFAULT_TIER).args(args))
+}
+
+/// Runs the `python` step of `cargo xtask test`.
 pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     build_module(root)?;
+    // Some tests start the Rust worker, and should not spend their time limit on its build.
+    steps::build_programs(root)?;
 
     if tier == Tier::Full {
         // kserve needs older versions of pandas and protobuf than the other tests use.
@@ -319,13 +329,12 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         Environment::for_tests(root, if tier == Tier::Full { "full" } else { "default" })?;
     environment.run("ruff", &["check"])?;
     environment.run("ruff", &["format", "--check"])?;
-    let quick = ["-m", "not full"];
     thread::scope(|scope| {
         let mypy =
             scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
         let tests = match tier {
             Tier::Full => environment.run("pytest", &["-m", "not trainers"]),
-            Tier::Default => environment.run("pytest", &[quick, IN_PARALLEL].concat()),
+            Tier::Default => environment.run("pytest", &[DEFAULT_TIER, IN_PARALLEL].concat()),
         };
         let mypy = mypy.join().expect("running mypy panicked")?;
         let [report, errors] =
@@ -339,8 +348,8 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         return Ok(());
     }
     Environment::for_tests(root, "trainers")?.run("pytest", &["-m", "trainers"])?;
-    Environment::for_tests(root, "oldest")?.run("pytest", &[quick, IN_PARALLEL].concat())?;
-    Environment::for_tests(root, "newest")?.run("pytest", &quick)
+    Environment::for_tests(root, "oldest")?.run("pytest", &[DEFAULT_TIER, IN_PARALLEL].concat())?;
+    Environment::for_tests(root, "newest")?.run("pytest", &DEFAULT_TIER)
 }
 
 /// Builds the docs site from the Markdown pages and the docstrings. It compiles nothing.
@@ -376,11 +385,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     environment.install(DEMO_PACKAGES)?;
     environment.provide_torch()?;
     environment.link_sources()?;
-    let mut cargo =
-        if process::has_clippy(root) { process::linting_cargo(root) } else { process::cargo(root) };
-    // `--all-targets` adds the features of the dev-dependencies, which the tests have too.
-    process::run(cargo.args(["build", "--locked", "--package=downpour-python", "--all-targets"]))?;
-    copy_module(root)?;
+    build_module(root)?;
 
     eprintln!(
         "Training the README's example on the bundled Census-Income dataset. This build is slow; \

@@ -1,6 +1,7 @@
 //! Builds and runs the simulator. Its `sim` feature replaces clocks, networks and disks in
 //! Downpour's crates. All other libraries are those of the tests.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -77,26 +78,54 @@ fn build_command(root: &Path, tier: Tier) -> Command {
     cargo
 }
 
+/// Returns a command that runs `program` only on cores that nothing else needs.
+fn when_idle(root: &Path, program: impl AsRef<OsStr>) -> Command {
+    let mut nice = process::command(root, "nice");
+    nice.args(["-n", "19"]).arg(program);
+    nice
+}
+
+/// A build of the default tier's simulator, on the cores that the Rust tests leave idle.
+pub(crate) struct BackgroundBuild(Child);
+
+impl BackgroundBuild {
+    pub(crate) fn start(root: &Path) -> Result<Self> {
+        let cargo = build_command(root, Tier::Default);
+        let mut build = when_idle(root, cargo.get_program());
+        build.args(cargo.get_args()).envs([process::CLIPPY_WRAPPER]).stderr(Stdio::null());
+        let child = build.spawn().map_err(|error| format!("cannot start cargo: {error}"))?;
+        Ok(Self(child))
+    }
+
+    /// Waits for the build, and starts the simulations.
+    pub(crate) fn simulate(mut self, root: &Path) -> Result<Background> {
+        // If the build has failed, the next one shows why.
+        _ = self.0.wait();
+        Background::start(root)
+    }
+}
+
+impl Drop for BackgroundBuild {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+    }
+}
+
 /// The simulations of the default tier. Their time is virtual, so they can run at the lowest
 /// priority, on the cores that the other tests leave idle.
 pub(crate) struct Background(Vec<(u64, Child, PathBuf)>);
 
 impl Background {
-    pub(crate) fn start(root: &Path) -> Result<Self> {
+    fn start(root: &Path) -> Result<Self> {
         let program = build(root, Tier::Default)?;
         process::deny_warnings(&mut build_command(root, Tier::Default))?;
         let mut runs = Self(Vec::new());
         for (index, seed) in DEFAULT_SEEDS.into_iter().enumerate() {
             let log = program.with_extension(format!("{index}.out"));
             let start = || {
-                let mut nice = process::command(root, "nice");
-                nice.args(["-n", "19"]).arg(&program).args([
-                    "--seed",
-                    &seed.to_string(),
-                    "-o",
-                    "json",
-                ]);
-                nice.stdout(File::create(&log)?).stderr(Stdio::null()).spawn()
+                let mut simulator = when_idle(root, &program);
+                simulator.args(["--seed", &seed.to_string(), "-o", "json"]);
+                simulator.stdout(File::create(&log)?).stderr(Stdio::null()).spawn()
             };
             let child = start().map_err(|error| format!("cannot start the simulator: {error}"))?;
             runs.0.push((seed, child, log));

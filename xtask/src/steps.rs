@@ -1,10 +1,12 @@
 //! The steps of `cargo xtask test`. No step changes the repository.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::changed::Affected;
 use crate::wheels::{self, Keep, Package, Wheel};
 use crate::{
     Result, kubernetes, libtorch, onnxruntime, process, python, reference, sdk, sim, tidy,
@@ -22,7 +24,24 @@ pub(crate) struct Step {
     /// The lowest tier that includes this step.
     tier: Tier,
     description: &'static str,
-    run: fn(&Path, Tier) -> Result<()>,
+    run: fn(&mut Run) -> Result<()>,
+}
+
+/// The state of one `cargo xtask test`.
+struct Run<'a> {
+    root: &'a Path,
+    tier: Tier,
+    steps: &'a [&'static Step],
+    /// The packages whose Rust tests run, or `None` for all.
+    packages: Option<BTreeSet<String>>,
+    /// The simulations, if the step `test` has started them.
+    simulations: Option<sim::Background>,
+}
+
+impl Run<'_> {
+    fn includes(&self, name: &str) -> bool {
+        self.steps.iter().any(|step| step.name == name)
+    }
 }
 
 /// Fast steps come first. Each step builds what it needs, so `--only` can run it alone.
@@ -31,37 +50,37 @@ pub(crate) static STEPS: [Step; 12] = [
         name: "fmt",
         tier: Tier::Default,
         description: "formatting (`cargo fmt --all` fixes it)",
-        run: |root, _| process::run(process::cargo(root).args(["fmt", "--all", "--check"])),
+        run: |run| process::run(process::cargo(run.root).args(["fmt", "--all", "--check"])),
     },
     Step {
         name: "tidy",
         tier: Tier::Default,
         description: "file sizes, line lengths, forbidden words, import cycles and cargo features",
-        run: |root, _| tidy::check(root),
+        run: |run| tidy::check(run.root),
     },
     Step {
         name: "deny",
         tier: Tier::Default,
         description: "dependency licenses, sources and duplicates (deny.toml)",
-        run: |root, _| deny(root),
+        run: |run| deny(run.root),
     },
     Step {
         name: "site",
         tier: Tier::Default,
         description: "the docs site builds, and no link or anchor is broken",
-        run: |root, _| sdk::site(root),
+        run: |run| sdk::site(run.root),
     },
     Step {
         name: "build",
         tier: Tier::Default,
         description: "all targets, with clippy; warnings are errors",
-        run: |root, _| process::deny_warnings(&mut build(root)?),
+        run: lint,
     },
     Step {
         name: "reference",
         tier: Tier::Default,
         description: "docs/reference is up to date (`cargo xtask reference` updates it)",
-        run: |root, _| reference::check(root),
+        run: |run| reference::check(run.root),
     },
     Step {
         name: "test",
@@ -73,25 +92,28 @@ pub(crate) static STEPS: [Step; 12] = [
         name: "python",
         tier: Tier::Default,
         description: "ruff, mypy and pytest (--full adds the slow tests and other PyTorch versions)",
-        run: sdk::check,
+        run: |run| sdk::check(run.root, run.tier),
     },
     Step {
         name: "sim",
         tier: Tier::Default,
         description: "simulation (--full adds more seeds, all crash points and the planted bugs)",
-        run: sim::check,
+        run: |run| match run.simulations.take() {
+            Some(simulations) => simulations.finish(),
+            None => sim::check(run.root, run.tier),
+        },
     },
     Step {
         name: "k8s",
         tier: Tier::Default,
         description: "validate deploy/k8s (--full adds `cargo xtask k8s` if KUBECONFIG is set)",
-        run: kubernetes::check,
+        run: |run| kubernetes::check(run.root, run.tier),
     },
     Step {
         name: "doctest",
         tier: Tier::Full,
         description: "examples in the API documentation",
-        run: |root, _| {
+        run: |&mut Run { root, .. }| {
             libtorch::ensure(root)?;
             let mut cargo = process::linting_cargo(root);
             process::run(cargo.args(["test", "--locked", "--workspace", "--doc"]))
@@ -101,7 +123,7 @@ pub(crate) static STEPS: [Step; 12] = [
         name: "doc",
         tier: Tier::Full,
         description: "API documentation; warnings are errors",
-        run: |root, _| {
+        run: |&mut Run { root, .. }| {
             libtorch::ensure(root)?;
             let mut doc = process::cargo(root);
             doc.args(["doc", "--locked", "--workspace", "--no-deps"]);
@@ -125,32 +147,29 @@ pub(crate) fn select(only: Vec<&'static Step>, tier: Tier) -> Vec<&'static Step>
     if only.is_empty() { STEPS.iter().filter(|step| step.tier <= tier).collect() } else { only }
 }
 
-/// Runs the steps and stops at the first failure.
-pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()> {
+/// Runs the steps and stops at the first failure. With `affected`, it leaves out the other steps
+/// and Rust tests.
+pub(crate) fn run(
+    root: &Path,
+    mut steps: Vec<&'static Step>,
+    tier: Tier,
+    affected: Option<Affected>,
+) -> Result<()> {
+    if let Some(affected) = &affected {
+        steps.retain(|step| affected.steps.contains(step.name));
+    }
+    let packages = affected.map(|affected| affected.packages);
+    let mut run = Run { root, tier, steps: &steps, packages, simulations: None };
     // Report an unsupported Python version now rather than after the build.
-    if steps.iter().any(|step| ["test", "python", "k8s"].contains(&step.name)) {
+    if ["test", "python", "k8s"].iter().any(|name| run.includes(name)) {
         python::check()?;
     }
     let started = Instant::now();
     let mut times = Vec::new();
-    let mut simulation = None;
     for (index, step) in steps.iter().enumerate() {
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
-        let will_run = |name| steps[index..].iter().any(|later| later.name == name);
-        if step.name == "test" && tier == Tier::Default && will_run("sim") {
-            simulation = Some(thread::scope(|scope| {
-                // The simulator's build leaves a core idle. The `python` step repeats any failure.
-                if will_run("python") {
-                    scope.spawn(|| sdk::prepare(root));
-                }
-                sim::Background::start(root)
-            })?);
-        }
-        let result = match simulation.take_if(|_| step.name == "sim") {
-            Some(simulation) => simulation.finish(),
-            None => (step.run)(root, tier),
-        };
+        let result = (step.run)(&mut run);
         result.map_err(|error| {
             let name = step.name;
             let full = if tier == Tier::Full { " --full" } else { "" };
@@ -174,32 +193,64 @@ fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
-/// Builds and lints all targets, and returns the command that did so.
-///
-/// Steps that need only the binaries call this too: dev-dependencies enable extra features, so a
-/// build without the tests would compile many dependencies a second time.
-pub(crate) fn build(root: &Path) -> Result<Command> {
+/// Builds all programs, and returns their directory.
+pub(crate) fn build_programs(root: &Path) -> Result<PathBuf> {
+    // `--examples` adds the features of the dev-dependencies. Without them, cargo would compile
+    // many libraries of the tests a second time.
+    build(root, &["--bins", "--examples"])?;
+    process::binaries("debug")
+}
+
+/// Builds and lints some targets of all packages, and returns the command that did so.
+fn build(root: &Path, targets: &[&str]) -> Result<Command> {
     libtorch::ensure(root)?;
     onnxruntime::ensure(root)?;
     let mut cargo = process::linting_cargo(root);
-    process::run(cargo.args(["build", "--locked", "--workspace", "--all-targets"]))?;
+    process::run(cargo.args(["build", "--locked", "--workspace"]).args(targets))?;
     Ok(cargo)
 }
 
-fn test(root: &Path, tier: Tier) -> Result<()> {
-    let mut build = build(root)?;
-    let python = python::ensure(root)?;
-    let mut nextest = tool(root, "nextest")?;
-    nextest.args(["run", "--locked", "--workspace", "--profile=ci"]);
-    // Tests that need Python packages are skipped unless this variable is set.
-    nextest.env("DOWNPOUR_TEST_PYTHONPATH", python);
-    if tier == Tier::Full {
+fn lint(run: &mut Run) -> Result<()> {
+    let root = run.root;
+    thread::scope(|scope| {
+        // The download mostly waits for the network. The step `python` repeats any failure.
+        if run.tier == Tier::Default && run.includes("python") {
+            scope.spawn(|| sdk::prepare(root));
+        }
+        process::deny_warnings(&mut build(root, &["--all-targets"])?)
+    })
+}
+
+fn test(run: &mut Run) -> Result<()> {
+    let root = run.root;
+    let mut build = build(root, &["--all-targets"])?;
+    let mut list = tool(root, "nextest")?;
+    match run.tier {
+        Tier::Default => _ = list.envs([process::CLIPPY_WRAPPER]),
         // Clippy's driver omits the compiler's run-time checks for misaligned pointers.
-        process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?;
+        Tier::Full => process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?,
+    }
+    // With this list, nextest needs no cargo, whose lock the simulator's build will hold.
+    list.args(["list", "--locked", "--workspace", "--cargo-quiet"]);
+    list.args(["--list-type=binaries-only", "--message-format=json"]);
+    let binaries = process::binaries("debug")?.join("test-binaries.json");
+    wheels::write(&binaries, &process::stdout(&mut list)?)?;
+
+    let mut nextest = tool(root, "nextest")?;
+    nextest.args(["run", "--profile=ci", "--binaries-metadata"]).arg(binaries);
+    // Tests that need Python packages are skipped unless this variable is set.
+    nextest.env("DOWNPOUR_TEST_PYTHONPATH", python::ensure(root)?);
+    if let Some(packages) = &run.packages {
+        nextest.arg("--no-tests=pass");
+        nextest.args(packages.iter().map(|package| format!("--filterset=package(={package})")));
+    }
+    if run.tier == Tier::Full {
         return process::run(nextest.arg("--run-ignored=all"));
     }
-    process::run(nextest.envs([process::CLIPPY_WRAPPER]))?;
+    let simulator = run.includes("sim").then(|| sim::BackgroundBuild::start(root)).transpose()?;
+    process::run(&mut nextest)?;
     eprintln!("The tests that nextest counts as skipped run with `cargo xtask test --full`");
+    run.simulations = simulator.map(|build| build.simulate(root)).transpose()?;
     Ok(())
 }
 
@@ -272,10 +323,11 @@ mod tests {
     #[test]
     fn run_stops_at_the_first_failure_and_names_the_step() {
         const GOOD: Step =
-            Step { name: "good", tier: Tier::Default, description: "", run: |_, _| Ok(()) };
-        const BAD: Step = Step { name: "bad", run: |_, _| Err("broken".into()), ..GOOD };
-        const LATER: Step = Step { run: |_, _| panic!("ran after a failure"), ..GOOD };
-        let error = run(Path::new("."), &[&GOOD, &BAD, &LATER], Tier::Default).unwrap_err();
+            Step { name: "good", tier: Tier::Default, description: "", run: |_| Ok(()) };
+        const BAD: Step = Step { name: "bad", run: |_| Err("broken".into()), ..GOOD };
+        const LATER: Step = Step { run: |_| panic!("ran after a failure"), ..GOOD };
+        let error =
+            run(Path::new("."), vec![&GOOD, &BAD, &LATER], Tier::Default, None).unwrap_err();
         assert!(error.contains("`bad`") && error.contains("broken"), "{error}");
     }
 }
