@@ -24,15 +24,6 @@ use Role::{Coordinator, Operator, Reader, Server, Worker};
 /// Request metadata key for the protocol version of a client.
 pub const PROTOCOL_METADATA: &str = "downpour-protocol";
 
-/// Refuses the clients of version 1, which was never released. They encode pushes differently.
-fn check_version(version: u32) -> Result<(), Status> {
-    if version == 1 {
-        let problem = "this client is older than the cluster; install the cluster's version";
-        return Err(Status::failed_precondition(problem));
-    }
-    Ok(())
-}
-
 /// The prefix of every gRPC path, before the name in [`PERMISSIONS`].
 pub const PATH_PREFIX: &str = "/downpour.v1.";
 /// The name of a pull, over gRPC or framed TCP.
@@ -244,7 +235,6 @@ where
         let caller = caller.ok_or_else(|| Status::internal("the connection has no caller"));
         let version = request.headers().get(PROTOCOL_METADATA);
         let version = version.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
-        let caller = check_version(version).and(caller);
         match caller.and_then(|caller| caller.check_call(call).map(|()| caller)) {
             Ok(caller) => Either::Left(CURRENT.scope((caller, version), self.0.call(request))),
             Err(status) => {
