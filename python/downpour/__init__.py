@@ -27,22 +27,22 @@ from downpour.errors import (
 
 if TYPE_CHECKING:
     from downpour import init, interactions, metrics, models, nn, optim, ray, spark
+    from downpour._base._environment import worker_count, worker_index
     from downpour._cluster import Cluster, connect
     from downpour._convert import convert, to_torch
-    from downpour._environment import worker_count, worker_index
     from downpour._job import Job
     from downpour._predict import Model, Recommender, assist_export, load
-    from downpour._signature import Signature
-    from downpour._storage import Storage
-    from downpour._table import Table
-    from downpour._trainer import TrainerSupport
+    from downpour._training._loader import Loader, Validation
+    from downpour._training._optimizer import Optimizer
+    from downpour._training._table import Table
+    from downpour._training._trainer import TrainerSupport
     from downpour.data._batch import Batch
     from downpour.data._dataset import Dataset
     from downpour.data._keys import hash_ids
-    from downpour.data._loader import Loader, Validation
     from downpour.data._schema import Schema
+    from downpour.data._signature import Signature
+    from downpour.data._storage import Storage
     from downpour.data._stream import Stream
-    from downpour.optim._optimizer import Optimizer
 
 __all__ = [
     "PADDING",
@@ -100,25 +100,25 @@ _DEFINED_IN = {
     "Cluster": "_cluster",
     "Dataset": "data._dataset",
     "Job": "_job",
-    "Loader": "data._loader",
+    "Loader": "_training._loader",
     "Model": "_predict",
-    "Optimizer": "optim._optimizer",
+    "Optimizer": "_training._optimizer",
     "Recommender": "_predict",
     "Schema": "data._schema",
-    "Signature": "_signature",
-    "Storage": "_storage",
-    "Table": "_table",
+    "Signature": "data._signature",
+    "Storage": "data._storage",
+    "Table": "_training._table",
     "Stream": "data._stream",
-    "TrainerSupport": "_trainer",
-    "Validation": "data._loader",
+    "TrainerSupport": "_training._trainer",
+    "Validation": "_training._loader",
     "assist_export": "_predict",
     "connect": "_cluster",
     "convert": "_convert",
     "hash_ids": "data._keys",
     "load": "_predict",
     "to_torch": "_convert",
-    "worker_count": "_environment",
-    "worker_index": "_environment",
+    "worker_count": "_base._environment",
+    "worker_index": "_base._environment",
 }
 
 

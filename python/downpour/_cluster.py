@@ -12,12 +12,13 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from downpour import _check, _environment, _native, _signals, _torchrun
+from downpour import _native, _torchrun
+from downpour._base import _check, _environment, _signals
 from downpour._job import Job
 from downpour._native import Job as NativeJob
 from downpour._programs import LAUNCHER
-from downpour._session import Session
-from downpour._worker import Worker
+from downpour._training._session import Session
+from downpour._training._worker import Worker
 from downpour.errors import ClosedError, RolledBackError, UsageError
 
 _log = logging.getLogger("downpour")

@@ -13,13 +13,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _model, _torch_private
+from downpour._base import _check, _torch_private
 from downpour._job import Job
-from downpour._worker import Worker
+from downpour._training import _model
+from downpour._training._optimizer import Optimizer
+from downpour._training._worker import Worker
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule
-from downpour.optim._optimizer import Optimizer
 
 _Model = TypeVar("_Model", bound=nn.Module)
 _Plain = nn.Embedding | nn.EmbeddingBag

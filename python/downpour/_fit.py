@@ -13,19 +13,22 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _export, _outputs, _signature, _torch_private
-from downpour._model import AttachedModel
-from downpour._signature import Output, Signature
-from downpour._step import Step
-from downpour._worker import Worker
+from downpour import _export
+from downpour._base import _torch_private
+from downpour._evaluation import _outputs
+from downpour._training._loader import Loader, Validation
+from downpour._training._model import AttachedModel
+from downpour._training._optimizer import Optimizer
+from downpour._training._step import Step
+from downpour._training._worker import Worker
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
-from downpour.data._loader import Loader, Validation
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._signature import Output, Signature
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import DataError, DownpourError, UsageError
-from downpour.optim._optimizer import Optimizer
 
 if TYPE_CHECKING:
     from downpour._job import Job

@@ -9,24 +9,27 @@ from typing import Any, Literal, SupportsFloat
 import torch
 from numpy.typing import ArrayLike
 
-from downpour import _check, _device, _evaluate, _export, _fit, _native, _retrieval, _signature
-from downpour._model import AttachedModel
-from downpour._outputs import Outputs
-from downpour._signals import is_failure
-from downpour._signature import Signature
-from downpour._stamp import Checkpoint
-from downpour._table import Table
-from downpour._trainer import TrainerSupport
-from downpour._worker import Worker
+from downpour import _export, _fit, _native
+from downpour._base import _check, _device
+from downpour._base._signals import is_failure
+from downpour._evaluation import _evaluate, _retrieval
+from downpour._evaluation._outputs import Outputs
+from downpour._training._loader import Loader, LoaderOptions, Validation, ValidationOptions
+from downpour._training._model import AttachedModel
+from downpour._training._optimizer import Optimizer, RuleSource
+from downpour._training._prefetch import OwnBatch, Prefetched, Unfinished
+from downpour._training._table import Table
+from downpour._training._trainer import TrainerSupport
+from downpour._training._worker import Worker
+from downpour.data import _signature
 from downpour.data._batch import Batch
-from downpour.data._loader import Loader, LoaderOptions, Validation, ValidationOptions
-from downpour.data._prefetch import OwnBatch, Prefetched, Unfinished
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._signature import Signature
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import UsageError
+from downpour.nn._stamp import Checkpoint
 from downpour.optim import Adagrad, Adam
-from downpour.optim._optimizer import Optimizer, RuleSource
 
 _log = logging.getLogger("downpour")
 

@@ -21,7 +21,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, NamedTuple, NoReturn
 
-from downpour import _check, _native, _programs
+from downpour import _native, _programs
+from downpour._base import _check
 from downpour.errors import EVICTED_STATUS, DownpourError, EvictedError
 
 _log = logging.getLogger("downpour")

@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from downpour import _check, _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour._base import _check
 from downpour.data import _frames
 from downpour.data._source import Data, Source
 from downpour.errors import ModelError, UsageError

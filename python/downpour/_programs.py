@@ -7,7 +7,8 @@ import signal
 import sys
 from typing import NoReturn
 
-from downpour import _malloc, _native
+from downpour import _native
+from downpour._base import _malloc
 
 # The child must load this very copy of the package, wherever it is installed.
 _START = "import sys; sys.path[0] = sys.argv.pop(1); from downpour._programs import main; main()"

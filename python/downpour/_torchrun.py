@@ -10,8 +10,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from downpour import _environment, _native
-from downpour._signals import is_failure
+from downpour import _native
+from downpour._base import _environment
+from downpour._base._signals import is_failure
 from downpour.errors import ClusterTimeoutError, UsageError
 
 _log = logging.getLogger("downpour")

@@ -6,7 +6,7 @@ when the row is read, so a table needs no size and `torch.manual_seed` has no ef
 
 from dataclasses import dataclass
 
-from downpour import _check
+from downpour._base import _check
 
 __all__ = ["Constant", "Initializer", "Normal", "Uniform"]
 

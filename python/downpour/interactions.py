@@ -16,7 +16,8 @@ from typing import Any, Literal
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 from downpour.data import _frames
 from downpour.data._schema import Schema
 from downpour.data._source import Data, is_frame

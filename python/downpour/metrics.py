@@ -15,7 +15,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 from downpour.data._keys import Ids, Keys, to_keys
 
 __all__ = [

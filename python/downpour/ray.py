@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from downpour import _check, _launch
+from downpour import _launch
+from downpour._base import _check
 from downpour.errors import UsageError
 
 __all__ = ["run"]

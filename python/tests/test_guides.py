@@ -12,7 +12,7 @@ from pages import DOCS, Block, blocks, parse, run
 from test_serve import call, serve
 
 import downpour
-from downpour import _retrieval
+from downpour._evaluation import _retrieval
 
 #: A test of their own runs these pages, and checks their results.
 CHECKED = {

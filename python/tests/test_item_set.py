@@ -13,7 +13,8 @@ from support import in_two_workers, psctl, stored
 from test_serve import call, serve
 
 import downpour
-from downpour import _item_set, _retrieval
+from downpour._evaluation import _retrieval
+from downpour._training import _item_set
 from downpour.models import SASRec, TwoTower
 
 IDS = {"columns": ["user", "item"], "raw": True}

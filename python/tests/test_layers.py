@@ -13,14 +13,16 @@ LAYERS = ["_mirror", "_saves", "_session", "_step", "_worker", "_job", "_cluster
 
 def imports(module):
     """Returns the modules and top-level names of the package that a module imports."""
-    source = Path(downpour.__file__).with_name(f"{module}.py").read_text()
+    [file] = Path(downpour.__file__).parent.rglob(f"{module}.py")
+    source = file.read_text()
     paths = [
         f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in node.names
     ]
-    return {path.split(".")[1] for path in paths if path.startswith("downpour.")}
+    own = (path for path in paths if path.startswith("downpour."))
+    return {path.replace("._training.", ".").split(".")[1] for path in own}
 
 
 @pytest.mark.parametrize("module", LAYERS)

@@ -27,7 +27,7 @@ from exactly_once import SCHEMA
 from test_streams import CLICKS, Clicks, Folder, count
 
 import downpour
-from downpour import _network
+from downpour._training import _network
 from downpour.errors import DataError, UsageError
 
 

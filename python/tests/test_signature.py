@@ -14,8 +14,9 @@ from support import psctl
 from torch import nn
 
 import downpour
-from downpour import Signature, UsageError, _probe
-from downpour._signature import Output
+from downpour import Signature, UsageError
+from downpour._evaluation import _probe
+from downpour.data._signature import Output
 from downpour.nn import EmbeddingBagCollection
 
 SCHEMA = {"dim": 4, "key": [{"column": "item"}], "label": [{"column": "click"}]}

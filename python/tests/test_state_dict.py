@@ -276,7 +276,7 @@ def test_a_loader_resumes_at_an_epoch(cluster, job, tmp_path, has_state):
 
 
 def test_only_the_latest_state_dicts_keep_their_rows(saved, monkeypatch, caplog):
-    monkeypatch.setattr("downpour._state_dict._KEPT_MAX", 2)
+    monkeypatch.setattr("downpour._training._state_dict._KEPT_MAX", 2)
     model, optimizer = trained(saved)
     states = []
     for _ in range(8):
@@ -305,7 +305,7 @@ def test_retention_spares_the_state_dict_of_a_closed_job(cluster, saved):
 
 
 def test_a_trainer_on_other_machines_keeps_its_best_checkpoint(saved, monkeypatch, tmp_path):
-    monkeypatch.setattr("downpour._state_dict._KEPT_MAX", 2)
+    monkeypatch.setattr("downpour._training._state_dict._KEPT_MAX", 2)
     saved._worker.session.is_on_this_machine = False
     model, optimizer = trained(saved)
     expected = scores(model)

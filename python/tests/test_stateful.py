@@ -42,8 +42,8 @@ from hypothesis.stateful import (
 from support import stored
 
 import downpour
-from downpour import _signature
 from downpour._export import _graph
+from downpour.data import _signature
 
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")

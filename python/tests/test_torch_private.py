@@ -1,4 +1,4 @@
-"""The private names of PyTorch behave as `downpour._torch_private` expects."""
+"""The private names of PyTorch behave as `downpour._base._torch_private` expects."""
 
 import copy
 import re
@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from torch.torch_version import TorchVersion
 from torch.utils.checkpoint import checkpoint
 
-from downpour import _torch_private
+from downpour._base import _torch_private
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,8 +31,10 @@ def test_no_other_module_uses_a_private_name():
     imports = r"\btorch[\w.]*(\.| import (.*, )?)_[A-Za-z]"
     private = re.compile(rf'{imports}|[."]({"|".join(members)})\b')
     owner = Path(_torch_private.__file__)
-    for path in set(owner.parent.rglob("*.py")) - {owner}:
-        assert not list(filter(private.search, path.read_text().splitlines())), path
+    for path in set(owner.parents[1].rglob("*.py")) - {owner}:
+        # One of the package's own folders has the name of a tensor's member.
+        source = path.read_text().replace("from downpour._base", "").replace('"_base._', "")
+        assert not list(filter(private.search, source.splitlines())), path
 
 
 def test_oldest_version_is_declared_tested_and_documented():

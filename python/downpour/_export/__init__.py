@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from tqdm.auto import tqdm
 
-from downpour import _check, _native, _network, _signature
+from downpour import _native
+from downpour._base import _check
 from downpour._export import _graph
-from downpour._worker import Worker
+from downpour._training import _network
+from downpour._training._worker import Worker
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.errors import CheckpointError, ClusterError, DownpourError, UsageError
 

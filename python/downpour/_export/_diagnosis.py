@@ -14,7 +14,7 @@ from types import FrameType
 
 import torch
 
-from downpour import _torch_private
+from downpour._base import _torch_private
 from downpour._export._lengths import PLACEHOLDER, LoopError
 from downpour._export._quiet import quiet
 from downpour.errors import UsageError

@@ -14,13 +14,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from downpour import _outputs
+from downpour._evaluation import _outputs
 from downpour._export import _onnx, _predictions
 from downpour._export._columns import derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import LastOfTies, evaluating
-from downpour._mirror import ExactBuffer
-from downpour._model import AttachedModel
+from downpour._training._mirror import ExactBuffer
+from downpour._training._model import AttachedModel
 from downpour.errors import UsageError
 
 Json = dict[str, Any]

@@ -9,11 +9,11 @@ from torch import Tensor
 from torch.amp.autocast_mode import is_autocast_available
 from torch.overrides import TorchFunctionMode
 
-from downpour import _torch_private
+from downpour._base import _torch_private
+from downpour._evaluation._probe import tracing_lock
 from downpour._export._diagnosis import BATCH_LEN, Diagnosis
 from downpour._export._lengths import Lengths
-from downpour._model import AttachedModel
-from downpour._probe import tracing_lock
+from downpour._training._model import AttachedModel
 
 
 @contextmanager

@@ -23,17 +23,19 @@ from torch import Tensor
 from torch.fx.experimental.symbolic_shapes import statically_known_true
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from downpour import _exact, _native, _torch_private, nn
+from downpour import _native, nn
+from downpour._base import _torch_private
+from downpour._base._torch_private import pytree
+from downpour._evaluation._outputs import is_retrieval
 from downpour._export._columns import Ids, Input
 from downpour._export._diagnosis import Diagnosis, current_line
 from downpour._export._integers import replace_comparisons
 from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Portable, replacing, widen
-from downpour._mirror import ExactBuffer, Variable
-from downpour._model import AttachedModel
-from downpour._outputs import is_retrieval
-from downpour._torch_private import pytree
+from downpour._training import _exact
+from downpour._training._mirror import ExactBuffer, Variable
+from downpour._training._model import AttachedModel
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError

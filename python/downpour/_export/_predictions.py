@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from downpour import _outputs
+from downpour._evaluation import _outputs
+from downpour._evaluation._outputs import Outputs, Reading, Result
 from downpour._export._onnx import Dense
 from downpour._export._sampling import rate_to_correct
-from downpour._model import AttachedModel
-from downpour._outputs import Outputs, Reading, Result
+from downpour._training._model import AttachedModel
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 

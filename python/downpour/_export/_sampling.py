@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Mapping
 
-from downpour import _outputs
+from downpour._evaluation import _outputs
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._schema import Schema, sampling_rate

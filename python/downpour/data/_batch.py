@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from downpour import _native
-from downpour._device import Upload
+from downpour._base._device import Upload
 from downpour.data._schema import Schema
 
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import torch.utils.data
 
-from downpour import _check, _native
-from downpour._environment import worker_count, worker_index
+from downpour import _native
+from downpour._base import _check
+from downpour._base._environment import worker_count, worker_index
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource, sampling_rate
 from downpour.data._source import Data

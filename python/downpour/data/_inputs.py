@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from downpour._device import Floats
+from downpour._base._device import Floats
 from downpour._native import PADDING
 from downpour.data._batch import Batch
 from downpour.data._keys import Keys

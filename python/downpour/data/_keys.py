@@ -10,7 +10,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 
 Keys = NDArray[np.int64]
 

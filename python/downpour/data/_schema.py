@@ -6,9 +6,10 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from downpour import _check, _native
-from downpour._storage import Storage
+from downpour import _native
+from downpour._base import _check
 from downpour.data._source import Data, Source
+from downpour.data._storage import Storage
 
 _log = logging.getLogger("downpour")
 

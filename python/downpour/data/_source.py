@@ -3,7 +3,8 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 
 
 class _Table(Protocol):

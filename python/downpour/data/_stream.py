@@ -5,7 +5,8 @@ from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Literal
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)

@@ -21,12 +21,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _check
-from downpour._storage import Storage
-from downpour._table import checked_rows
+from downpour._base import _check
+from downpour._training._table import checked_rows
 from downpour.data._batch import SparseFeatures
 from downpour.data._keys import Ids, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
+from downpour.data._storage import Storage
 from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
 from downpour.nn._interception import interceptable

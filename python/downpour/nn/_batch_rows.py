@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from downpour._device import Upload
+from downpour._base._device import Upload
 from downpour._native import PADDING
 from downpour.data._keys import Keys
 

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check
-from downpour._item_set import ItemSide, SharedItems
+from downpour._base import _check
+from downpour._training._item_set import ItemSide, SharedItems
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import UsageError
 
 if TYPE_CHECKING:
-    from downpour._model import AttachedModel
+    from downpour._training._model import AttachedModel
 
 
 class ItemSet(nn.Module):

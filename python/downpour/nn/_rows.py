@@ -14,16 +14,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from downpour import _check, _device, _native, _stamp, _torch_private
-from downpour._stamp import Stamp
-from downpour._storage import Storage
+from downpour import _native
+from downpour._base import _check, _device, _torch_private
 from downpour.data._keys import Keys
+from downpour.data._storage import Storage
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
+from downpour.nn import _stamp
 from downpour.nn._batch_rows import Request
+from downpour.nn._stamp import Stamp
 
 if TYPE_CHECKING:
-    from downpour._model import AttachedModel
+    from downpour._training._model import AttachedModel
 
 
 class TableDefinition(NamedTuple):

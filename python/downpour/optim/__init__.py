@@ -18,7 +18,8 @@ An option that the servers do not apply raises a `TypeError` or a `ValueError` t
 
 from typing import Any, ClassVar
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 
 __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule"]
 

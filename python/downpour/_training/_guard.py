@@ -15,7 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from downpour.errors import UsageError
 
 if TYPE_CHECKING:
-    from downpour._model import AttachedModel
+    from downpour._training._model import AttachedModel
 
 # All models share one hook, because a step fails if another thread changes several under it.
 _models: list["AttachedModel"] = []

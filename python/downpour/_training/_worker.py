@@ -4,14 +4,14 @@ import logging
 from collections import Counter
 
 from downpour import _native
-from downpour._model import AttachedModel
-from downpour._session import Session
-from downpour._stamp import Checkpoint
-from downpour._state_dict import StateDicts
-from downpour._table import Table
+from downpour._training._model import AttachedModel
+from downpour._training._session import Session
+from downpour._training._state_dict import StateDicts
+from downpour._training._table import Table
 from downpour.data._source import Source
 from downpour.data._stream import Stream
 from downpour.errors import UsageError
+from downpour.nn._stamp import Checkpoint
 
 _log = logging.getLogger("downpour")
 

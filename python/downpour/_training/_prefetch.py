@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar, cast
 import numpy as np
 
 from downpour import _native
-from downpour._model import AttachedModel
+from downpour._training._model import AttachedModel
 from downpour.data._keys import Keys, flatten, is_nested, to_keys
 from downpour.nn import EmbeddingBagCollection
 from downpour.nn._jagged import Jagged

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _network
-from downpour._environment import group_size
-from downpour._malloc import keep_freed_memory
-from downpour._mirror import Definition, Variable
-from downpour._model import AttachedModel
+from downpour._base import _check
+from downpour._base._environment import group_size
+from downpour._base._malloc import keep_freed_memory
+from downpour._training import _network
+from downpour._training._mirror import Definition, Variable
+from downpour._training._model import AttachedModel
 from downpour.errors import UsageError
 from downpour.nn._rows import TableRows
 from downpour.optim import SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from downpour import _native
-from downpour._session import Session
-from downpour._stamp import Checkpoint, Stamp, checksum
+from downpour._training._session import Session
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
+from downpour.nn._stamp import Checkpoint, Stamp, checksum
 
 if TYPE_CHECKING:
-    from downpour._model import AttachedModel
+    from downpour._training._model import AttachedModel
 
 _log = logging.getLogger("downpour")
 

@@ -13,7 +13,8 @@ from types import CodeType, FunctionType, ModuleType
 
 from torch import nn
 
-from downpour import _native, _torch_private
+from downpour import _native
+from downpour._base import _torch_private
 
 _log = logging.getLogger("downpour")
 

@@ -9,9 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from downpour import _outputs, _probe, _signature
-from downpour._model import AttachedModel
-from downpour._session import Loop
+from downpour._evaluation import _outputs, _probe
+from downpour._training._model import AttachedModel
+from downpour._training._session import Loop
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._inputs import chosen_rows
 from downpour.data._schema import Schema

@@ -12,10 +12,13 @@ from typing import Any, Literal, NamedTuple, get_args
 import torch
 from torch import Tensor
 
-from downpour import _check, _native, _probe, _signature
-from downpour._signature import Output, Signature
+from downpour import _native
+from downpour._base import _check
+from downpour._evaluation import _probe
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
+from downpour.data._signature import Output, Signature
 from downpour.errors import UsageError
 
 Kind = Literal["logits", "probabilities", "values"]

@@ -11,13 +11,13 @@ from typing import NamedTuple
 import numpy as np
 
 from downpour import _native
-from downpour._device import Floats
-from downpour._session import Session
-from downpour._signature import Signature
+from downpour._base._device import Floats
+from downpour._training._session import Session
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Inputs, Lists, chosen_rows, find, last_rows, ranges
 from downpour.data._keys import Keys
 from downpour.data._schema import Schema
+from downpour.data._signature import Signature
 
 _log = logging.getLogger("downpour")
 

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.profiler import record_function
 
 from downpour import _native
-from downpour._device import Download, Floats, Upload, download
-from downpour._item_set import SharedItems
-from downpour._mirror import Mirror, Variable
-from downpour._session import Loop, Session
+from downpour._base._device import Download, Floats, Upload, download
+from downpour._training._item_set import SharedItems
+from downpour._training._mirror import Mirror, Variable
+from downpour._training._session import Loop, Session
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from downpour._stamp import Checkpoint, Stamp
+from downpour.nn._stamp import Checkpoint, Stamp
 
 
 class Saves:

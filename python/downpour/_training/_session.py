@@ -8,13 +8,14 @@ from typing import Any
 
 from torch.profiler import record_function
 
-from downpour import _native, _signals
-from downpour._device import Floats
-from downpour._saves import Saves
-from downpour._stamp import Checkpoint, Stamp
+from downpour import _native
+from downpour._base import _signals
+from downpour._base._device import Floats
+from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
 from downpour.errors import ClosedError, DownpourError
+from downpour.nn._stamp import Checkpoint, Stamp
 
 
 class Loop:

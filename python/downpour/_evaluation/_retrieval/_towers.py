@@ -6,9 +6,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from downpour._device import Floats
-from downpour._model import AttachedModel
-from downpour._retrieval._columns import Columns
+from downpour._base._device import Floats
+from downpour._evaluation._retrieval._columns import Columns
+from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
 from downpour.data._inputs import Inputs, Mask, find
 from downpour.data._keys import Keys

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from downpour import _check, _native
+from downpour import _native
+from downpour._base import _check
 from downpour.data._schema import Schema, SchemaSource
 
 

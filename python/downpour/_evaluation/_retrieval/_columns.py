@@ -7,15 +7,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from downpour import _signature
-from downpour._item_set import list_features
-from downpour._model import AttachedModel
-from downpour._signature import Signature
+from downpour._training._item_set import list_features
+from downpour._training._model import AttachedModel
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._inputs import Inputs, Lists
 from downpour.data._keys import Keys
 from downpour.data._schema import Schema
+from downpour.data._signature import Signature
 from downpour.data._source import Data, is_frame
 from downpour.errors import DataError, UsageError
 

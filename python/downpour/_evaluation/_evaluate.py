@@ -11,12 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from downpour import _check, _outputs, _retrieval, metrics
-from downpour._model import AttachedModel
-from downpour._outputs import Outputs, Reading
-from downpour._worker import Worker
+from downpour import metrics
+from downpour._base import _check
+from downpour._evaluation import _outputs, _retrieval
+from downpour._evaluation._outputs import Outputs, Reading
+from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
+from downpour._training._model import AttachedModel
+from downpour._training._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour.data._source import Data, Source
 from downpour.errors import UsageError
 

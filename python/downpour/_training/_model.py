@@ -10,22 +10,25 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from downpour import _check, _native, _network, _signature, _stamp, _torch_private
-from downpour._device import floats
-from downpour._environment import group_size
-from downpour._item_set import SharedItems
-from downpour._mirror import Definition, Mirror, Variable
-from downpour._stamp import Stamp
-from downpour._step import Step
+from downpour import _native
+from downpour._base import _check, _torch_private
+from downpour._base._device import floats
+from downpour._base._environment import group_size
+from downpour._training import _network
+from downpour._training._guard import rejecting_other_optimizers
+from downpour._training._item_set import SharedItems
+from downpour._training._mirror import Definition, Mirror, Variable
+from downpour._training._step import Step
+from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.errors import UsageError
-from downpour.nn import Embedding, ItemSet
+from downpour.nn import Embedding, ItemSet, _stamp
 from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows, warn_of_initialization
-from downpour.optim._guard import rejecting_other_optimizers
+from downpour.nn._stamp import Stamp
 
 if TYPE_CHECKING:
-    from downpour._worker import Worker
-    from downpour.optim._optimizer import Optimizer
+    from downpour._training._optimizer import Optimizer
+    from downpour._training._worker import Worker
 
 #: The attached models by the `id` of their module. A hook must not hold one, as copies share hooks.
 _models: weakref.WeakValueDictionary[int, "AttachedModel"] = weakref.WeakValueDictionary()

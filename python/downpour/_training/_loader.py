@@ -12,13 +12,15 @@ from typing import Any
 import torch
 from tqdm.auto import tqdm
 
-from downpour import _check, _environment, _native, _signature, _torch_private
-from downpour._model import AttachedModel
-from downpour._session import Loop
-from downpour._worker import Worker
+from downpour import _native
+from downpour._base import _check, _environment, _torch_private
+from downpour._evaluation._progressive import ProgressiveValidation
+from downpour._training._look_ahead import Events, Postponed, batches_of
+from downpour._training._model import AttachedModel
+from downpour._training._session import Loop
+from downpour._training._worker import Worker
+from downpour.data import _signature
 from downpour.data._batch import Batch, example_batch, move_floats
-from downpour.data._look_ahead import Events, Postponed, batches_of
-from downpour.data._progressive import ProgressiveValidation
 from downpour.data._schema import Schema
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream

@@ -9,12 +9,12 @@ import torch
 from numpy.typing import ArrayLike
 
 from downpour import _native, metrics
-from downpour._device import Floats
-from downpour._model import AttachedModel
+from downpour._base._device import Floats
+from downpour._evaluation._retrieval._candidates import Candidates
+from downpour._evaluation._retrieval._columns import Columns
+from downpour._evaluation._retrieval._towers import Towers, Vectors
 from downpour._native import PADDING
-from downpour._retrieval._candidates import Candidates
-from downpour._retrieval._columns import Columns
-from downpour._retrieval._towers import Towers, Vectors
+from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Lists, Mask, chosen_rows, find, last_rows
 from downpour.data._keys import Keys

@@ -9,8 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from downpour import _exact, _torch_private
-from downpour._device import Download, Floats, Upload, download, floats
+from downpour._base import _torch_private
+from downpour._base._device import Download, Floats, Upload, download, floats
+from downpour._training import _exact
 from downpour.errors import UsageError
 
 #: The name and the options of an update rule.

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from downpour._device import floats
+from downpour._base._device import floats
 from downpour.errors import UsageError
 
 #: The entry's name after the module's prefix.

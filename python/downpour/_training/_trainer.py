@@ -14,10 +14,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from downpour import _check, _environment, _stamp
-from downpour._worker import Worker
-from downpour.data._loader import Loader
+from downpour._base import _check, _environment
+from downpour._training._loader import Loader
+from downpour._training._worker import Worker
 from downpour.errors import UsageError
+from downpour.nn import _stamp
 from downpour.nn._rows import EmbeddingModule
 
 _log = logging.getLogger("downpour")

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from downpour._torch_private import TorchDispatchMode, pytree
+from downpour._base._torch_private import TorchDispatchMode, pytree
 from downpour.nn import KeyedTensor
 from downpour.nn._rows import EmbeddingModule
 

@@ -10,7 +10,7 @@ from downpour import _native
 from downpour.data._keys import Ids, Keys, to_keys
 
 if TYPE_CHECKING:
-    from downpour._worker import Worker
+    from downpour._training._worker import Worker
 
 
 class Table:
