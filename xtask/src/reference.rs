@@ -1,5 +1,6 @@
 //! Generates the pages in `docs/reference` from the output of the binaries.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
@@ -18,6 +19,10 @@ const SERVERS: [(&str, &str); 3] = [
 const CLI: &str = "# Command-line reference
 
 The `--help` output of every command. For the servers, see [Configuration](configuration.md).
+
+A program's global options, such as `--output`, apply to all of its commands and are listed only
+under the program. [`psctl status`](#psctl-status) describes `--coordinators` and `--timeout`, which
+the commands that connect to a cluster share.
 ";
 const CONFIGURATION: &str = "# Configuration reference
 
@@ -75,15 +80,97 @@ fn pages(root: &Path) -> Result<[(&'static str, String); 3]> {
     Ok([("cli.md", cli), ("configuration.md", configuration), ("metrics.md", metrics)])
 }
 
-/// Returns a section with the help of `command`, followed by those of its subcommands, recursively.
-fn help_sections(command: &str) -> Result<String> {
-    let help = run(&format!("{command} --help"))?;
-    let level = if command.contains(' ') { "###" } else { "##" };
-    let mut sections = format!("\n{level} {command}\n\n```text\n{help}```\n");
-    for name in subcommands(&help) {
-        sections += &help_sections(&format!("{command} {name}"))?;
+/// Returns a section with the help of `program`, followed by one for each of its commands.
+fn help_sections(program: &str) -> Result<String> {
+    let help = run(&format!("{program} --help"))?;
+    let commands = command_sections(program, &help, &mut Described::new(&help))?;
+    Ok(format!("\n## {program}\n\n```text\n{help}```\n{commands}"))
+}
+
+/// Returns a section for each command that the `help` of `parent` lists, recursively.
+fn command_sections(parent: &str, help: &str, described: &mut Described) -> Result<String> {
+    let mut sections = String::new();
+    for name in subcommands(help) {
+        let command = format!("{parent} {name}");
+        let help = run(&format!("{command} --help"))?;
+        sections += &format!("\n### {command}\n\n```text\n{}\n```\n", described.shorten(&help));
+        sections += &command_sections(&command, &help, described)?;
     }
     Ok(sections)
+}
+
+/// The options that the page has already described. Each is kept as its words, because clap wraps
+/// an option differently from command to command.
+struct Described {
+    global: HashSet<String>,
+    connection: HashSet<String>,
+}
+
+impl Described {
+    fn new(program_help: &str) -> Self {
+        let global = paragraphs(program_help).into_iter().flat_map(|text| options(text).1);
+        Self { global: global.map(words).collect(), connection: HashSet::new() }
+    }
+
+    /// Returns a command's `help` without the global options, and with only the names of the
+    /// connection options that an earlier command has described.
+    fn shorten(&mut self, help: &str) -> String {
+        let mut kept = Vec::new();
+        for paragraph in paragraphs(help) {
+            let (heading, options) = options(paragraph);
+            let mut body = String::new();
+            for option in &options {
+                let text = words(option);
+                if self.global.contains(&text) || text.starts_with("-h, --help") {
+                    continue;
+                }
+                if heading == "Connection:\n" && !self.connection.insert(text) {
+                    body.extend(option.split_inclusive('\n').next());
+                } else {
+                    body += option;
+                }
+            }
+            if options.is_empty() || !body.is_empty() {
+                kept.push(format!("{heading}{body}").trim_end().to_owned());
+            }
+        }
+        kept.join("\n\n")
+    }
+}
+
+/// Splits a help text at each unindented line that follows a blank one.
+fn paragraphs(help: &str) -> Vec<&str> {
+    split_before(help, |previous, line| previous == "\n" && !line.starts_with([' ', '\n']))
+}
+
+/// Splits a paragraph into the text before its first option, and each option with its description.
+fn options(paragraph: &str) -> (&str, Vec<&str>) {
+    let mut parts =
+        split_before(paragraph, |_, line| line.starts_with("  -") || line.starts_with("      --"));
+    (parts.remove(0), parts)
+}
+
+/// Splits `text` before each line for which `is_start(previous_line, line)` holds. The result has
+/// at least one part.
+fn split_before(text: &str, is_start: impl Fn(&str, &str) -> bool) -> Vec<&str> {
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
+    let mut previous = "";
+    for line in text.split_inclusive('\n') {
+        if is_start(previous, line) {
+            parts.push(&text[start..end]);
+            start = end;
+        }
+        end += line.len();
+        previous = line;
+    }
+    parts.push(&text[start..]);
+    parts
+}
+
+fn words(text: &str) -> String {
+    Vec::from_iter(text.split_whitespace()).join(" ")
 }
 
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
@@ -123,6 +210,23 @@ mod tests {
         let help =
             "Commands:\n  a     One\n        two\n  b-c   Three\n  help  Help\n\nOptions:\n  -h";
         assert_eq!(Vec::from_iter(subcommands(help)), ["a", "b-c"]);
+    }
+
+    #[test]
+    fn a_command_omits_global_options_and_empty_headings() {
+        let mut described = Described::new("Tool\n\nOutput:\n  -o <FORMAT>  The format\n");
+        let help = "Run\n\nOptions:\n      --fast\n          Hurry\n\n  -h, --help\n          Help\n\n\
+                    Output:\n  -o <FORMAT>\n          The format\n\nExample:\n  tool run\n";
+        let short = "Run\n\nOptions:\n      --fast\n          Hurry\n\nExample:\n  tool run";
+        assert_eq!(described.shorten(help), short);
+    }
+
+    #[test]
+    fn a_connection_option_is_described_once() {
+        let mut described = Described::new("Tool\n");
+        let help = "Connection:\n      --timeout <TIME>\n          How long to wait\n";
+        assert_eq!(described.shorten(help), help.trim_end());
+        assert_eq!(described.shorten(help), "Connection:\n      --timeout <TIME>");
     }
 
     #[test]
