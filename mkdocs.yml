@@ -114,6 +114,13 @@ nav:
   - Reference:
       - Python API: reference/api.md
       - Rules of the Python package: reference/python.md
+      - Rules of data paths: reference/data.md
+      - Rules of training: reference/training.md
+      - Rules of table storage: reference/storage.md
+      - Rules of online learning: reference/online-learning.md
+      - Rules of the launchers: reference/launchers.md
+      - Rules of exports and scoring: reference/scoring.md
+      - Rules of the model server: reference/serving.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
