@@ -1,7 +1,6 @@
-"""DeepFM in plain PyTorch (Guo et al., 2017), which all benchmarks compare Downpour with."""
+"""DeepFM in plain PyTorch (Guo et al., 2017), for the baselines of training and serving."""
 
 import torch
-from torch import nn
 
 
 def logits(embeddings, linear, numbers, mlp, bias=0.0):
@@ -30,36 +29,3 @@ def relu_mlp(parameters):
         return hidden
 
     return mlp
-
-
-def linear_layer(inputs, outputs, batch_norm=False):
-    """Returns a layer that is initialized as in the built-in models."""
-    layer = nn.Linear(inputs, outputs)
-    if not batch_norm:
-        nn.init.kaiming_uniform_(layer.weight)
-    return layer
-
-
-class DeepFM(nn.Module):
-    """The built-in `deepfm` model, with one table. Column 0 of a row is its linear weight."""
-
-    def __init__(
-        self, rows, fields, dim, hidden, *, numbers=0, init_std=0.01, batch_norm=False, dropout=0.0
-    ):
-        super().__init__()
-        self.table = nn.Embedding(rows, 1 + dim)
-        nn.init.normal_(self.table.weight, std=init_std)
-        self.numbers = nn.Parameter(torch.zeros(numbers))
-        layers = []
-        width = fields * dim + numbers
-        for size in hidden:
-            norm = nn.BatchNorm1d(size) if batch_norm else nn.Identity()
-            layers += [linear_layer(width, size, batch_norm), norm, nn.ReLU(), nn.Dropout(dropout)]
-            width = size
-        self.deep = nn.Sequential(*layers, linear_layer(width, 1, batch_norm))
-
-    def forward(self, ids, numbers=None):
-        if numbers is None:
-            numbers = torch.zeros(len(ids), 0)
-        linear, embeddings = self.table(ids).split([1, self.table.embedding_dim - 1], 2)
-        return logits(embeddings, linear, numbers, self.deep, numbers @ self.numbers)

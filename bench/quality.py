@@ -12,10 +12,12 @@ prediction divided by the share of positives. Recall leaves out the items that a
 
 import fnmatch
 import itertools
+import multiprocessing
 import os
 import sys
 import tempfile
 import time
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -26,7 +28,6 @@ import script
 import tasks
 import torch
 import torch.nn.functional as F
-import workers
 
 import downpour
 
@@ -42,6 +43,10 @@ MODELS = {
     "SASRec": downpour.models.SASRec,
 }
 
+# The workers are forked from one process, so that PyTorch is loaded only once.
+processes = multiprocessing.get_context("forkserver")
+processes.set_forkserver_preload(["torch._dynamo", "downpour.nn", "pyarrow.parquet"])
+
 
 @dataclass(frozen=True)
 class Case:
@@ -52,7 +57,6 @@ class Case:
     batch_size: int = 1024
     workers: int = 1
     seed: int = 0
-    compression: str = "auto"
 
     @property
     def name(self):
@@ -79,28 +83,44 @@ def cases():
         yield from (Case("workers", *settings, count) for count in (1, 16))
 
 
-def fit(job, case, schema, directory, sleep, **options):
-    """Trains a new model, whose device takes `sleep` seconds for a step."""
-    torch.manual_seed(case.seed)
-    model = MODELS[case.model](schema)
-    job.optimizer(model).register_step_pre_hook(lambda *_: time.sleep(sleep))
-    options |= {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
-    return job.fit(model, directory / "train.parquet", progress=False, **options)
+def start_process(barrier):
+    global ready
+    ready = barrier
+    torch.set_num_threads(1)
 
 
 def work(index, address, case, schema, directory):
-    options = {"shards": 2, "seed": case.seed, "worker": index, "compression": case.compression}
+    """Trains a new model as one of the job's workers, and returns its staleness."""
+    sleep = SLEEP * case.workers if case.workers > 1 else 0
+    options = {"shards": 2, "seed": case.seed, "worker": index}
     with downpour.connect(address) as cluster, cluster.job("quality", **options) as job:
-        workers.ready.wait()
-        fit(job, case, schema, directory, SLEEP * case.workers if case.workers > 1 else 0)
+        ready.wait()
+        torch.manual_seed(case.seed)
+        model = MODELS[case.model](schema)
+        job.optimizer(model).register_step_pre_hook(lambda *_: time.sleep(sleep))
+        options = {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
+        job.fit(model, directory / "train.parquet", progress=False, **options)
         return job.staleness
+
+
+def train(address, case, schema, directory):
+    """Runs the workers, which start together, and returns their mean staleness."""
+    barrier = processes.Barrier(case.workers, timeout=300)
+    with ProcessPoolExecutor(case.workers, processes, start_process, (barrier,)) as pool:
+        futures = [
+            pool.submit(work, index, address, case, schema, directory)
+            for index in range(case.workers)
+        ]
+        try:
+            return np.mean([future.result() for future in as_completed(futures)])
+        finally:
+            # Otherwise the others would wait for a worker that has failed.
+            barrier.abort()
 
 
 def score_downpour(case, schema, directory):
     with downpour.connect() as cluster:
-        arguments = (cluster.address, case, schema, directory)
-        with workers.started(work, case.workers, *arguments) as futures:
-            staleness = np.mean([future.result() for future in futures])
+        staleness = train(cluster.address, case, schema, directory)
         job = cluster.open("quality")
         job.attach(MODELS[case.model](schema))
         ranking = {"k": [10, 20], "exclude": directory / "train.parquet"}

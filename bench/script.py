@@ -2,8 +2,6 @@
 
 import argparse
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 
@@ -30,10 +28,3 @@ def print_report(report, output):
     else:
         for name, value in report.items():
             print(f"{name:30}{show(value):>16}")
-
-
-def download_movielens(directory):
-    """Returns the path of RecBole's wheel, which contains MovieLens 100K."""
-    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", directory]
-    subprocess.run([*pip, "recbole==1.2.1"], check=True)
-    return next(Path(directory).glob("recbole-*.whl"))

@@ -1,14 +1,14 @@
 """The data sets of the benchmark `quality`. Each function returns a schema and two frames."""
 
 import functools
+import subprocess
+import sys
 import tempfile
 import zipfile
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
-import script
-import staleness
 
 DATASETS = Path(__file__).resolve().parents[1] / "data/datasets"
 PAIRS = {"dim": 64, "user": "user", "key": [{"columns": ["user", "item"]}]}
@@ -17,12 +17,19 @@ HISTORY = {"column": "seen", "table": "item", "pool": "padded", "max_len": WINDO
 SEQUENCES = {"dim": 64, "user": "user", "key": [{"column": "item"}, HISTORY]}
 
 
+def download_movielens(directory):
+    """Returns the path of RecBole's wheel, which contains MovieLens 100K."""
+    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", directory]
+    subprocess.run([*pip, "recbole==1.2.1"], check=True)
+    return next(Path(directory).glob("recbole-*.whl"))
+
+
 @functools.cache
 def movielens():
     """Returns the ratings of MovieLens 100K in the order of their times, and its users."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        zipfile.ZipFile(script.download_movielens(directory)) as archive,
+        zipfile.ZipFile(download_movielens(directory)) as archive,
     ):
         ratings = pd.read_table(archive.open("recbole/dataset_example/ml-100k/ml-100k.inter"))
         users = pd.read_table(archive.open("recbole/dataset_example/ml-100k/ml-100k.user"))
@@ -47,8 +54,18 @@ def clicks():
 
 
 def generated_clicks():
-    """A million labels depend on all pairs of ten features."""
-    labels, keys = staleness.clicks(1_050_000)
+    """A million labels depend on all pairs of ten features, whose keys follow Zipf's law."""
+    random = np.random.default_rng(0)
+    rows = 1_050_000
+    keys = []
+    vectors = []
+    for count in [1000, 4000, 7, 7, 2, 3, 2, 9, 80, 230]:
+        shares = 1 / np.arange(1, count + 1)
+        keys.append(random.choice(count, rows, p=shares / shares.sum()))
+        vector = random.normal(size=(count, 4))[keys[-1]]
+        vectors.append(vector - vector.mean(0))
+    logits = (sum(vectors) ** 2 - sum(vector**2 for vector in vectors)).sum(1)
+    labels = 6 * logits / logits.std() + random.logistic(size=rows) > 0
     frame = pd.DataFrame(np.stack(keys, 1)).add_prefix("c").assign(click=labels.astype(int))
     return click_schema(frame, 10), frame[50_000:], frame[:50_000]
 

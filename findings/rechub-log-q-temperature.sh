@@ -3,7 +3,7 @@
 #
 # Yi et al. (2019) subtract log(q) from a score that is already divided by the temperature.
 # YoutubeSBC subtracts first, so at a temperature of 0.05 the correction is 20 times too strong.
-# bench/models.py passes q ** temperature to undo that.
+# Pass q ** temperature to undo that.
 #
 # Output seen:
 #   halving q raises a logit by 13.863; in the paper by 0.693

@@ -1,4 +1,4 @@
-"""A real S3 server on loopback, for the tests and for bench/data.py."""
+"""A real S3 server on loopback."""
 
 import os
 import secrets

@@ -1,4 +1,4 @@
-"""Tests `downpour.models`. bench/models.py compares their quality with that of other libraries."""
+"""Tests `downpour.models`."""
 
 import itertools
 import json

@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 25] = [
+pub(crate) static BENCHMARKS: [Benchmark; 11] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -31,11 +31,6 @@ pub(crate) static BENCHMARKS: [Benchmark; 25] = [
         },
     },
     Benchmark {
-        name: "network",
-        description: "what TLS and latency cost in speed",
-        prepare: |build| build.with_proxy(build.on_wheel("network.py", &[])?),
-    },
-    Benchmark {
         name: "cluster",
         description: "speed against workers, on a scale model of machines and their links",
         prepare: |build| build.on_wheel("cluster.py", &["matplotlib"]),
@@ -46,40 +41,9 @@ pub(crate) static BENCHMARKS: [Benchmark; 25] = [
         prepare: |build| build.on_wheel("quality.py", &["implicit lightgbm pandas pip"]),
     },
     Benchmark {
-        name: "retrieval",
-        description: "SASRec against that of RecTools, and recall over a million items",
-        prepare: |build| {
-            let peer =
-                build.peer("rectools", &["rectools[torch]==0.19.0 torch==2.11.0 pyarrow"])?;
-            let mut script = build.on_wheel("retrieval.py", &["duckdb pandas pip"])?;
-            script.arg("--peer").arg(peer.python());
-            Ok(script)
-        },
-    },
-    Benchmark {
-        name: "launch",
-        description: "the time to the first step on three nodes, against torchrun",
-        prepare: |build| build.on_wheel("launch.py", &[]),
-    },
-    Benchmark {
         name: "size",
         description: "many files, wide rows, hundreds of tables, and exports of large models",
         prepare: |build| build.on_wheel("size.py", &["onnx onnxruntime pandas psutil"]),
-    },
-    Benchmark {
-        name: "time-to-quality",
-        description: "how much sooner 8 workers reach the log loss of one, on the scale model",
-        prepare: |build| build.on_wheel("time_to_quality.py", &["pandas pip"]),
-    },
-    Benchmark {
-        name: "compression",
-        description: "what compression costs in AUC, log loss and recall",
-        prepare: |build| build.on_wheel("quantization.py", &["pandas pip"]),
-    },
-    Benchmark {
-        name: "staleness",
-        description: "what the pipeline's depth costs in AUC",
-        prepare: |build| build.with_proxy(build.on_programs("staleness.py", "numpy")?),
     },
     Benchmark {
         name: "feed",
@@ -91,29 +55,9 @@ pub(crate) static BENCHMARKS: [Benchmark; 25] = [
         },
     },
     Benchmark {
-        name: "throughput",
-        description: "pulls and pushes, against bare sockets",
-        prepare: |build| build.native(&["all", "--local"]),
-    },
-    Benchmark {
-        name: "workers",
-        description: "uneven workers against DistributedDataParallel",
-        prepare: |build| build.on_wheel("workers.py", &[]),
-    },
-    Benchmark {
-        name: "data",
-        description: "the file readers against pyarrow, and a bucket against local files",
-        prepare: |build| build.on_programs("data.py", "numpy pyarrow"),
-    },
-    Benchmark {
         name: "serve",
         description: "the model server against PyTorch behind FastAPI",
         prepare: |build| build.on_programs("serve.py", FASTAPI),
-    },
-    Benchmark {
-        name: "overload",
-        description: "what the model server answers in time at three times its capacity",
-        prepare: |build| build.on_wheel("overload.py", &["onnx onnxruntime pandas psutil"]),
     },
     Benchmark {
         name: "recommend",
@@ -128,37 +72,15 @@ pub(crate) static BENCHMARKS: [Benchmark; 25] = [
     Benchmark {
         name: "state",
         description: "drains, checkpoints and recovery, against the disk and a bare socket",
-        prepare: |build| build.native(&["state"]),
+        prepare: |build| build.native("state"),
     },
     Benchmark {
         name: "coordinator",
         description: "a coordinator with up to 200 simulated servers and 2,000 workers",
-        prepare: |build| build.native(&["coordinator"]),
-    },
-    Benchmark {
-        name: "memory",
-        description: "the memory and the AUC of compact tables, against the defaults",
-        prepare: |build| build.on_programs("memory.py", "numpy"),
-    },
-    Benchmark {
-        name: "models",
-        description: "the ready models against other libraries, on MovieLens",
-        prepare: |build| build.on_wheel("models.py", &[TORCHREC, &[MODEL_LIBRARIES]].concat()),
-    },
-    Benchmark {
-        name: "recipe",
-        description: "the usual DeepFM recipe on four workers, against one PyTorch process",
-        prepare: |build| build.on_programs("recipe.py", PYTORCH),
-    },
-    Benchmark {
-        name: "seven-days",
-        description: "a week of daily runs, against one PyTorch process",
-        prepare: |build| build.on_programs("seven_days.py", PYTORCH),
+        prepare: |build| build.native("coordinator"),
     },
 ];
 
-const PYTORCH: &str = "numpy pip pyarrow scikit-learn torch==2.11.0";
-const MODEL_LIBRARIES: &str = "deepctr-torch==0.3.0 pandas pip requests torch-rechub==0.9.0";
 const FASTAPI: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                        torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
 const TENSORFLOW: &[&str] = &["tensorflow-cpu==2.22.1"];
@@ -194,10 +116,11 @@ struct Build<'a> {
 }
 
 impl Build<'_> {
-    fn native(&self, args: &[&str]) -> Result<Command> {
+    /// Prepares a subcommand of `downpour-bench`.
+    fn native(&self, name: &str) -> Result<Command> {
         let program = "downpour-bench";
         let mut command = cluster::build(self.root, self.profile, &[program], program)?;
-        command.args(args);
+        command.arg(name);
         Ok(command)
     }
 
@@ -214,14 +137,6 @@ impl Build<'_> {
         let mut python = run_script(&self.peer("bench", &[packages])?, script);
         python.arg("--bin-dir").arg(process::binaries(self.profile)?);
         Ok(python)
-    }
-
-    fn with_proxy(&self, mut script: Command) -> Result<Command> {
-        let mut cargo = process::cargo(self.root);
-        cargo.args(["build", "--locked", "--package=downpour-chaos-tests"]);
-        process::run(cargo.args(["--example=slow_network", "--profile", self.profile]))?;
-        script.arg("--proxy").arg(process::binaries(self.profile)?.join("examples/slow_network"));
-        Ok(script)
     }
 
     fn peer(&self, name: &str, installs: &[&str]) -> Result<Environment<'_>> {

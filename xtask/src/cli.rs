@@ -12,7 +12,7 @@ Examples:
   cargo xtask demo --python
   cargo xtask demo -o json
   cargo xtask train -- train --model deepfm --schema schema.toml --train train.parquet
-  cargo xtask bench throughput --quick
+  cargo xtask bench feed --quick
   cargo xtask bench python -o json
   cargo xtask bench --profile release state -o json
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn bench_passes_the_options_after_the_name_through() {
-        for rest in ["python", "python --help", "state -o json --mib 1", "data --profile x"] {
+        for rest in ["python", "python --help", "state -o json --mib 1", "size --profile x"] {
             let Ok(Command::Bench { profile, words }) = parse_line(&format!("bench {rest}")) else {
                 panic!("{rest}")
             };
@@ -206,8 +206,8 @@ mod tests {
             ("demo -o", "--output"),
             ("demo -o yaml", "yaml"),
             ("bench --slow", "--slow"),
-            ("bench", "throughput"),
-            ("bench --profile fast data", "fast"),
+            ("bench", "recommend"),
+            ("bench --profile fast size", "fast"),
             ("fuzz parquet", "parquet"),
             ("fuzz --minutes 0", "--minutes"),
             ("libtorch now", "now"),

@@ -1,4 +1,4 @@
-//! `downpour-bench`: the benchmarks that need code which the shipped binaries do not contain.
+//! `downpour-bench`: the benchmarks of the servers and the coordinator, which train no model.
 
 #![deny(unsafe_code)]
 
@@ -8,21 +8,17 @@ extern crate downpour_psctl;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use downpour_bench::child::CHILD_ARGS;
-use downpour_bench::worker;
 use downpour_psctl::cli::exit_code;
 use downpour_psctl::output::Format;
 
-mod baseline;
-mod commands;
 mod coordinator;
-mod huge_pages;
+mod state;
 
-/// The allocator of `psctl`, so that benchmark workers perform the same under both programs.
+/// The allocator of `psctl`, so that the clients here perform as those of `psctl bench`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Compare Downpour with baselines, and measure its parts
+/// Measure the servers and the coordinator
 #[derive(Debug, Parser)]
 #[command(name = "downpour-bench", version, max_term_width = 120)]
 struct Cli {
@@ -35,22 +31,14 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    All(commands::all::Args),
-    Baseline(commands::baseline::Args),
-    State(commands::state::Args),
+    State(state::Args),
     Coordinator(coordinator::Args),
 }
 
 fn main() -> ExitCode {
-    if std::env::args_os().skip(1).eq(CHILD_ARGS) {
-        // A child sends its error to the parent.
-        return worker::main(baseline::run_role).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
     let Cli { output, command } = Cli::parse();
     let result = match command {
-        Command::All(args) => commands::all::run(&args, output),
-        Command::Baseline(args) => commands::baseline::run(&args, output),
-        Command::State(args) => commands::state::run(&args, output),
+        Command::State(args) => state::run(&args, output),
         Command::Coordinator(args) => coordinator::run(&args, output),
     };
     exit_code("downpour-bench", result)

@@ -2,12 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Instant;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use downpour_data::generate::{Clicks, Compression, Shape, write_clicks, write_criteo};
-use downpour_data::{Dataset, EpochOptions, Schema, read_epoch};
 
 /// Generate synthetic training data with a known best achievable AUC
 #[derive(Parser)]
@@ -50,17 +47,6 @@ enum Command {
         /// Output file
         #[arg(long)]
         out: PathBuf,
-    },
-    /// Time reading, hashing and batching on one thread, for bench/data.py
-    #[command(hide = true)]
-    Read {
-        paths: Vec<String>,
-        /// Schema file
-        #[arg(long)]
-        schema: PathBuf,
-        /// Shuffle the splits and the rows, as training does by default
-        #[arg(long)]
-        shuffle: bool,
     },
 }
 
@@ -160,7 +146,6 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
             write_criteo(*rows, *seed, out)?;
             serde_json::json!({ "files": [out], "train_rows": rows })
         }
-        Command::Read { paths, schema, shuffle } => read(paths, Schema::load(schema)?, *shuffle)?,
     };
     if cli.output == Output::Json {
         println!("{summary}");
@@ -168,19 +153,6 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
         println!("{summary:#}");
     }
     Ok(())
-}
-
-fn read(paths: &[String], schema: Schema, shuffle: bool) -> anyhow::Result<serde_json::Value> {
-    let started = Instant::now();
-    let files = Arc::new(downpour_data::open(paths, &schema)?);
-    let splits = files.splits()?;
-    let options =
-        EpochOptions { batch_size: 1024, seed: shuffle.then_some(0), epoch: 0, row_bytes: 0 };
-    let mut rows = 0;
-    for batch in read_epoch(files, schema, splits, options)? {
-        rows += std::hint::black_box(batch?).rows();
-    }
-    Ok(serde_json::json!({ "rows": rows, "seconds": started.elapsed().as_secs_f64() }))
 }
 
 fn clicks(args: &ClicksArgs) -> anyhow::Result<serde_json::Value> {
