@@ -1,10 +1,12 @@
 //! A client whose pushes can be verified afterwards ([`Probe`], docs/internals/protocol.md 10).
-//! [`acks`] measures its recovery time after outages.
+//! [`acks`] measures its recovery time after outages. [`mod@bench`] has the workloads of
+//! `psctl bench`.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod acks;
+pub mod bench;
 pub mod bulk;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

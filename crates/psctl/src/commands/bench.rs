@@ -1,7 +1,7 @@
 //! `psctl bench`: options and cluster setup for the benchmarks, which are implemented in
-//! `downpour_bench`.
+//! `downpour_probe::bench`.
 
-use downpour_bench::worker;
+use downpour_probe::bench::worker;
 
 use crate::output::Format;
 

@@ -1,10 +1,10 @@
 //! `psctl bench dense`.
 
 use anyhow::Context as _;
-use downpour_bench::dense::{Report, Run};
-use downpour_bench::workload::Dense;
 use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
 use downpour_local::Interrupt;
+use downpour_probe::bench::dense::{Report, Run};
+use downpour_probe::bench::workload::Dense;
 
 use super::target::Target;
 use super::{or_unknown, require_correct};

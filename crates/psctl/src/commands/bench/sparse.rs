@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use downpour_bench::sparse::{Report, Run};
-use downpour_bench::workload::{Optimizer, Sparse};
 use downpour_local::Interrupt;
+use downpour_probe::bench::sparse::{Report, Run};
+use downpour_probe::bench::workload::{Optimizer, Sparse};
 use serde::Serialize;
 
 use super::target::Target;

@@ -1,12 +1,13 @@
 //! Selects the cluster to benchmark, and starts one if needed.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use downpour_bench::System;
-use downpour_bench::protocol::Peer;
 use downpour_client::Coordinators;
 use downpour_local::{Error, Interrupt, LocalCluster, Options, Process};
+use downpour_probe::bench::System;
+use downpour_probe::bench::protocol::Peer;
 
 use crate::cli::addresses;
 use crate::commands::job::delete;
@@ -150,6 +151,12 @@ impl ClusterUnderTest {
 impl System for ClusterUnderTest {
     fn peer(&self) -> Peer {
         self.peer.clone()
+    }
+
+    fn worker_command(&self) -> anyhow::Result<(PathBuf, Vec<OsString>)> {
+        let (program, mut args) = downpour_local::own_command("psctl")?;
+        args.extend(["bench", "child"].map(OsString::from));
+        Ok((program, args))
     }
 
     fn check(&mut self) -> anyhow::Result<()> {

@@ -5,10 +5,10 @@ pub mod sparse;
 
 use anyhow::{Context as _, bail};
 
-use crate::peer::Cluster;
-use crate::protocol::{Inbox, Response, Role, respond};
+use crate::bench::peer::Cluster;
+use crate::bench::protocol::{Inbox, Response, Role, respond};
 
-/// Runs the current process as a benchmark child; see [`crate::child`]. `run` executes its role.
+/// Runs the current process as a benchmark child; see [`crate::bench::child`]. `run` executes its role.
 ///
 /// # Errors
 /// Returns the error that stopped the child. Errors of the role itself have already been sent to

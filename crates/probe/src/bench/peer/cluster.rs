@@ -13,9 +13,9 @@ use downpour_core::simd::instruction_set::InstructionSet;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{DensePeer, SparsePeer, Worker};
-use crate::dedup::RecentFilter;
-use crate::protocol::{Command, Inbox, Peer};
-use crate::workload::{Dense, Optimizer, Sparse};
+use crate::bench::dedup::RecentFilter;
+use crate::bench::protocol::{Command, Inbox, Peer};
+use crate::bench::workload::{Dense, Optimizer, Sparse};
 
 /// A session with one variable. Everything runs on the calling thread, which avoids handing
 /// responses between threads.

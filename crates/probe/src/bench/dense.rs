@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::child::Child;
-use crate::protocol::{Command, DenseSteps, Response, Role};
-use crate::statistics::Spread;
-use crate::workload::{Dense, ERROR_MAX};
-use crate::{System, progress};
+use crate::bench::child::Child;
+use crate::bench::protocol::{Command, DenseSteps, Response, Role};
+use crate::bench::statistics::Spread;
+use crate::bench::workload::{Dense, ERROR_MAX};
+use crate::bench::{System, progress};
 
 /// A dense benchmark in progress: an initialized tensor and a worker that waits for commands.
 #[derive(Debug)]

@@ -1,9 +1,9 @@
 //! The worker of the dense benchmark.
 
-use crate::clock::{now_s, own_cpu_s};
-use crate::peer::DensePeer;
-use crate::protocol::{Command, DenseSteps, Inbox, Response, respond};
-use crate::workload::{Dense, GRADIENT, difference};
+use crate::bench::clock::{now_s, own_cpu_s};
+use crate::bench::peer::DensePeer;
+use crate::bench::protocol::{Command, DenseSteps, Inbox, Response, respond};
+use crate::bench::workload::{Dense, GRADIENT, difference};
 
 /// Executes the commands of the dense benchmark against `peer` until stdin closes.
 pub fn run(mut peer: impl DensePeer, workload: Dense, inbox: &mut Inbox) -> anyhow::Result<()> {

@@ -2,10 +2,10 @@
 
 use downpour_client::SharedFloats;
 
-use crate::clock::{now_s, own_cpu_s};
-use crate::peer::SparsePeer;
-use crate::protocol::{Command, Inbox, Response, SparseSteps, respond};
-use crate::workload::{GRADIENT, Sparse, difference};
+use crate::bench::clock::{now_s, own_cpu_s};
+use crate::bench::peer::SparsePeer;
+use crate::bench::protocol::{Command, Inbox, Response, SparseSteps, respond};
+use crate::bench::workload::{GRADIENT, Sparse, difference};
 
 /// Rows per request when filling or verifying the table.
 const CHUNK_ROWS: usize = 20_000;
@@ -146,8 +146,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::peer::Worker;
-    use crate::workload::{ERROR_MAX, LEARNING_RATE};
+    use crate::bench::peer::Worker;
+    use crate::bench::workload::{ERROR_MAX, LEARNING_RATE};
 
     const DIM: usize = 4;
 

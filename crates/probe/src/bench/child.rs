@@ -1,4 +1,4 @@
-//! Benchmark child processes: the parent side of [`crate::protocol`].
+//! Benchmark child processes: the parent side of [`crate::bench::protocol`].
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::protocol::{Response, Role};
-use crate::{System, protocol};
+use crate::bench::protocol::{Response, Role};
+use crate::bench::{System, protocol};
 
 /// Interval between health checks of the system under test while waiting for a child.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,8 +53,8 @@ impl Child {
         Ok(Self { name: name.into(), stdin: process.stdin.take(), process, lines })
     }
 
-    /// Re-executes the current program in `role`. The program must dispatch [`CHILD_ARGS`] to
-    /// [`crate::worker::main`]. Returns the child and its listen address, if it has one.
+    /// Starts a [worker](System::worker_command) in `role`. Returns the child and its listen
+    /// address, if it has one.
     ///
     /// # Errors
     /// Fails if the child does not become ready.
@@ -63,9 +63,8 @@ impl Child {
         role: &Role,
         system: &mut dyn System,
     ) -> anyhow::Result<(Self, Option<String>)> {
-        let (this, mut args) = downpour_local::own_command("psctl")?;
-        args.extend(CHILD_ARGS.map(OsString::from));
-        let mut child = Self::start(name, this, args)?;
+        let (program, args) = system.worker_command()?;
+        let mut child = Self::start(name, program, args)?;
         child.send(role)?;
         match child.response(system)? {
             Response::Ready { address } => Ok((child, address)),
@@ -160,9 +159,6 @@ impl Child {
         }
     }
 }
-
-/// Arguments that make the current program run as a benchmark child.
-pub const CHILD_ARGS: [&str; 2] = ["bench", "child"];
 
 impl Drop for Child {
     fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! Benchmarks: the workloads and the processes that run them.
+//! The workloads of `psctl bench`, and the processes that run them.
 //!
 //! # Modules
 //!
@@ -12,12 +12,7 @@
 //! (a cluster client or a baseline client). The step timings return as a line of JSON, and
 //! [`statistics`] summarizes them.
 //!
-//! This crate does not start clusters; `psctl bench` does. The baseline server and the benchmarks
-//! of single parts are in the `downpour-bench` binary (`bench/cli`), so that `psctl` does not link
-//! them.
-
-#![deny(unsafe_code)]
-#![warn(missing_docs)]
+//! This module starts no cluster; `psctl bench` does.
 
 pub mod child;
 pub mod clock;
@@ -31,12 +26,21 @@ pub mod statistics;
 pub mod worker;
 pub mod workload;
 
+use std::ffi::OsString;
+use std::path::PathBuf;
+
 use protocol::Peer;
 
 /// The system under test, as seen by the benchmark driver.
 pub trait System {
     /// Returns the endpoint that workers connect to.
     fn peer(&self) -> Peer;
+
+    /// Returns a program that calls [`worker::main`], and its arguments.
+    ///
+    /// # Errors
+    /// Fails if the program cannot be found.
+    fn worker_command(&self) -> anyhow::Result<(PathBuf, Vec<OsString>)>;
 
     /// Checks whether the benchmark can continue. Called periodically while workers run.
     ///

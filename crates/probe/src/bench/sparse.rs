@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::child::Child;
-use crate::protocol::{Command, Response, Role, SparseSteps};
-use crate::statistics::{Spread, quantile};
-use crate::workload::{ERROR_MAX, Optimizer, Sparse};
-use crate::{System, progress};
+use crate::bench::child::Child;
+use crate::bench::protocol::{Command, Response, Role, SparseSteps};
+use crate::bench::statistics::{Spread, quantile};
+use crate::bench::workload::{ERROR_MAX, Optimizer, Sparse};
+use crate::bench::{System, progress};
 
 /// A sparse benchmark in progress: a filled table and workers that wait for commands.
 #[derive(Debug)]

@@ -15,7 +15,7 @@
 //! medians over the repetitions, and a row that is pulled and then pushed counts once. Step
 //! latencies cover all steps. At the end, every element must be within [`ERROR_MAX`] of its initial
 //! value − 0.001 · the number of steps that contained its ID. With Adagrad, the expected value
-//! follows that optimizer's update. [`crate::sparse::Report`] describes the reported fields.
+//! follows that optimizer's update. [`crate::bench::sparse::Report`] describes the reported fields.
 //!
 //! ## IDs
 //!
@@ -43,7 +43,7 @@ use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Sgd};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::random::{Zipf, uniform};
+use crate::bench::random::{Zipf, uniform};
 
 /// Learning rate of the sparse and dense workloads.
 pub const LEARNING_RATE: f32 = 0.1;

@@ -7,7 +7,7 @@ pub(crate) use cluster::Cluster;
 
 use downpour_client::SharedFloats;
 
-use crate::protocol::{Command, Inbox};
+use crate::bench::protocol::{Command, Inbox};
 
 /// Operations of the sparse workload. Every call blocks until it completes.
 pub trait SparsePeer: Worker {

@@ -14,7 +14,7 @@ use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::workload::{Dense, Sparse};
+use crate::bench::workload::{Dense, Sparse};
 
 /// The system that stores the parameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -124,9 +124,9 @@ pub enum Response {
 /// Timings of one worker's sparse steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SparseSteps {
-    /// Start time, from [`crate::clock::now_s`].
+    /// Start time, from [`crate::bench::clock::now_s`].
     pub start_s: f64,
-    /// End time, from [`crate::clock::now_s`].
+    /// End time, from [`crate::bench::clock::now_s`].
     pub end_s: f64,
     /// Unique rows summed over all steps. Each was pulled and pushed.
     pub rows: usize,
