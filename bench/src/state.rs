@@ -13,12 +13,11 @@ use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 use downpour_client::{Coordinators, Job, Session, SessionOptions};
 use downpour_core::model::spec::JobSpec;
-use downpour_local::{Interrupt, LocalCluster, Options, binary};
+use downpour_local::{Error, Interrupt, LocalCluster, Options, binary};
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::{Bulk, ROW_BYTES};
 use downpour_probe::{Probe, verify_all};
 use downpour_proto::v1;
-use downpour_psctl::bench::target::not_interrupted;
 use downpour_psctl::output::{self, Format};
 use serde::Serialize;
 use tokio::runtime::Runtime;
@@ -210,10 +209,14 @@ impl<'a> Bench<'a> {
         Ok(Instant::now())
     }
 
+    fn check_interrupt(&self) -> Result<()> {
+        if self.interrupt.is_set() { Err(Error::Interrupted.into()) } else { Ok(()) }
+    }
+
     fn sleep(&self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
-            not_interrupted(self.interrupt)?;
+            self.check_interrupt()?;
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -225,7 +228,7 @@ impl<'a> Bench<'a> {
         psctl.args(args).env("DOWNPOUR_COORDINATORS", self.cluster.coordinator_addresses());
         timed(|| {
             let output = psctl.output().context("cannot start psctl")?;
-            not_interrupted(self.interrupt)?;
+            self.check_interrupt()?;
             let error = String::from_utf8_lossy(&output.stderr);
             ensure!(output.status.success(), "`psctl {}` failed: {error}", args.join(" "));
             Ok(())

@@ -1,40 +1,45 @@
 //! The workloads of `psctl bench`, and the processes that run them.
 //!
-//! # Modules
-//!
-//! - [`workload`]: exact definitions of the sparse (`S`) and dense (`D`) workloads. IDs come from
-//!   [`random`] and are deduplicated by [`dedup`].
-//! - [`sparse`], [`dense`]: benchmark drivers and their reports. They run worker processes
-//!   ([`child`], [`protocol`]) against a [`System`].
-//!
-//! In one repetition of the sparse benchmark, [`sparse::Run::repeat`] commands every worker to run
-//! its steps. `worker::sparse` deduplicates, pulls, pushes and waits in sequence, through a `peer`
-//! (a cluster client or a baseline client). The step timings return as a line of JSON, and
-//! [`statistics`] summarizes them.
-//!
-//! This module starts no cluster; `psctl bench` does.
+//! [`workload`] defines the sparse (`S`) and dense (`D`) workloads exactly. The drivers [`sparse`]
+//! and [`dense`] start [`worker`] processes, command them to take steps on a [`Cluster`], and
+//! summarize the timings that they return. This module starts no cluster; `psctl bench` does.
 
-pub mod child;
-pub mod clock;
-pub mod dedup;
+mod child;
+mod client;
+mod clock;
+mod dedup;
 pub mod dense;
-pub mod peer;
-pub mod protocol;
-pub mod random;
+mod protocol;
+mod random;
 pub mod sparse;
-pub mod statistics;
+mod statistics;
 pub mod worker;
 pub mod workload;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use protocol::Peer;
+use serde::{Deserialize, Serialize};
 
-/// The system under test, as seen by the benchmark driver.
-pub trait System {
-    /// Returns the endpoint that workers connect to.
-    fn peer(&self) -> Peer;
+/// The job that the workers create, and how they reach it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobOptions {
+    /// Coordinator addresses, as `host:port,host:port`.
+    pub coordinators: String,
+    /// Name of the job.
+    pub name: String,
+    /// Number of shards in the job.
+    pub shards: u32,
+    /// Number of replicas per shard.
+    pub replicas: u32,
+    /// Transport for pulls and pushes: `framed` or `grpc`.
+    pub transport: String,
+}
+
+/// The cluster under test, as seen by a driver.
+pub trait Cluster {
+    /// Returns the job that the workers train.
+    fn job(&self) -> JobOptions;
 
     /// Returns a program that calls [`worker::main`], and its arguments.
     ///

@@ -1,6 +1,6 @@
 //! Command implementations: one module per noun and one file per verb.
 
-pub mod bench;
+pub(crate) mod bench;
 pub(crate) mod certs;
 pub(crate) mod checkpoint;
 pub(crate) mod completions;

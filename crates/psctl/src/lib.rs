@@ -24,5 +24,3 @@ mod plan;
 mod progress;
 mod signals;
 mod wording;
-
-pub use commands::bench;

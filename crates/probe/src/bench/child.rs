@@ -12,9 +12,9 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::bench::protocol::{Response, Role};
-use crate::bench::{System, protocol};
+use crate::bench::{Cluster, protocol};
 
-/// Interval between health checks of the system under test while waiting for a child.
+/// Interval between health checks of the cluster while waiting for a child.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time a child gets to exit after its stdin is closed.
 const GRACE: Duration = Duration::from_secs(6);
@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(5);
 /// A child process that exchanges JSON lines over stdin and stdout. Dropping it closes its stdin,
 /// and kills it if it does not exit within the grace period.
 #[derive(Debug)]
-pub struct Child {
+pub(crate) struct Child {
     name: String,
     process: process::Child,
     stdin: Option<ChildStdin>,
@@ -53,36 +53,29 @@ impl Child {
         Ok(Self { name: name.into(), stdin: process.stdin.take(), process, lines })
     }
 
-    /// Starts a [worker](System::worker_command) in `role`. Returns the child and its listen
-    /// address, if it has one.
+    /// Starts a [worker](Cluster::worker_command) in `role`, and waits until it is ready.
     ///
     /// # Errors
     /// Fails if the child does not become ready.
-    pub fn spawn_role(
+    pub(crate) fn spawn_role(
         name: &str,
         role: &Role,
-        system: &mut dyn System,
-    ) -> anyhow::Result<(Self, Option<String>)> {
-        let (program, args) = system.worker_command()?;
+        cluster: &mut dyn Cluster,
+    ) -> anyhow::Result<Self> {
+        let (program, args) = cluster.worker_command()?;
         let mut child = Self::start(name, program, args)?;
         child.send(role)?;
-        match child.response(system)? {
-            Response::Ready { address } => Ok((child, address)),
+        match child.response(cluster)? {
+            Response::Ready => Ok(child),
             other => Err(child.unexpected(&other)),
         }
-    }
-
-    /// Returns the process ID.
-    #[must_use]
-    pub fn pid(&self) -> u32 {
-        self.process.id()
     }
 
     /// Sends a value as one line of JSON.
     ///
     /// # Errors
     /// Fails if serialization or the write fails. A broken pipe is not an error.
-    pub fn send<T: Serialize>(&mut self, line: &T) -> anyhow::Result<()> {
+    pub(crate) fn send<T: Serialize>(&mut self, line: &T) -> anyhow::Result<()> {
         let mut text = serde_json::to_string(line)?;
         text.push('\n');
         let stdin = self.stdin.as_mut().context("stdin of the child process is closed")?;
@@ -99,10 +92,10 @@ impl Child {
     /// Waits for the next line from the child and parses it.
     ///
     /// # Errors
-    /// Fails if the child exits, the line is not a valid `T`, or [`System::check`] fails.
-    pub fn receive<T: DeserializeOwned>(&mut self, system: &mut dyn System) -> anyhow::Result<T> {
+    /// Fails if the child exits, the line is not a valid `T`, or [`Cluster::check`] fails.
+    fn receive<T: DeserializeOwned>(&mut self, cluster: &mut dyn Cluster) -> anyhow::Result<T> {
         loop {
-            system.check()?;
+            cluster.check()?;
             match self.lines.recv_timeout(CHECK_INTERVAL) {
                 Ok(line) => {
                     return protocol::parse(&line)
@@ -122,8 +115,8 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the child reports a failure or [`receive`](Self::receive) fails.
-    pub fn response(&mut self, system: &mut dyn System) -> anyhow::Result<Response> {
-        match self.receive(system)? {
+    pub(crate) fn response(&mut self, cluster: &mut dyn Cluster) -> anyhow::Result<Response> {
+        match self.receive(cluster)? {
             Response::Failed { error } => Err(anyhow!("{}: {error}", self.name)),
             response => Ok(response),
         }
@@ -139,7 +132,7 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the child exits with a nonzero status or outlives the grace period.
-    pub fn finish(mut self) -> anyhow::Result<()> {
+    pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         self.stdin = None;
         match self.wait_timeout(GRACE)? {
             Some(status) if status.success() => Ok(()),

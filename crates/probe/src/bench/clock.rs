@@ -4,13 +4,13 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// Returns the system's monotonic clock in seconds. Values are comparable across processes.
 #[must_use]
-pub fn now_s() -> f64 {
+pub(crate) fn now_s() -> f64 {
     seconds(clock_gettime(ClockId::Monotonic))
 }
 
 /// Returns the user plus system CPU time of the current process, in seconds.
 #[must_use]
-pub fn own_cpu_s() -> f64 {
+pub(crate) fn own_cpu_s() -> f64 {
     seconds(clock_gettime(ClockId::ProcessCPUTime))
 }
 

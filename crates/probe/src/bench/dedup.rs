@@ -6,7 +6,7 @@
 /// needs no data-dependent branch, whereas a hash set mispredicts on every other ID. The caller
 /// removes the few remaining duplicates when it sorts.
 #[derive(Debug)]
-pub struct RecentFilter {
+pub(crate) struct RecentFilter {
     last: Box<[u32; 1 << RECENT_BITS]>,
     kept: Vec<u32>,
 }
@@ -37,13 +37,13 @@ fn recent_slot(id: u32) -> usize {
 impl RecentFilter {
     /// Creates an empty filter.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let last = vec![0; 1 << RECENT_BITS].try_into().expect("the length equals the slot count");
         Self { last, kept: Vec::new() }
     }
 
     /// Returns `ids` with most duplicates removed. Every distinct ID appears at least once.
-    pub fn filter(&mut self, ids: &[u32]) -> &[u32] {
+    pub(crate) fn filter(&mut self, ids: &[u32]) -> &[u32] {
         self.last.fill(u32::MAX);
         // `u32::MAX` marks an empty slot, so its own slot needs another marker. 0 hashes to a
         // different slot.
@@ -57,63 +57,6 @@ impl RecentFilter {
         }
         count += filter_into(rest, &mut self.last, &mut self.kept[count..]);
         &self.kept[..count]
-    }
-}
-
-impl Default for RecentFilter {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// A hash set that yields unique IDs in order of first appearance, which is all the baseline needs.
-#[derive(Debug)]
-pub struct HashSet {
-    slots: Vec<(u64, u32)>,
-    /// Slots tagged with any other generation are empty.
-    generation: u32,
-}
-
-const HASH_BITS: u32 = 16;
-
-impl HashSet {
-    /// Maximum number of IDs per step: half of the 65,536 slots.
-    pub const IDS_MAX: usize = 1 << (HASH_BITS - 1);
-
-    /// Creates an empty set.
-    #[must_use]
-    pub fn new() -> Self {
-        Self { slots: vec![(0, 0); 1 << HASH_BITS], generation: 0 }
-    }
-
-    /// Replaces the contents of `unique` with the distinct values in `ids`, which must have at most
-    /// [`Self::IDS_MAX`] elements.
-    pub fn ids_of(&mut self, ids: &[u32], unique: &mut Vec<u64>) {
-        assert!(ids.len() <= Self::IDS_MAX, "too many IDs for one step");
-        self.generation = self.generation.wrapping_add(1);
-        if self.generation == 0 {
-            self.slots.fill((0, 0));
-            self.generation = 1;
-        }
-        unique.clear();
-        for &id in ids {
-            let id = u64::from(id);
-            let mut at =
-                (id.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - HASH_BITS)) as usize;
-            while self.slots[at].1 == self.generation && self.slots[at].0 != id {
-                at = (at + 1) % (1 << HASH_BITS);
-            }
-            if self.slots[at].1 != self.generation {
-                self.slots[at] = (id, self.generation);
-                unique.push(id);
-            }
-        }
-    }
-}
-
-impl Default for HashSet {
-    fn default() -> Self {
-        Self::new()
     }
 }
 
@@ -135,18 +78,6 @@ mod tests {
             for ids in batches {
                 let left: BTreeSet<u32> = recent.filter(&ids).iter().copied().collect();
                 prop_assert_eq!(left, ids.into_iter().collect::<BTreeSet<u32>>());
-            }
-        }
-
-        #[test]
-        fn hash_set_keeps_first_occurrences_in_order(batches in vec(vec(0u32..300, 0..400), 1..4)) {
-            let mut set = HashSet::new();
-            let mut unique = Vec::new();
-            for ids in batches {
-                set.ids_of(&ids, &mut unique);
-                let mut seen = BTreeSet::new();
-                let expected = ids.iter().map(|&id| u64::from(id)).filter(|&id| seen.insert(id));
-                prop_assert!(unique.iter().copied().eq(expected));
             }
         }
     }

@@ -6,14 +6,12 @@ use crate::bench::child::Child;
 use crate::bench::protocol::{Command, DenseSteps, Response, Role};
 use crate::bench::statistics::Spread;
 use crate::bench::workload::{Dense, ERROR_MAX};
-use crate::bench::{System, progress};
+use crate::bench::{Cluster, progress};
 
 /// A dense benchmark in progress: an initialized tensor and a worker that waits for commands.
 #[derive(Debug)]
 pub struct Run {
     workload: Dense,
-    /// Prefix for progress messages.
-    label: String,
     worker: Child,
     measured: DenseSteps,
     server_cpu_s: Option<f64>,
@@ -24,20 +22,15 @@ impl Run {
     ///
     /// # Errors
     /// Fails if the worker fails.
-    pub fn start(
-        system_name: &str,
-        workload: Dense,
-        system: &mut dyn System,
-    ) -> anyhow::Result<Self> {
-        let role = Role::Dense { peer: system.peer(), workload };
-        let (worker, _) = Child::spawn_role("worker 0", &role, system)?;
-        let label = format!("{system_name} D");
+    pub fn start(workload: Dense, cluster: &mut dyn Cluster) -> anyhow::Result<Self> {
+        let role = Role::Dense { job: cluster.job(), workload };
+        let worker = Child::spawn_role("worker 0", &role, cluster)?;
         let measured = DenseSteps::default();
         let server_cpu_s = Some(0.0);
-        let mut run = Self { workload, label, worker, measured, server_cpu_s };
-        progress(&run.label, format_args!("{} floats", workload.floats));
-        run.request(Command::Fill, system)?;
-        run.request(Command::Steps { count: WARM_UP }, system)?;
+        let mut run = Self { workload, worker, measured, server_cpu_s };
+        progress(NAME, format_args!("{} floats", workload.floats));
+        run.request(Command::Fill, cluster)?;
+        run.request(Command::Steps { count: WARM_UP }, cluster)?;
         Ok(run)
     }
 
@@ -45,13 +38,13 @@ impl Run {
     ///
     /// # Errors
     /// Fails if the worker fails.
-    pub fn repeat(&mut self, count: usize, system: &mut dyn System) -> anyhow::Result<()> {
-        let before = system.cpu_s();
-        let steps = match self.request(Command::Steps { count }, system)? {
+    pub fn repeat(&mut self, count: usize, cluster: &mut dyn Cluster) -> anyhow::Result<()> {
+        let before = cluster.cpu_s();
+        let steps = match self.request(Command::Steps { count }, cluster)? {
             Response::Dense(steps) => steps,
             other => return Err(self.worker.unexpected(&other)),
         };
-        let used = before.zip(system.cpu_s()).map(|(before, after)| after - before);
+        let used = before.zip(cluster.cpu_s()).map(|(before, after)| after - before);
         self.server_cpu_s = self.server_cpu_s.zip(used).map(|(sum, used)| sum + used);
         let all = &mut self.measured;
         all.pull_s.extend(steps.pull_s);
@@ -61,7 +54,7 @@ impl Run {
         let push = self.rate(&self.measured.push_s);
         let steps = self.measured.pull_s.len();
         progress(
-            &self.label,
+            NAME,
             format_args!(
                 "{steps} steps: pull {:.3} GB/s, push {:.3} GB/s",
                 pull.median, push.median
@@ -74,20 +67,20 @@ impl Run {
     ///
     /// # Errors
     /// Fails if the worker fails. Wrong values are not an error; see [`Report::is_correct`].
-    pub fn finish(mut self, system: &mut dyn System) -> anyhow::Result<Report> {
+    pub fn finish(mut self, cluster: &mut dyn Cluster) -> anyhow::Result<Report> {
         let steps = self.measured.pull_s.len();
         let repeats = (WARM_UP + steps) as u32;
-        let check_err = match self.request(Command::Check { repeats }, system)? {
+        let check_err = match self.request(Command::Check { repeats }, cluster)? {
             Response::Checked { error } => error,
             other => return Err(self.worker.unexpected(&other)),
         };
-        self.request(Command::CleanUp, system)?;
+        self.request(Command::CleanUp, cluster)?;
         let pull = self.rate(&self.measured.pull_s);
         let push = self.rate(&self.measured.push_s);
         let gigabytes = 2.0 * self.gigabytes() * steps as f64;
         self.worker.finish()?;
         Ok(Report {
-            workload: "D".into(),
+            workload: NAME.into(),
             pull_gb_s: pull.median,
             pull_gb_s_min: pull.min,
             pull_gb_s_max: pull.max,
@@ -102,9 +95,9 @@ impl Run {
         })
     }
 
-    fn request(&mut self, command: Command, system: &mut dyn System) -> anyhow::Result<Response> {
+    fn request(&mut self, command: Command, cluster: &mut dyn Cluster) -> anyhow::Result<Response> {
         self.worker.send(&command)?;
-        self.worker.response(system)
+        self.worker.response(cluster)
     }
 
     /// Returns the size of the tensor in GB.
@@ -121,6 +114,7 @@ impl Run {
     }
 }
 
+const NAME: &str = "D";
 /// Number of unmeasured warm-up steps.
 const WARM_UP: usize = 1;
 

@@ -14,40 +14,16 @@ use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::bench::JobOptions;
 use crate::bench::workload::{Dense, Sparse};
-
-/// The system that stores the parameters.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Peer {
-    /// A Downpour cluster.
-    Cluster {
-        /// Coordinator addresses, as `host:port,host:port`.
-        coordinators: String,
-        /// Name of the job to create.
-        job: String,
-        /// Number of shards in the job.
-        shards: u32,
-        /// Number of replicas per shard.
-        replicas: u32,
-        /// Transport for pulls and pushes: `framed` or `grpc`.
-        transport: String,
-    },
-    /// A baseline server, which only the `downpour-bench` binary implements.
-    Baseline {
-        /// Server address, as `host:port`.
-        address: String,
-    },
-}
 
 /// The role of a child process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Role {
-    /// A baseline server.
-    Baseline(BaselineConfig),
+pub(crate) enum Role {
     /// One worker of the sparse benchmark.
     Sparse {
-        /// The system to connect to.
-        peer: Peer,
+        /// The job to join.
+        job: JobOptions,
         /// The workload to run.
         workload: Sparse,
         /// Zero-based worker index.
@@ -55,30 +31,16 @@ pub enum Role {
     },
     /// The worker of the dense benchmark.
     Dense {
-        /// The system to connect to.
-        peer: Peer,
+        /// The job to join.
+        job: JobOptions,
         /// The workload to run.
         workload: Dense,
     },
 }
 
-/// Configuration of a baseline server.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BaselineConfig {
-    /// Number of table rows.
-    pub rows: u32,
-    /// Floats per row. Must be a multiple of 4.
-    pub dim: u32,
-    /// Number of floats in the dense tensor.
-    pub dense_floats: usize,
-    /// Address (`host:port`) of another baseline server that every push is forwarded to. A push is
-    /// acknowledged only after that server has acknowledged it.
-    pub backup: Option<String>,
-}
-
 /// A command from the driver to a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     /// Creates every row with its initial value.
     Fill,
     /// Runs steps `0..count`.
@@ -97,12 +59,9 @@ pub enum Command {
 
 /// A response from a child to the driver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Response {
+pub(crate) enum Response {
     /// The child is ready for commands.
-    Ready {
-        /// Listen address, if the child is a baseline server.
-        address: Option<String>,
-    },
+    Ready,
     /// A `Fill` or `CleanUp` command has completed.
     Done,
     /// Timings of sparse steps.
@@ -123,36 +82,36 @@ pub enum Response {
 
 /// Timings of one worker's sparse steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct SparseSteps {
+pub(crate) struct SparseSteps {
     /// Start time, from [`crate::bench::clock::now_s`].
-    pub start_s: f64,
+    pub(crate) start_s: f64,
     /// End time, from [`crate::bench::clock::now_s`].
-    pub end_s: f64,
+    pub(crate) end_s: f64,
     /// Unique rows summed over all steps. Each was pulled and pushed.
-    pub rows: usize,
+    pub(crate) rows: usize,
     /// Latency of each step, in seconds.
-    pub step_s: Vec<f64>,
+    pub(crate) step_s: Vec<f64>,
     /// Total time spent deduplicating keys, in seconds.
-    pub dedup_s: f64,
+    pub(crate) dedup_s: f64,
     /// Latency of each step's push, in seconds.
-    pub push_s: Vec<f64>,
+    pub(crate) push_s: Vec<f64>,
     /// CPU time of the worker, in seconds.
-    pub cpu_s: f64,
+    pub(crate) cpu_s: f64,
 }
 
 /// Timings of the worker's dense steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct DenseSteps {
+pub(crate) struct DenseSteps {
     /// Latency of each pull, in seconds.
-    pub pull_s: Vec<f64>,
+    pub(crate) pull_s: Vec<f64>,
     /// Latency of each push, in seconds.
-    pub push_s: Vec<f64>,
+    pub(crate) push_s: Vec<f64>,
     /// CPU time of the worker, in seconds.
-    pub cpu_s: f64,
+    pub(crate) cpu_s: f64,
 }
 
 /// The child side of the protocol: the lines received on stdin.
-pub struct Inbox {
+pub(crate) struct Inbox {
     lines: mpsc::UnboundedReceiver<String>,
     closed: Arc<AtomicBool>,
 }
@@ -196,7 +155,7 @@ impl Inbox {
     }
 
     /// Blocks until the next message arrives. Returns `None` once stdin is closed.
-    pub fn wait<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
+    pub(crate) fn wait<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
         self.lines.blocking_recv().map(|line| parse(&line)).transpose()
     }
 
@@ -207,7 +166,7 @@ impl Inbox {
 }
 
 /// Writes a response to stdout as one line.
-pub fn respond(response: &Response) -> anyhow::Result<()> {
+pub(crate) fn respond(response: &Response) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     writeln!(stdout, "{}", serde_json::to_string(response)?)?;
     stdout.flush()?;

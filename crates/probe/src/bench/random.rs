@@ -14,13 +14,13 @@ fn output(seed: u64, index: u64) -> u64 {
 
 /// Returns element `index` of a sequence that is uniform on [0, 1).
 #[must_use]
-pub fn uniform(seed: u64, index: u64) -> f64 {
+pub(crate) fn uniform(seed: u64, index: u64) -> f64 {
     (output(seed, index) >> 11) as f64 / (1u64 << 53) as f64
 }
 
 /// A Zipf distribution over ranks `0..n`, with P(rank) proportional to (rank + 1)^-1.05.
 #[derive(Debug)]
-pub struct Zipf {
+pub(crate) struct Zipf {
     cumulative: Vec<f64>,
     /// Guide table: the lowest possible rank for each of `GUIDES` equal intervals of [0, 1).
     guides: Vec<u32>,
@@ -32,7 +32,7 @@ const GUIDES: usize = 1 << 16;
 impl Zipf {
     /// Creates a distribution over `n` ranks. `n` must be at least 1.
     #[must_use]
-    pub fn new(n: u32) -> Self {
+    pub(crate) fn new(n: u32) -> Self {
         let mut sum = 0.0;
         let mut cumulative: Vec<f64> = (1..=n)
             .map(|rank| {
@@ -52,7 +52,7 @@ impl Zipf {
     /// Returns the first rank whose cumulative probability exceeds `uniform`, which must be in [0,
     /// 1).
     #[must_use]
-    pub fn rank(&self, uniform: f64) -> u32 {
+    pub(crate) fn rank(&self, uniform: f64) -> u32 {
         let part = (uniform * GUIDES as f64) as usize;
         let low = self.guides[part] as usize;
         let high = self.guides[part + 1] as usize;

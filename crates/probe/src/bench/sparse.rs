@@ -6,7 +6,7 @@ use crate::bench::child::Child;
 use crate::bench::protocol::{Command, Response, Role, SparseSteps};
 use crate::bench::statistics::{Spread, quantile};
 use crate::bench::workload::{ERROR_MAX, Optimizer, Sparse};
-use crate::bench::{System, progress};
+use crate::bench::{Cluster, progress};
 
 /// A sparse benchmark in progress: a filled table and workers that wait for commands.
 #[derive(Debug)]
@@ -64,24 +64,20 @@ impl Run {
     ///
     /// # Errors
     /// Fails if a worker fails.
-    pub fn start(
-        system_name: &str,
-        workload: Sparse,
-        system: &mut dyn System,
-    ) -> anyhow::Result<Self> {
-        let label = format!("{system_name} {}", workload.name());
+    pub fn start(workload: Sparse, cluster: &mut dyn Cluster) -> anyhow::Result<Self> {
+        let label = workload.name();
         let mut workers = Vec::new();
         for worker in 0..workload.workers {
-            let peer = system.peer();
+            let job = cluster.job();
             let workload = workload.clone();
-            let role = Role::Sparse { peer, workload, worker };
-            workers.push(Child::spawn_role(&format!("worker {worker}"), &role, system)?.0);
+            let role = Role::Sparse { job, workload, worker };
+            workers.push(Child::spawn_role(&format!("worker {worker}"), &role, cluster)?);
         }
         let mut run = Self { workload, label, workers, repeats: Vec::new() };
         progress(&run.label, format_args!("creating {} rows", run.workload.rows));
-        run.request_first_worker(Command::Fill, system)?;
+        run.request_first_worker(Command::Fill, cluster)?;
         progress(&run.label, format_args!("running {} warm-up steps", run.workload.warm_up));
-        run.steps(run.workload.warm_up, system)?;
+        run.steps(run.workload.warm_up, cluster)?;
         Ok(run)
     }
 
@@ -89,10 +85,10 @@ impl Run {
     ///
     /// # Errors
     /// Fails if a worker fails.
-    pub fn repeat(&mut self, system: &mut dyn System) -> anyhow::Result<()> {
-        let before = system.cpu_s();
-        let workers = self.steps(self.workload.steps, system)?;
-        let used = before.zip(system.cpu_s()).map(|(before, after)| after - before);
+    pub fn repeat(&mut self, cluster: &mut dyn Cluster) -> anyhow::Result<()> {
+        let before = cluster.cpu_s();
+        let workers = self.steps(self.workload.steps, cluster)?;
+        let used = before.zip(cluster.cpu_s()).map(|(before, after)| after - before);
         let repeat = Repeat { workers, server_cpu_s: used };
         let mrows_s = repeat.rows_s() / 1e6;
         let push_ms = repeat.push_p99_ms();
@@ -108,14 +104,14 @@ impl Run {
     ///
     /// # Errors
     /// Fails if a worker fails. Wrong values are not an error; see [`Report::is_correct`].
-    pub fn finish(mut self, system: &mut dyn System) -> anyhow::Result<Report> {
+    pub fn finish(mut self, cluster: &mut dyn Cluster) -> anyhow::Result<Report> {
         progress(&self.label, "verifying all rows");
         let repeats = self.repeats.len() as u32;
-        let error = match self.request_first_worker(Command::Check { repeats }, system)? {
+        let error = match self.request_first_worker(Command::Check { repeats }, cluster)? {
             Response::Checked { error } => error,
             other => return Err(self.workers[0].unexpected(&other)),
         };
-        self.request_first_worker(Command::CleanUp, system)?;
+        self.request_first_worker(Command::CleanUp, cluster)?;
         let report = Report::new(&self.workload, &self.repeats, error);
         self.workers.into_iter().try_for_each(Child::finish)?;
         Ok(report)
@@ -124,18 +120,22 @@ impl Run {
     fn request_first_worker(
         &mut self,
         command: Command,
-        system: &mut dyn System,
+        cluster: &mut dyn Cluster,
     ) -> anyhow::Result<Response> {
         let first = &mut self.workers[0];
         first.send(&command)?;
-        first.response(system)
+        first.response(cluster)
     }
 
     /// Runs `count` steps on every worker. The command is sent to all workers before any response
     /// is read, so they start together.
-    fn steps(&mut self, count: usize, system: &mut dyn System) -> anyhow::Result<Vec<SparseSteps>> {
+    fn steps(
+        &mut self,
+        count: usize,
+        cluster: &mut dyn Cluster,
+    ) -> anyhow::Result<Vec<SparseSteps>> {
         self.workers.iter_mut().try_for_each(|worker| worker.send(&Command::Steps { count }))?;
-        let responses = self.workers.iter_mut().map(|worker| match worker.response(system)? {
+        let responses = self.workers.iter_mut().map(|worker| match worker.response(cluster)? {
             Response::Sparse(steps) => Ok(steps),
             other => Err(worker.unexpected(&other)),
         });

@@ -2,19 +2,19 @@
 
 /// Median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
-pub struct Spread {
+pub(crate) struct Spread {
     /// The median. For an even count, the mean of the two middle values.
-    pub median: f64,
+    pub(crate) median: f64,
     /// The minimum.
-    pub min: f64,
+    pub(crate) min: f64,
     /// The maximum.
-    pub max: f64,
+    pub(crate) max: f64,
 }
 
 impl Spread {
     /// Summarizes `values`. Returns `None` if there are none.
     #[must_use]
-    pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
+    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_unstable_by(f64::total_cmp);
         let (&min, &max) = (values.first()?, values.last()?);
@@ -27,7 +27,7 @@ impl Spread {
 /// Returns the nearest-rank quantile: the smallest value that at least a fraction `share` of the
 /// values do not exceed. Sorts `values`, and returns `None` if it is empty.
 #[must_use]
-pub fn quantile(values: &mut [f64], share: f64) -> Option<f64> {
+pub(crate) fn quantile(values: &mut [f64], share: f64) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     let rank = (share * values.len() as f64).ceil() as usize;
     values.get(rank.max(1) - 1).copied()

@@ -1,19 +1,19 @@
-//! Entry point of a child process: reads its role, then executes commands until stdin closes.
+//! Entry point of a worker process: reads its role, then executes commands until stdin closes.
 
-pub mod dense;
-pub mod sparse;
+mod dense;
+mod sparse;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 
-use crate::bench::peer::Cluster;
+use crate::bench::client::Client;
 use crate::bench::protocol::{Inbox, Response, Role, respond};
 
-/// Runs the current process as a benchmark child; see [`crate::bench::child`]. `run` executes its role.
+/// Runs the current process as a worker of the driver that started it.
 ///
 /// # Errors
-/// Returns the error that stopped the child. Errors of the role itself have already been sent to
-/// the parent.
-pub fn main(run: impl FnOnce(Role, &mut Inbox) -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Returns the error that stopped the worker. Errors of the role itself have already been sent to
+/// the driver.
+pub fn main() -> anyhow::Result<()> {
     let mut inbox = Inbox::open()?;
     let Some(role) = inbox.wait::<Role>()? else { return Ok(()) };
     let result = run(role, &mut inbox);
@@ -24,18 +24,13 @@ pub fn main(run: impl FnOnce(Role, &mut Inbox) -> anyhow::Result<()>) -> anyhow:
     result
 }
 
-/// Runs a worker against a cluster.
-///
-/// # Errors
-/// Fails if the role involves the baseline server or a cluster request fails.
-pub fn run_on_cluster(role: Role, inbox: &mut Inbox) -> anyhow::Result<()> {
+fn run(role: Role, inbox: &mut Inbox) -> anyhow::Result<()> {
     match role {
-        Role::Sparse { peer, workload, worker } => {
-            sparse::run(Cluster::table(&peer, &workload)?, &workload, worker, inbox)
+        Role::Sparse { job, workload, worker } => {
+            sparse::run(Client::table(&job, &workload)?, &workload, worker, inbox)
         }
-        Role::Dense { peer, workload } => {
-            dense::run(Cluster::tensor(&peer, &workload)?, workload, inbox)
+        Role::Dense { job, workload } => {
+            dense::run(Client::tensor(&job, &workload)?, workload, inbox)
         }
-        Role::Baseline(_) => bail!("only downpour-bench can run the baseline server"),
     }
 }

@@ -4,8 +4,8 @@
 //! # Sparse workload
 //!
 //! `S-{dim}` has one worker and `S2-{dim}` has two concurrent workers. The table has 1,000,000
-//! rows. Every element of row `i` starts at (i mod 1000) · 0.001, or at 0 with Adagrad. In a
-//! cluster, the key of ID `i` is `mix64(i)`.
+//! rows. Every element of row `i` starts at (i mod 1000) · 0.001, or at 0 with Adagrad. The key
+//! of ID `i` is `mix64(i)`.
 //!
 //! In each step, a worker deduplicates the step's 26,624 IDs (about 10,260 are unique), pulls their
 //! rows, pushes a gradient of 0.01 for every element and waits until it is applied (SGD, learning
@@ -61,8 +61,8 @@ pub(crate) fn difference(value: f32, target: f64) -> f64 {
 
 /// Ranks map to IDs by `(rank * SCATTER + OFFSET) mod rows`, which spreads the hot rows over the
 /// table.
-pub(crate) const SCATTER: u64 = 611_953;
-pub(crate) const OFFSET: u64 = 12_345;
+const SCATTER: u64 = 611_953;
+const OFFSET: u64 = 12_345;
 
 /// The table's optimizer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,8 +145,8 @@ pub struct Sparse {
 
 impl Sparse {
     /// Returns the standard workload `S-{dim}`, or `S2-{dim}` for two workers.
-    #[must_use]
-    pub fn standard(dim: u32, workers: usize) -> Self {
+    #[cfg(test)]
+    pub(crate) fn standard(dim: u32, workers: usize) -> Self {
         Self {
             rows: 1_000_000,
             dim,
@@ -276,7 +276,7 @@ impl Dense {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use sha2::{Digest as _, Sha256};
 
     use super::*;
@@ -304,7 +304,7 @@ pub(crate) mod tests {
     }
 
     /// Returns the first 16 hex digits of the SHA-256 hash.
-    pub(crate) fn digest(bytes: &[u8]) -> String {
+    fn digest(bytes: &[u8]) -> String {
         Sha256::digest(bytes)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 

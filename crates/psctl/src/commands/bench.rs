@@ -5,9 +5,9 @@ use downpour_probe::bench::worker;
 
 use crate::output::Format;
 
-pub mod dense;
-pub mod sparse;
-pub mod target;
+mod dense;
+mod sparse;
+mod target;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -15,7 +15,7 @@ pub(crate) enum Command {
     Sparse(sparse::Args),
     /// Benchmark pulls and pushes of one large dense tensor
     Dense(dense::Args),
-    /// Run as a child process of another benchmark (internal)
+    /// Run as a child process of a benchmark (internal)
     #[command(
         hide = true,
         after_help = "\
@@ -32,7 +32,7 @@ impl Command {
         match self {
             Self::Sparse(args) => sparse::run(args, format),
             Self::Dense(args) => dense::run(&args, format),
-            Self::Child => match worker::main(worker::run_on_cluster) {
+            Self::Child => match worker::main() {
                 Ok(()) => Ok(()),
                 // The error has already been sent to the parent.
                 Err(_) => std::process::exit(1),
@@ -43,7 +43,7 @@ impl Command {
 
 /// Fails if verification found wrong values. Call this after printing the report, so that the
 /// output is still complete.
-pub fn require_correct(workload: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
+fn require_correct(workload: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         is_correct,
         "{workload}: verification failed: values differ from the expected ones by up to \

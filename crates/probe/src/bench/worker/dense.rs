@@ -1,16 +1,16 @@
 //! The worker of the dense benchmark.
 
+use crate::bench::client::Client;
 use crate::bench::clock::{now_s, own_cpu_s};
-use crate::bench::peer::DensePeer;
 use crate::bench::protocol::{Command, DenseSteps, Inbox, Response, respond};
 use crate::bench::workload::{Dense, GRADIENT, difference};
 
-/// Executes the commands of the dense benchmark against `peer` until stdin closes.
-pub fn run(mut peer: impl DensePeer, workload: Dense, inbox: &mut Inbox) -> anyhow::Result<()> {
+/// Executes the commands of the dense benchmark until stdin closes.
+pub(super) fn run(mut client: Client, workload: Dense, inbox: &mut Inbox) -> anyhow::Result<()> {
     let gradient = vec![GRADIENT; workload.floats].into();
     let mut values = vec![0.0; workload.floats];
-    respond(&Response::Ready { address: None })?;
-    while let Some(command) = peer.next_command(inbox)? {
+    respond(&Response::Ready)?;
+    while let Some(command) = client.next_command(inbox)? {
         respond(&match command {
             // The tensor was initialized to zero when it was defined.
             Command::Fill => Response::Done,
@@ -20,9 +20,9 @@ pub fn run(mut peer: impl DensePeer, workload: Dense, inbox: &mut Inbox) -> anyh
                 for _ in 0..count {
                     inbox.check()?;
                     let started = now_s();
-                    peer.pull(&mut values)?;
+                    client.pull_tensor(&mut values)?;
                     let pulled = now_s();
-                    peer.push(&gradient)?;
+                    client.push_tensor(&gradient)?;
                     timings.pull_s.push(pulled - started);
                     timings.push_s.push(now_s() - pulled);
                 }
@@ -30,13 +30,13 @@ pub fn run(mut peer: impl DensePeer, workload: Dense, inbox: &mut Inbox) -> anyh
                 Response::Dense(timings)
             }
             Command::Check { repeats } => {
-                let values = peer.pull(&mut values)?;
+                let values = client.pull_tensor(&mut values)?;
                 let expected = Dense::expected(repeats);
                 let differences = values.iter().map(|&value| difference(value, expected));
                 Response::Checked { error: differences.fold(0.0, f64::max) }
             }
             Command::CleanUp => {
-                peer.clean_up()?;
+                client.clean_up()?;
                 Response::Done
             }
         })?;

@@ -2,17 +2,17 @@
 
 use downpour_client::SharedFloats;
 
+use crate::bench::client::{Client, Table, key};
 use crate::bench::clock::{now_s, own_cpu_s};
-use crate::bench::peer::SparsePeer;
 use crate::bench::protocol::{Command, Inbox, Response, SparseSteps, respond};
 use crate::bench::workload::{GRADIENT, Sparse, difference};
 
 /// Rows per request when filling or verifying the table.
 const CHUNK_ROWS: usize = 20_000;
 
-/// Executes the commands of the sparse benchmark against `peer` until stdin closes.
-pub fn run(
-    mut peer: impl SparsePeer,
+/// Executes the commands of the sparse benchmark until stdin closes.
+pub(super) fn run(
+    mut client: Client,
     workload: &Sparse,
     worker: usize,
     inbox: &mut Inbox,
@@ -25,19 +25,19 @@ pub fn run(
         rows: vec![0.0; floats],
         gradients: vec![GRADIENT; floats].into(),
     };
-    respond(&Response::Ready { address: None })?;
-    while let Some(command) = peer.next_command(inbox)? {
+    respond(&Response::Ready)?;
+    while let Some(command) = client.next_command(inbox)? {
         respond(&match command {
             Command::Fill => {
-                fill(&mut peer, workload, inbox)?;
+                fill(&mut client, workload, inbox)?;
                 Response::Done
             }
-            Command::Steps { count } => Response::Sparse(steps.take(count, &mut peer, inbox)?),
+            Command::Steps { count } => Response::Sparse(steps.take(count, &mut client, inbox)?),
             Command::Check { repeats } => {
-                Response::Checked { error: check(&mut peer, workload, repeats, inbox)? }
+                Response::Checked { error: check(&mut client, workload, repeats, inbox)? }
             }
             Command::CleanUp => {
-                peer.clean_up()?;
+                client.clean_up()?;
                 Response::Done
             }
         })?;
@@ -59,7 +59,7 @@ impl Steps<'_> {
     fn take(
         &mut self,
         count: usize,
-        peer: &mut impl SparsePeer,
+        table: &mut impl Table,
         inbox: &Inbox,
     ) -> anyhow::Result<SparseSteps> {
         let dim = self.workload.dim as usize;
@@ -70,12 +70,12 @@ impl Steps<'_> {
         let mut started = timings.start_s;
         for ids in self.ids.chunks_exact(self.workload.ids_per_step).take(count) {
             inbox.check()?;
-            peer.unique(ids, &mut self.keys);
+            table.unique(ids, &mut self.keys);
             timings.dedup_s += now_s() - started;
             let floats = self.keys.len() * dim;
-            peer.pull(&self.keys, &mut self.rows[..floats])?;
+            table.pull(&self.keys, &mut self.rows[..floats])?;
             let pulled = now_s();
-            peer.push(&self.keys, &self.gradients.slice(0..floats))?;
+            table.push(&self.keys, &self.gradients.slice(0..floats))?;
             timings.rows += self.keys.len();
             let ended = now_s();
             timings.push_s.push(ended - pulled);
@@ -89,49 +89,44 @@ impl Steps<'_> {
 }
 
 /// Returns all `(key, id)` pairs in chunks, each sorted by key.
-fn parts(peer: &impl SparsePeer, workload: &Sparse) -> impl Iterator<Item = Vec<(u64, u32)>> {
+fn parts(workload: &Sparse) -> impl Iterator<Item = Vec<(u64, u32)>> {
     (0..workload.rows).step_by(CHUNK_ROWS).map(move |first| {
         let end = workload.rows.min(first.saturating_add(CHUNK_ROWS as u32));
-        let mut part: Vec<(u64, u32)> = (first..end).map(|id| (peer.key(id), id)).collect();
+        let mut part: Vec<(u64, u32)> = (first..end).map(|id| (key(id), id)).collect();
         part.sort_unstable();
         part
     })
 }
 
-fn fill(peer: &mut impl SparsePeer, workload: &Sparse, inbox: &Inbox) -> anyhow::Result<()> {
-    if !peer.starts_empty() {
-        return Ok(());
-    }
+fn fill(table: &mut impl Table, workload: &Sparse, inbox: &Inbox) -> anyhow::Result<()> {
     let dim = workload.dim as usize;
-    let parts: Vec<_> = parts(peer, workload).collect();
-    for part in parts {
+    for part in parts(workload) {
         inbox.check()?;
         let keys: Vec<u64> = part.iter().map(|&(key, _)| key).collect();
         let value = |&(_, id): &(u64, u32)| workload.optimizer.initial_gradient(id);
         let gradients: Vec<f32> =
             part.iter().map(value).flat_map(|value| std::iter::repeat_n(value, dim)).collect();
-        peer.push(&keys, &gradients.into())?;
+        table.push(&keys, &gradients.into())?;
     }
     Ok(())
 }
 
 /// Returns the largest difference between any stored value and its expected value.
 fn check(
-    peer: &mut impl SparsePeer,
+    table: &mut impl Table,
     workload: &Sparse,
     repeats: u32,
     inbox: &Inbox,
 ) -> anyhow::Result<f64> {
     let dim = workload.dim as usize;
     let expected = workload.expected(repeats)?;
-    let parts: Vec<_> = parts(peer, workload).collect();
     let mut rows = vec![0.0; CHUNK_ROWS * dim];
     let mut largest = 0.0f64;
-    for part in parts {
+    for part in parts(workload) {
         inbox.check()?;
         let keys: Vec<u64> = part.iter().map(|&(key, _)| key).collect();
         let rows = &mut rows[..keys.len() * dim];
-        peer.pull(&keys, rows)?;
+        table.pull(&keys, rows)?;
         for (row, &(_, id)) in rows.chunks_exact(dim).zip(&part) {
             let expected_value = expected[id as usize];
             largest =
@@ -146,42 +141,23 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::bench::peer::Worker;
     use crate::bench::workload::{ERROR_MAX, LEARNING_RATE};
 
     const DIM: usize = 4;
 
     /// An in-process table.
     #[derive(Default)]
-    struct Table {
+    struct LocalTable {
         rows: BTreeMap<u64, [f32; DIM]>,
         pushes: usize,
         /// Index of the push whose first row is dropped.
         lossy_push: Option<usize>,
     }
 
-    impl Worker for Table {
-        fn next_command(&mut self, _inbox: &mut Inbox) -> anyhow::Result<Option<Command>> {
-            Ok(None)
-        }
-
-        fn clean_up(&mut self) -> anyhow::Result<()> {
-            Ok(())
-        }
-    }
-
-    impl SparsePeer for Table {
-        fn key(&self, id: u32) -> u64 {
-            id.into()
-        }
-
-        fn starts_empty(&self) -> bool {
-            true
-        }
-
+    impl Table for LocalTable {
         fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>) {
             keys.clear();
-            keys.extend(ids.iter().map(|&id| u64::from(id)));
+            keys.extend(ids.iter().map(|&id| key(id)));
             keys.sort_unstable();
             keys.dedup();
         }
@@ -215,7 +191,7 @@ mod tests {
         };
         // Push 0 fills the table and push 1 is the warm-up.
         for (lossy_push, is_correct) in [(None, true), (Some(1), false), (Some(9), false)] {
-            let mut table = Table { lossy_push, ..Table::default() };
+            let mut table = LocalTable { lossy_push, ..LocalTable::default() };
             let inbox = Inbox::idle();
             let floats = workload.ids_per_step * DIM;
             let mut steps = Steps {

@@ -39,8 +39,7 @@ pub(crate) struct Args {
 pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     args.target.with_cluster(&interrupt, |cluster| {
-        let mut run =
-            Run::start("downpour", Dense::megabytes(args.mb, args.block_floats), cluster)?;
+        let mut run = Run::start(Dense::megabytes(args.mb, args.block_floats), cluster)?;
         run.repeat(args.steps as usize, cluster)?;
         let report = run.finish(cluster)?;
         output::properties(format, &report, properties)?;
@@ -49,7 +48,7 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
 }
 
 /// Returns the labeled lines that present `report` as a table.
-pub fn properties(report: &Report) -> Vec<(&str, String)> {
+fn properties(report: &Report) -> Vec<(&str, String)> {
     let rate = |median: f64, min: f64, max: f64| format!("{median:.3} GB/s ({min:.3} to {max:.3})");
     vec![
         ("Workload", report.workload.clone()),

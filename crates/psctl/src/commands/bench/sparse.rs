@@ -102,7 +102,7 @@ pub(super) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let workload = args.workload()?;
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     args.target.with_cluster(&interrupt, |cluster| {
-        let mut run = Run::start("downpour", workload, cluster)?;
+        let mut run = Run::start(workload, cluster)?;
         for _ in 0..args.repeats {
             run.repeat(cluster)?;
         }
@@ -120,7 +120,7 @@ fn print(format: Format, with: &ReportWithServers) -> anyhow::Result<()> {
 }
 
 /// Returns the labeled lines that present `report` as a table.
-pub fn properties(report: &Report) -> Vec<(&str, String)> {
+fn properties(report: &Report) -> Vec<(&str, String)> {
     let range = |min: f64, max: f64, unit: f64| format!("({:.3} to {:.3})", min / unit, max / unit);
     vec![
         ("Workload", report.workload.clone()),

@@ -6,8 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use downpour_client::Coordinators;
 use downpour_local::{Error, Interrupt, LocalCluster, Options, Process};
-use downpour_probe::bench::System;
-use downpour_probe::bench::protocol::Peer;
+use downpour_probe::bench::{Cluster, JobOptions};
 
 use crate::cli::addresses;
 use crate::commands::job::delete;
@@ -18,7 +17,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The cluster to benchmark: a running one, or one to start on this machine.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Target {
+pub(super) struct Target {
     #[command(flatten)]
     source: ClusterSource,
     /// Number of servers, with --local [default: the value of --replicas]
@@ -53,23 +52,8 @@ struct ClusterSource {
 }
 
 impl Target {
-    /// Returns a target that starts a local cluster, with binaries from `bin_dir` or the directory
-    /// of psctl.
-    pub fn local(bin_dir: Option<PathBuf>, transport: String, replicas: u16) -> Self {
-        let source = ClusterSource { local: true, coordinators: None };
-        Self {
-            source,
-            servers: None,
-            bin_dir,
-            tls: false,
-            shards: 64,
-            replicas: replicas.into(),
-            transport,
-        }
-    }
-
     /// Runs `measure` on the cluster. A cluster that was started for the run is stopped afterwards.
-    pub fn with_cluster<T>(
+    pub(super) fn with_cluster<T>(
         &self,
         interrupt: &Interrupt,
         measure: impl FnOnce(&mut ClusterUnderTest) -> anyhow::Result<T>,
@@ -82,11 +66,11 @@ impl Target {
             .or_else(|| started.as_ref().map(LocalCluster::coordinator_addresses))
             .unwrap_or_default();
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let job = format!("bench-{}-{}", unix_time.as_millis(), std::process::id());
+        let name = format!("bench-{}-{}", unix_time.as_millis(), std::process::id());
         let mut under_test = ClusterUnderTest {
-            peer: Peer::Cluster {
+            job: JobOptions {
                 coordinators,
-                job,
+                name,
                 shards: self.shards,
                 replicas: self.replicas,
                 transport: self.transport.clone(),
@@ -97,7 +81,7 @@ impl Target {
         let result = measure(&mut under_test);
         if under_test.started.is_none() {
             // The benchmark deletes its own job, unless it failed or was interrupted.
-            return delete::with_cleanup(result, remove(&under_test.peer));
+            return delete::with_cleanup(result, remove(&under_test.job));
         }
         if let Some(mut cluster) = under_test.started {
             let failed = result
@@ -112,7 +96,6 @@ impl Target {
         result
     }
 
-    /// Returns the directory given by `--bin-dir`.
     fn start(&self, interrupt: &Interrupt) -> Result<LocalCluster, Error> {
         let servers = self.servers.map_or(self.replicas as usize, usize::from);
         print_status!("starting 1 coordinator and {}", plural(servers, "server"));
@@ -128,15 +111,16 @@ impl Target {
 }
 
 /// Deletes the benchmark job from a cluster that keeps running.
-fn remove(peer: &Peer) -> anyhow::Result<()> {
-    let Peer::Cluster { coordinators, job, .. } = peer else { return Ok(()) };
+fn remove(job: &JobOptions) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { delete::if_exists(&Coordinators::parse(coordinators)?, job).await })
+    runtime.block_on(async {
+        delete::if_exists(&Coordinators::parse(&job.coordinators)?, &job.name).await
+    })
 }
 
 /// The cluster under test.
-pub struct ClusterUnderTest {
-    peer: Peer,
+pub(super) struct ClusterUnderTest {
+    job: JobOptions,
     started: Option<LocalCluster>,
     interrupt: Interrupt,
 }
@@ -148,9 +132,9 @@ impl ClusterUnderTest {
     }
 }
 
-impl System for ClusterUnderTest {
-    fn peer(&self) -> Peer {
-        self.peer.clone()
+impl Cluster for ClusterUnderTest {
+    fn job(&self) -> JobOptions {
+        self.job.clone()
     }
 
     fn worker_command(&self) -> anyhow::Result<(PathBuf, Vec<OsString>)> {
@@ -163,16 +147,11 @@ impl System for ClusterUnderTest {
         if let Some(cluster) = &mut self.started {
             cluster.check()?;
         }
-        not_interrupted(&self.interrupt)
+        if self.interrupt.is_set() { Err(Error::Interrupted.into()) } else { Ok(()) }
     }
 
     fn cpu_s(&self) -> Option<f64> {
         let cluster = self.started.as_ref()?;
         Some(cluster.servers.iter().map(Process::cpu).sum::<Duration>().as_secs_f64())
     }
-}
-
-/// Fails with [`Error::Interrupted`] once the user has interrupted the run.
-pub fn not_interrupted(interrupt: &Interrupt) -> anyhow::Result<()> {
-    if interrupt.is_set() { Err(Error::Interrupted.into()) } else { Ok(()) }
 }

@@ -1,6 +1,5 @@
-//! The benchmark client for a Downpour cluster.
+//! A worker's session with the cluster. Every call blocks until it completes.
 
-use anyhow::bail;
 use downpour_client::{
     Arrangement, Coordinators, DenseCache, DenseTensor, Error, Job, PushBatch, RowGradients,
     Session, SessionOptions, SharedFloats, TableRows,
@@ -12,14 +11,14 @@ use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableS
 use downpour_core::simd::instruction_set::InstructionSet;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{DensePeer, SparsePeer, Worker};
+use crate::bench::JobOptions;
 use crate::bench::dedup::RecentFilter;
-use crate::bench::protocol::{Command, Inbox, Peer};
+use crate::bench::protocol::{Command, Inbox};
 use crate::bench::workload::{Dense, Optimizer, Sparse};
 
 /// A session with one variable. Everything runs on the calling thread, which avoids handing
 /// responses between threads.
-pub(crate) struct Cluster {
+pub(crate) struct Client {
     runtime: Runtime,
     coordinators: Coordinators,
     session: Session,
@@ -33,20 +32,20 @@ pub(crate) struct Cluster {
     cache: Option<DenseCache>,
 }
 
-impl Cluster {
+impl Client {
     /// Joins the job and defines the table of the sparse workload.
-    pub(crate) fn table(peer: &Peer, workload: &Sparse) -> anyhow::Result<Self> {
+    pub(crate) fn table(job: &JobOptions, workload: &Sparse) -> anyhow::Result<Self> {
         let table = TableSpec::new(workload.dim, Init::Zeros, "table");
         let variable = VariableSpec {
             name: "table".into(),
             optimizer: workload.optimizer.spec(),
             shape: Shape::Table(table),
         };
-        Self::join(peer, workload.seed, &variable)
+        Self::join(job, workload.seed, &variable)
     }
 
     /// Joins the job, defines the tensor of the dense workload and initializes it to zero.
-    pub(crate) fn tensor(peer: &Peer, workload: &Dense) -> anyhow::Result<Self> {
+    pub(crate) fn tensor(job: &JobOptions, workload: &Dense) -> anyhow::Result<Self> {
         let dense = DenseSpec {
             shape: vec![workload.floats as u64],
             block_floats: workload.block_floats,
@@ -57,21 +56,17 @@ impl Cluster {
             optimizer: Optimizer::Sgd.spec(),
             shape: Shape::Dense(dense),
         };
-        let mut cluster = Self::join(peer, 0, &variable)?;
+        let mut client = Self::join(job, 0, &variable)?;
         let zeros = vec![0.0; workload.floats];
-        cluster.runtime.block_on(cluster.session.define_with_values(&[variable], &[&zeros]))?;
-        cluster.cache = Some(cluster.session.dense_cache(&[cluster.variable])?);
-        Ok(cluster)
+        client.runtime.block_on(client.session.define_with_values(&[variable], &[&zeros]))?;
+        client.cache = Some(client.session.dense_cache(&[client.variable])?);
+        Ok(client)
     }
 
-    fn join(peer: &Peer, seed: u64, variable: &VariableSpec) -> anyhow::Result<Self> {
-        let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-            bail!("this benchmark needs a cluster, not the baseline server");
-        };
-        let shards = *shards;
-        let replicas = *replicas;
-        let spec = JobSpec { name: job.clone(), shards, replicas, min_in_sync: 1, seed };
-        let coordinators = Coordinators::parse(coordinators)?;
+    fn join(job: &JobOptions, seed: u64, variable: &VariableSpec) -> anyhow::Result<Self> {
+        let JobOptions { coordinators, name, shards, replicas, transport } = job.clone();
+        let spec = JobSpec { name, shards, replicas, min_in_sync: 1, seed };
+        let coordinators = Coordinators::parse(&coordinators)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (session, variable) = runtime.block_on(async {
             let options = SessionOptions {
@@ -88,6 +83,36 @@ impl Cluster {
         Ok(Self { runtime, coordinators, session, variable, clock: 0, recent, arrangement, cache })
     }
 
+    /// Pulls the tensor into the client's cache. Every push changes all blocks, so the cache never
+    /// saves a transfer.
+    pub(crate) fn pull_tensor<'a>(
+        &'a mut self,
+        buffer: &'a mut [f32],
+    ) -> anyhow::Result<&'a [f32]> {
+        let Self { runtime, session, variable, cache, .. } = self;
+        let Some(cache) = cache.as_mut() else { return Ok(buffer) };
+        runtime.block_on(session.pull(&mut [], Some(&mut *cache)))?;
+        Ok(cache.values(*variable).unwrap_or(buffer))
+    }
+
+    /// Pushes a gradient for the entire tensor and waits for the acknowledgment.
+    pub(crate) fn push_tensor(&mut self, gradient: &SharedFloats) -> anyhow::Result<()> {
+        let dense = vec![DenseTensor { variable: self.variable, floats: gradient.into() }];
+        self.push_batch(PushBatch { dense, ..PushBatch::default() })
+    }
+
+    /// Waits for the next command while the session's background tasks keep running. Returns `None`
+    /// once stdin is closed.
+    pub(crate) fn next_command(&mut self, inbox: &mut Inbox) -> anyhow::Result<Option<Command>> {
+        self.runtime.block_on(inbox.next())
+    }
+
+    /// Deletes the job.
+    pub(crate) fn clean_up(&mut self) -> anyhow::Result<()> {
+        self.runtime.block_on(self.coordinators.delete_job(self.session.job()))?;
+        Ok(())
+    }
+
     fn push_batch(&mut self, batch: PushBatch<'_>) -> anyhow::Result<()> {
         self.clock += 1;
         let batch = PushBatch { clock: self.clock, ..batch };
@@ -97,23 +122,33 @@ impl Cluster {
     }
 }
 
-impl SparsePeer for Cluster {
-    fn key(&self, id: u32) -> u64 {
-        mix64(id.into())
-    }
+/// The operations of the sparse workload. A test implements them with a table that loses a row.
+pub(crate) trait Table {
+    /// Replaces the contents of `keys` with the distinct [keys](key) of `ids`.
+    fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>);
 
-    fn starts_empty(&self) -> bool {
-        true
-    }
+    /// Reads the rows for `keys`, which must be unique.
+    fn pull(&mut self, keys: &[u64], rows: &mut [f32]) -> anyhow::Result<()>;
 
+    /// Pushes one gradient row per unique key and waits for the acknowledgment.
+    fn push(&mut self, keys: &[u64], gradients: &SharedFloats) -> anyhow::Result<()>;
+}
+
+/// Returns the key under which row `id` is stored.
+#[inline(always)]
+pub(crate) fn key(id: u32) -> u64 {
+    mix64(id.into())
+}
+
+impl Table for Client {
     fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>) {
         let ids = self.recent.filter(ids);
         keys.resize(ids.len(), 0);
         InstructionSet::best().run(
             #[inline(always)]
             || {
-                for (key, &id) in keys.iter_mut().zip(ids) {
-                    *key = mix64(id.into());
+                for (slot, &id) in keys.iter_mut().zip(ids) {
+                    *slot = key(id);
                 }
             },
         );
@@ -134,32 +169,5 @@ impl SparsePeer for Cluster {
         let rows =
             vec![RowGradients { variable: self.variable, keys, gradients: gradients.into() }];
         self.push_batch(PushBatch { rows, ..PushBatch::default() })
-    }
-}
-
-impl DensePeer for Cluster {
-    /// Pulls into the client's cache. Every push changes all blocks, so the cache never saves a
-    /// transfer.
-    fn pull<'a>(&'a mut self, buffer: &'a mut [f32]) -> anyhow::Result<&'a [f32]> {
-        let Self { runtime, session, variable, cache, .. } = self;
-        let Some(cache) = cache.as_mut() else { return Ok(buffer) };
-        runtime.block_on(session.pull(&mut [], Some(&mut *cache)))?;
-        Ok(cache.values(*variable).unwrap_or(buffer))
-    }
-
-    fn push(&mut self, gradient: &SharedFloats) -> anyhow::Result<()> {
-        let dense = vec![DenseTensor { variable: self.variable, floats: gradient.into() }];
-        self.push_batch(PushBatch { dense, ..PushBatch::default() })
-    }
-}
-
-impl Worker for Cluster {
-    fn next_command(&mut self, inbox: &mut Inbox) -> anyhow::Result<Option<Command>> {
-        self.runtime.block_on(inbox.next())
-    }
-
-    fn clean_up(&mut self) -> anyhow::Result<()> {
-        self.runtime.block_on(self.coordinators.delete_job(self.session.job()))?;
-        Ok(())
     }
 }
