@@ -9,8 +9,9 @@ one machine can play a dozen. It shows what bytes cost. It hides CPU time, laten
 the quality of the model. A sleep stands for the device. The peers run only the collectives of
 DistributedDataParallel (`replicated`) or of TorchRec (`sharded`), without overlap.
 
-`busy_share` is the share of the time in which the devices work. The megabytes are per step, in both
-directions together, and include all headers. Requires Linux, root and iproute2.
+A case is named SYSTEM/WORKERS. `busy_share` is the share of the time in which the devices work. The
+megabytes are per step, in both directions together, and include all headers. Requires Linux, root
+and iproute2.
 """
 
 import argparse
@@ -20,21 +21,19 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import common
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-import script
 
-COLUMNS = [f"c{index}" for index in range(26)]
 DIM = 32
-SCHEMA = {"dim": DIM, "key": [{"columns": COLUMNS}], "label": [{"column": "click"}]}
+SCHEMA = common.click_schema(DIM)
 BATCH_SIZE = 1024
-POOLED_FLOATS = BATCH_SIZE * len(COLUMNS) * DIM
+POOLED_FLOATS = BATCH_SIZE * len(common.KEY_COLUMNS) * DIM
 SAMPLES = 600_000
 #: Downpour's ramp is over after this many steps per worker.
 RAMP_STEPS = 36
@@ -44,11 +43,9 @@ COORDINATOR = "10.77.0.1:7070"
 
 
 def generate(path):
-    """Writes columns with 10 to 10 million values, whose frequencies follow Zipf's law."""
     random = np.random.default_rng(1)
-    sizes = np.logspace(1, 7, len(COLUMNS))
-    keys = (sizes[:, None] ** random.random((len(COLUMNS), SAMPLES))).astype(np.int64)
-    table = pa.table([*keys, random.integers(0, 2, SAMPLES)], [*COLUMNS, "click"])
+    keys = common.power_law_ids(random, SAMPLES)
+    table = pa.table(keys | {"click": random.integers(0, 2, SAMPLES)})
     pq.write_table(table, path, row_group_size=8192)
 
 
@@ -85,7 +82,7 @@ def peer_steps(task):
     store = dist.FileStore(task.store, task.workers)
     dist.init_process_group("gloo", store=store, rank=task.rank, world_size=task.workers)
     dtype = torch.float32 if task.system.endswith("f32") else torch.float16
-    batch = next(pq.ParquetFile(task.data).iter_batches(BATCH_SIZE, columns=COLUMNS))
+    batch = next(pq.ParquetFile(task.data).iter_batches(BATCH_SIZE, columns=common.KEY_COLUMNS))
     keys = torch.arange(sum(len(column.unique()) for column in batch.columns))
     rows = torch.zeros(len(keys), DIM, dtype=dtype)
     pooled = torch.zeros(task.workers, POOLED_FLOATS // task.workers, dtype=dtype)
@@ -110,7 +107,7 @@ def work(task):
 
 
 def run(command):
-    return subprocess.check_output(command.split(), text=True)
+    return common.run(*command.split())
 
 
 class Hosts(ExitStack):
@@ -118,7 +115,7 @@ class Hosts(ExitStack):
 
     def __init__(self):
         super().__init__()
-        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.directory = self.enter_context(common.sandbox())
         self.processes = {}
         self.prefix = f"downpour-{os.getpid()}-"
         self.switch = self.add_namespace("switch")
@@ -217,24 +214,19 @@ def measure(hosts, args, system, workers):
     }
 
 
-def plot(results, path):
-    from matplotlib import pyplot
-
-    pyplot.rcParams["svg.fonttype"] = "none"
-    figure, axes = pyplot.subplots(figsize=(6.4, 3.6), layout="constrained")
-    for system, runs in itertools.groupby(results, lambda result: result["system"]):
-        speeds = {result["workers"]: result["steps_per_s"] for result in runs}
-        style = "o--" if system in PEERS else "o-"
-        axes.plot(list(speeds), list(speeds.values()), style, label=system)
-    axes.set(xlabel="Workers", ylabel="Steps per second, in the scale model", ylim=0)
-    axes.set_xticks(sorted({result["workers"] for result in results}))
-    axes.grid(alpha=0.3)
-    axes.legend()
-    figure.savefig(path, metadata={"Date": None})
+def plot(speeds, path):
+    """Draws the steps per second, given by system and then by the number of workers."""
+    with common.plot(path, (6.4, 3.6)) as axes:
+        for system, points in speeds.items():
+            style = "o--" if system in PEERS else "o-"
+            axes.plot(list(points), list(points.values()), style, label=system)
+        axes.set(xlabel="Workers", ylabel="Steps per second, in the scale model", ylim=0)
+        axes.set_xticks(sorted(set().union(*speeds.values())))
+        axes.grid(alpha=0.3)
 
 
 def arguments():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--workers", nargs="+", type=int, default=[2, 4, 8], help="their numbers")
     for flag, default, meaning in [
@@ -263,19 +255,19 @@ def main():
     if os.geteuid() != 0 or not shutil.which("tc"):
         sys.exit("this benchmark creates network namespaces; install iproute2, and run it as root")
     os.environ["OMP_NUM_THREADS"] = "1"
-    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    results = []
+    os.environ["PATH"] = f"{common.PROGRAMS}:{os.environ['PATH']}"
+    report = {}
+    speeds = {system: {} for system in args.systems}
     for system, workers in itertools.product(args.systems, args.workers):
         with Hosts() as hosts:
             figures = measure(hosts, args, system, workers)
-        results.append({"system": system, "workers": workers, **figures})
-        text = ", ".join(f"{name} {value:.2f}" for name, value in figures.items())
-        stream = sys.stderr if args.output == "json" else sys.stdout
-        print(f"{system}, {workers} workers: {text}", file=stream, flush=True)
-    if args.output == "json":
-        print(json.dumps(results))
+        case = f"{system}/{workers}"
+        common.print_progress(case, figures)
+        report[case] = figures
+        speeds[system][workers] = figures["steps_per_s"]
+    common.print_report(report, args.output)
     if args.plot:
-        plot(results, args.plot)
+        plot(speeds, args.plot)
 
 
 if __name__ == "__main__":

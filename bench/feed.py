@@ -21,37 +21,32 @@ Each figure is a median. Requires Linux, the `downpour` package and pyarrow.
 import argparse
 import json
 import os
-import statistics
-import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
+import common
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-import script
 import torch
+from common import KEY_COLUMNS, NUMBER_COLUMNS
 
-FIELDS = [f"c{number}" for number in range(26)]
-NUMBERS = [f"x{number}" for number in range(13)]
 FILE_ROWS = 300_000
 BATCH_SIZE = 4096
 DIM = 32
 WARM_UP_STEPS = 30
 DEVICE_MS = 30
-SCHEMA = {"dim": DIM, "key": [{"columns": FIELDS}], "number": [{"columns": NUMBERS}], "label": [{"column": "click"}]}
+SCHEMA = common.click_schema(DIM, numbers=NUMBER_COLUMNS)
 
 
 def generate(folder, files):
     random = np.random.default_rng(1)
     for part in range(files):
         columns = {"click": random.integers(0, 2, FILE_ROWS, dtype=np.int8)}
-        for name, size in zip(FIELDS, np.logspace(1, 7, len(FIELDS)), strict=True):
-            ranks = (size ** random.random(FILE_ROWS)).astype(np.int64)
+        for name, ranks in common.power_law_ids(random, FILE_ROWS).items():
             columns[name] = ranks * 2654435761 % 2**32
-        columns |= {name: random.random(FILE_ROWS, dtype=np.float32) for name in NUMBERS}
+        columns |= {name: random.random(FILE_ROWS, dtype=np.float32) for name in NUMBER_COLUMNS}
         pq.write_table(pa.table(columns), folder / f"part-{part}.parquet")
 
 
@@ -103,7 +98,7 @@ def run_downpour(data, device_ms, compression):
 def run_peer(data):
     from fbgemm_gpu import split_table_batched_embeddings_ops_training as fbgemm
 
-    columns = pq.read_table(data, columns=FIELDS).columns
+    columns = pq.read_table(data, columns=KEY_COLUMNS).columns
     rows = np.stack([np.unique(column, return_inverse=True)[1] for column in columns])
     place = (fbgemm.EmbeddingLocation.HOST, fbgemm.ComputeDevice.CPU)
     tables = fbgemm.SplitTableBatchedEmbeddingBagsCodegen(
@@ -111,7 +106,7 @@ def run_peer(data):
         optimizer=fbgemm.OptimType.EXACT_ADAGRAD,
         learning_rate=0.02,
     )
-    gradient = torch.randn(BATCH_SIZE, len(FIELDS) * DIM) * 1e-4
+    gradient = torch.randn(BATCH_SIZE, len(KEY_COLUMNS) * DIM) * 1e-4
 
     def steps():
         start = 0
@@ -127,8 +122,7 @@ def run_peer(data):
 
 def measure(data, peer_python):
     def run(python, kind):
-        output = subprocess.check_output([python, __file__, f"--data={data}", f"--work={kind}"])
-        return json.loads(output.splitlines()[-1])
+        return common.run_json(python, __file__, f"--data={data}", f"--work={kind}")
 
     alone = run(sys.executable, "alone")
     result = {
@@ -138,12 +132,12 @@ def measure(data, peer_python):
         "peer_cpu_ms": run(peer_python, "peer")["cpu_ms"],
         "busy_share": DEVICE_MS / run(sys.executable, "device")["step_ms"],
     }
-    print(*(f"{name} {script.show(value)}" for name, value in result.items()), file=sys.stderr)
+    common.print_progress("round", result)
     return result
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one round on one file, not five on 4")
     parser.add_argument("--peer-python", default=sys.executable, help="a Python that has FBGEMM")
     parser.add_argument("--data", type=Path, help=argparse.SUPPRESS)
@@ -156,12 +150,10 @@ def main():
         device_ms = DEVICE_MS if args.work == "device" else 0
         compression = "on" if args.work == "compressed" else "auto"
         return print(json.dumps(run_downpour(args.data, device_ms, compression)))
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
-    with tempfile.TemporaryDirectory() as data:
-        generate(Path(data), 1 if args.quick else 4)
+    with common.sandbox() as data:
+        generate(data, 1 if args.quick else 4)
         rounds = [measure(data, args.peer_python) for _ in range(1 if args.quick else 5)]
-    medians = {name: statistics.median(result[name] for result in rounds) for name in rounds[0]}
-    script.print_report(medians, args.output)
+    common.print_report(common.summarize(rounds), args.output)
 
 
 if __name__ == "__main__":

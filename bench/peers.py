@@ -10,16 +10,11 @@ divided by that of a peer in the same round.
 Requires the `downpour` package and pyarrow.
 """
 
-import json
-import os
-import statistics
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+import common
 import python_sdk
-import script
 
 HERE = Path(__file__).parent
 
@@ -27,11 +22,11 @@ HERE = Path(__file__).parent
 def measure(data, peers):
     results = {kind: python_sdk.measure(data, kind, depth=0) for kind in ("loader", "dataloader")}
     for name, command in peers.items():
-        report = json.loads(subprocess.check_output(command).splitlines()[-1])
+        report = common.run_json(*command)
         results[name] = report["samples_s"], report["auc"]
     report = {}
     for name, (samples_s, auc) in results.items():
-        print(f"{name}: {samples_s:.0f} samples/s, AUC {auc:.4f}", file=sys.stderr)
+        common.print_progress(name, {"samples_s": samples_s, "auc": auc})
         report |= {f"{name}_samples_s": samples_s, f"{name}_auc": auc}
         if name in peers:
             report[f"{name}_ratio"] = report["loader_samples_s"] / samples_s
@@ -39,14 +34,12 @@ def measure(data, peers):
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
     parser.add_argument("--torchrec-python", required=True, help="a Python that has TorchRec")
     parser.add_argument("--tensorflow-python", required=True, help="a Python that has TensorFlow")
     args = parser.parse_args()
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
-    with tempfile.TemporaryDirectory() as temporary:
-        data = Path(temporary)
+    with common.sandbox() as data:
         peers = {
             "pytorch": [sys.executable, HERE / "pytorch_clicks.py", data],
             "ddp": [sys.executable, HERE / "pytorch_sync.py", data, "ddp"],
@@ -55,8 +48,7 @@ def main():
         }
         python_sdk.prepare(data, 100 if args.quick else 500)
         rounds = [measure(data, peers) for _ in range(1 if args.quick else 5)]
-    medians = {name: statistics.median(result[name] for result in rounds) for name in rounds[0]}
-    script.print_report(medians, args.output)
+    common.print_report(common.summarize(rounds), args.output)
 
 
 if __name__ == "__main__":

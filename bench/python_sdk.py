@@ -15,22 +15,20 @@ import argparse
 import json
 import math
 import os
-import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import click_data
+import common
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytorch_clicks
-import script
 import torch
 import torch.nn.functional as F
-from click_data import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
+from click_data import BATCH_SIZE, EMBEDDING, LAYERS
 from torch.utils.data import DataLoader
 
 import downpour
@@ -39,8 +37,8 @@ WORKERS = 2
 WARM_UP_BATCHES = 10
 SCHEMA = {
     "dim": EMBEDDING + 1,
-    "key": [{"columns": [f"c{n}" for n in range(FIELDS)], "table": "ids", "raw": True}],
-    "number": [{"columns": [f"x{n}" for n in range(NUMBERS)]}],
+    "key": [{"columns": common.KEY_COLUMNS, "table": "ids", "raw": True}],
+    "number": [{"columns": common.NUMBER_COLUMNS}],
     "label": [{"column": "click"}],
 }
 
@@ -65,9 +63,9 @@ def prepare(data, batches):
     """Generates the benchmark's files, and a Parquet copy of the training data."""
     click_data.write(data, batches)
     ids, numbers, labels = map(torch.cat, zip(*pytorch_clicks.batches(data, "train"), strict=True))
-    columns = {f"c{n}": ids[:, n] for n in range(FIELDS)}
-    columns |= {f"x{n}": numbers[:, n] for n in range(NUMBERS)} | {"click": labels}
-    table = pa.table({name: column.numpy() for name, column in columns.items()})
+    names = [*common.KEY_COLUMNS, *common.NUMBER_COLUMNS, "click"]
+    columns = [*ids.T, *numbers.T, labels]
+    table = pa.table([column.numpy() for column in columns], names)
     pq.write_table(table, data / "train.parquet")
 
 
@@ -137,15 +135,9 @@ def measure(data, kind, depth):
 def compare(data, rounds, depth):
     results = []
     for number in range(rounds):
-        baseline = subprocess.check_output([sys.executable, pytorch_clicks.__file__, data])
-        pytorch = json.loads(baseline)["samples_s"]
+        pytorch = common.run_json(sys.executable, pytorch_clicks.__file__, data)["samples_s"]
         loader, auc = measure(data, "loader", depth)
         dataloader, dataloader_auc = measure(data, "dataloader", depth)
-        print(
-            f"round {number + 1}, samples/s: PyTorch {pytorch:.0f}, loader {loader:.0f} "
-            f"(AUC {auc:.4f}), DataLoader {dataloader:.0f} (AUC {dataloader_auc:.4f})",
-            file=sys.stderr,
-        )
         results.append(
             {
                 "pytorch_samples_s": pytorch,
@@ -156,11 +148,13 @@ def compare(data, rounds, depth):
                 "auc": auc,
             }
         )
-    return {name: statistics.median(it[name] for it in results) for name in results[0]}
+        figures = results[-1] | {"dataloader_auc": dataloader_auc}
+        common.print_progress(f"round {number + 1}", figures)
+    return common.summarize(results)
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--depth", type=int, default=0, help="a fixed pipeline depth")
@@ -169,12 +163,11 @@ def main():
     args = parser.parse_args()
     if args.work:
         return work(args.data, args.work, args.depth)
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
-    with tempfile.TemporaryDirectory() as temporary:
-        data = args.data or Path(temporary)
+    with common.sandbox() as directory:
+        data = args.data or directory
         prepare(data, 100 if args.quick else 500)
         report = compare(data, 1 if args.quick else args.rounds, args.depth)
-    script.print_report(report, args.output)
+    common.print_report(report, args.output)
 
 
 if __name__ == "__main__":

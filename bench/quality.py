@@ -13,18 +13,14 @@ prediction divided by the share of positives. Recall leaves out the items that a
 import fnmatch
 import itertools
 import multiprocessing
-import os
-import sys
-import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 
+import common
 import numpy as np
 import pandas as pd
-import script
 import tasks
 import torch
 import torch.nn.functional as F
@@ -167,16 +163,19 @@ def score_implicit(case, schema, directory):
     }
 
 
-def measure(case, schema, directory):
+def measure(case, seeds, schema, directory):
+    """Returns the mean scores over the seeds."""
     peers = {"LightGBM": score_lightgbm, "implicit": score_implicit}
-    scores = peers.get(case.model, score_downpour)(case, schema, directory)
-    text = ", ".join(f"{name} {value:.4f}" for name, value in scores.items())
-    print(f"{case.name}, seed {case.seed}: {text}", file=sys.stderr)
-    return {"case": case.name, **scores}
+    score = peers.get(case.model, score_downpour)
+    runs = []
+    for seed in range(seeds):
+        runs.append(score(replace(case, seed=seed), schema, directory))
+        common.print_progress(f"{case.name}, seed {seed}", runs[-1])
+    return common.summarize(runs, np.mean)
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--cases", nargs="+", default=["*"], help="patterns; default: all")
     parser.add_argument("--seeds", type=int, default=3, help="default: 3")
     args = parser.parse_args()
@@ -184,17 +183,15 @@ def main():
     chosen = {name for pattern in args.cases for name in fnmatch.filter(names, pattern)}
     if not chosen:
         parser.error(f"--cases matches none of {', '.join(names)}")
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
     torch.set_num_threads(1)
-    runs = []
+    report = {}
     selected = (case for case in cases() if case.name in chosen)
     for task, group in itertools.groupby(selected, lambda case: case.task):
-        with tempfile.TemporaryDirectory() as directory:
-            schema = tasks.write(task, Path(directory))
-            for case, seed in itertools.product(group, range(args.seeds)):
-                runs.append(measure(replace(case, seed=seed), schema, Path(directory)))
-    table = pd.DataFrame(runs).groupby("case", sort=False).mean().round(4)
-    print(table.to_json(orient="index") if args.output == "json" else table.to_string(na_rep=""))
+        with common.sandbox() as directory:
+            schema = tasks.write(task, directory)
+            for case in group:
+                report[case.name] = measure(case, args.seeds, schema, directory)
+    common.print_report(report, args.output)
 
 
 if __name__ == "__main__":

@@ -14,20 +14,16 @@ Requires the `downpour` package with its `onnx` extra, and faiss.
 import http.client
 import json
 import os
-import re
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
 from contextlib import contextmanager
-from pathlib import Path
 
+import common
 import faiss
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-import script
 import torch
 from torch import nn
 
@@ -73,28 +69,25 @@ class Ranker(nn.Module):
 
 
 @contextmanager
-def serve(directory, *flags):
+def serve(*flags):
     """Yields a function that posts to a route of the model, and returns the response's body."""
-    command = ["taskset", "-c", str(CORES[-1]), "downpour-serve", "--listen=127.0.0.1:0"]
-    with (
-        tempfile.NamedTemporaryFile(dir=directory) as log,
-        subprocess.Popen([*command, "--threads=1", "--name=model", *flags], stderr=log) as process,
-    ):
-        try:
-            while not (found := re.search(r"address=(\S+) tls", Path(log.name).read_text())):
-                if process.poll() is not None:
-                    sys.exit(Path(log.name).read_text())
-                time.sleep(0.1)
-            connection = http.client.HTTPConnection(found[1])
 
-            def post(route, body, headers=None):
-                connection.request("POST", f"/v2/models/model/{route}", body, headers or {})
-                response = connection.getresponse()
-                return response.read() if response.status == 200 else sys.exit(response.read())
+    def command(port):
+        program = ["taskset", "-c", CORES[-1], common.PROGRAMS / "downpour-serve"]
+        return [*program, f"--listen=127.0.0.1:{port}", "--threads=1", "--name=model", *flags]
 
-            yield post
-        finally:
-            process.terminate()
+    def request(port):
+        common.fetch(port, "/v2/health/ready")
+
+    with common.model_server(command, request, interval=0.1) as (_, port):
+        connection = http.client.HTTPConnection("127.0.0.1", port)
+
+        def post(route, body, headers=None):
+            connection.request("POST", f"/v2/models/model/{route}", body, headers or {})
+            response = connection.getresponse()
+            return response.read() if response.status == 200 else sys.exit(response.read())
+
+        yield post
 
 
 def speedup(name, own, peer):
@@ -105,7 +98,7 @@ def speedup(name, own, peer):
 
     rounds = np.array([(seconds(own), seconds(peer)) for _ in range(6)][1:])
     own_ms, peer_ms = 1000 * np.median(rounds, 0)
-    print(f"{name}: {own_ms:.0f} ms, against {peer_ms:.0f} ms", file=sys.stderr)
+    common.print_progress(name, {"ms": own_ms, "compared_ms": peer_ms})
     return statistics.median(rounds[:, 1] / rounds[:, 0])
 
 
@@ -133,7 +126,7 @@ def search(directory, count):
     bitmap = np.packbits(groups == 0, bitorder="little")
     selector = faiss.SearchParameters(sel=faiss.IDSelectorBitmap(bitmap))
     flags = [f"--model={directory}/towers", f"--catalog={directory}/items.parquet"]
-    with serve(directory, *flags) as post:
+    with serve(*flags) as post:
 
         def own(condition=None, size=1):
             batch = [{"user": {"user": user}, "k": K, "filter": condition} for user in range(USERS)]
@@ -190,7 +183,7 @@ def follow(directory, count):
         optimizer = job.optimizer(model)
         job.export(directory / "live", EXAMPLE)
         flags = [f"--model={directory}/live", f"--catalog={catalog}", f"--follow={checkpoints}"]
-        with serve(directory, *flags, "--poll-ms=20") as post:
+        with serve(*flags, "--poll-ms=20") as post:
             for _ in range(12):
                 version = train()
                 # The first answer of a version has the oldest vectors.
@@ -216,9 +209,8 @@ def exported_recall(checkpoints, responses, count):
     """Compares the responses for all users with an export of their checkpoint."""
     version = responses[0]["model_version"]
     path = checkpoints.with_name(version)
-    command = ["psctl", "export", "live", f"--to={path}", f"--from={checkpoints}"]
-    command.append(f"--checkpoint={version}")
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    flags = [f"--to={path}", f"--from={checkpoints}", f"--checkpoint={version}"]
+    common.run(common.PROGRAMS / "psctl", "export", "live", *flags)
     ids = np.arange(count)
     vectors = downpour.load(path).predict(
         {"user": ids % USERS, "item": ids}, outputs=["user", "item"]
@@ -260,7 +252,7 @@ def rank(directory, has_attention):
     repeated = binary_request(
         columns | {name: ids.expand_as(columns[name]) for name, ids in user.items()}
     )
-    with serve(directory, f"--model={path}") as post:
+    with serve(f"--model={path}") as post:
 
         def scores(request):
             responses = [post("infer", *request) for _ in range(40)]
@@ -271,18 +263,17 @@ def rank(directory, has_attention):
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="100,000 items")
     args = parser.parse_args()
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
     torch.set_num_threads(1)
     count = 100_000 if args.quick else 1_000_000
-    with tempfile.TemporaryDirectory() as temporary:
-        report = search(Path(temporary), count)
-        report["rank_pooled_ratio"] = rank(Path(temporary), has_attention=False)
-        report["rank_attention_ratio"] = rank(Path(temporary), has_attention=True)
-        report |= follow(Path(temporary), count)
-    script.print_report(report, args.output)
+    with common.sandbox() as directory:
+        report = search(directory, count)
+        report["rank_pooled_ratio"] = rank(directory, has_attention=False)
+        report["rank_attention_ratio"] = rank(directory, has_attention=True)
+        report |= follow(directory, count)
+    common.print_report(report, args.output)
 
 
 if __name__ == "__main__":

@@ -23,14 +23,13 @@ import socket
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-import urllib.request
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import common
 import numpy as np
-import script
+from common import TIMEOUT_S, run, wait_until
 
 JOB, DIM = "ctr", 16
 INFER = f"/v2/models/{JOB}/infer"
@@ -44,30 +43,6 @@ key = [{{ columns = "C1..C26" }}]
 #: The rows per request and the connections of each workload.
 WORKLOADS = {"1": (1, 32), "100": (100, 32), "1_serial": (1, 1)}
 CLIENT_CORE, SERVER_CORE = min(os.sched_getaffinity(0)), max(os.sched_getaffinity(0))
-TIMEOUT_S = 120
-
-
-def run(*command):
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
-    if done.returncode:
-        sys.exit(f"{command[0]} failed:\n{done.stderr}")
-
-
-@contextmanager
-def started(*command, **options):
-    with subprocess.Popen(list(map(str, command)), **options) as process:
-        try:
-            yield process
-        finally:
-            process.terminate()
-
-
-def wait_until(condition, what):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting for {what}")
-        time.sleep(0.02)
 
 
 def body_of(rows):
@@ -83,28 +58,15 @@ def body_of(rows):
 
 def infer(port, body):
     """Returns the scores and the model's version."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://127.0.0.1:{port}{INFER}", body, TIMEOUT_S) as response:
-        reply = json.load(response)
+    reply = common.fetch(port, INFER, body)
     return np.array(reply["outputs"][0]["data"]), reply["model_version"]
 
 
 @contextmanager
 def serving(command, body):
     """Runs `command(port)` on the servers' core, and yields the port once it answers `body`."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    with started(*command(port), preexec_fn=lambda: os.sched_setaffinity(0, {SERVER_CORE})) as it:
-
-        def answers():
-            if it.poll() is not None:
-                sys.exit(f"{it.args[0]} exited with status {it.returncode}")
-            try:
-                return bool(infer(port, body))
-            except OSError:
-                return False
-
-        wait_until(answers, "a server")
+    pinned = {"preexec_fn": lambda: os.sched_setaffinity(0, {SERVER_CORE})}
+    with common.model_server(command, lambda port: infer(port, body), **pinned) as (_, port):
         yield port
 
 
@@ -193,11 +155,9 @@ def compare(args, export, bodies):
                     f"baseline_{p99}": b["p99_ms"],
                     f"client_cpu_{name}": a["client_cpu"],
                 }
-                print(
-                    ", ".join(f"{k} {script.show(v)}" for k, v in figures.items()), file=sys.stderr
-                )
+                common.print_progress(name, figures)
                 rounds.append(figures)
-            report |= {key: statistics.median(it[key] for it in rounds[1:]) for key in figures}
+            report |= common.summarize(rounds[1:])
     return report
 
 
@@ -286,12 +246,7 @@ def time_to_ready(args, export, body):
 def measure(args, directory):
     psctl, schema = args.bin_dir / "psctl", directory / "schema.toml"
     schema.write_text(SCHEMA)
-    local = [psctl, "local", "-o", "json", "--coordinators=1", "--servers=1", "--replicas=1"]
-    with started(*local, stdout=subprocess.PIPE, text=True) as cluster:
-        lines = []
-        while not lines or lines[-1][0] == " " or not lines[-1].endswith("}\n"):
-            lines.append(cluster.stdout.readline() or sys.exit("the cluster did not start"))
-        address = json.loads("".join(lines))["coordinators"][0]["address"]
+    with common.local_cluster("--servers=1", "--replicas=1", programs=args.bin_dir) as (address, _):
         os.environ["DOWNPOUR_COORDINATORS"] = address
 
         def train(seed, rows):
@@ -316,7 +271,8 @@ def measure(args, directory):
 
 
 def main():
-    parser = script.parser(__doc__)
+    parser = common.parser(__doc__)
+    parser.add_argument("--bin-dir", type=Path, default="target/release", help="the programs")
     parser.add_argument("--quick", action="store_true", help="train less, and run one short round")
     parser.add_argument(
         "--large-gb", type=float, help="also time the start with an export this big"
@@ -326,9 +282,9 @@ def main():
     if CLIENT_CORE == SERVER_CORE:
         sys.exit("the benchmark needs two cores")
     os.environ["OMP_NUM_THREADS"] = "1"
-    with tempfile.TemporaryDirectory() as directory:
-        report = measure(args, Path(directory))
-    script.print_report(report, args.output)
+    with common.sandbox() as directory:
+        report = measure(args, directory)
+    common.print_report(report, args.output)
     if report["follow_failed_requests"] or report["follow_score_difference"]:
         sys.exit("the following server failed requests, or differs from a fresh export")
 

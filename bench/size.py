@@ -16,29 +16,25 @@ import multiprocessing
 import os
 import re
 import shutil
-import socket
 import statistics
-import subprocess
 import sys
-import tempfile
-import threading
 import time
-import urllib.request
 from itertools import islice
 from pathlib import Path
 
+import common
 import numpy as np
 import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
-import script
 import torch
 from bucket import Bucket
+from common import PROGRAMS
 
 import downpour
 
 MIB = 1 << 20
-PROGRAMS = Path(sys.executable).parent
+MODEL = "/v2/models/size"
 RANDOM = np.random.default_rng(0)
 
 
@@ -109,56 +105,47 @@ def size_of(folder):
 
 
 def psctl(*words):
-    return json.loads(subprocess.check_output([PROGRAMS / "psctl", *words, "-o", "json"]))
-
-
-def started(*command, **options):
-    """Returns a process, and a context at whose end it is stopped."""
-    process = subprocess.Popen(command, stderr=subprocess.DEVNULL, text=True, **options)
-    stack = contextlib.ExitStack()
-    stack.callback(process.wait)
-    stack.callback(process.terminate)
-    return process, stack
+    return json.loads(common.run(PROGRAMS / "psctl", *words, "-o", "json"))
 
 
 @contextlib.contextmanager
 def local_cluster(servers=1):
     """Yields a connection and the processes of the servers."""
-    flags = ["--coordinators=1", f"--servers={servers}", "-o", "json"]
-    process, stack = started(PROGRAMS / "psctl", "local", *flags, stdout=subprocess.PIPE)
-    with stack:
-        nodes = json.loads("".join(iter(process.stdout.__next__, "}\n")) + "}")
-        with downpour.connect(nodes["coordinators"][0]["address"]) as cluster:
-            yield cluster, [psutil.Process(server["pid"]) for server in nodes["servers"]]
+    with (
+        common.local_cluster(f"--servers={servers}") as (address, pids),
+        downpour.connect(address) as cluster,
+    ):
+        yield cluster, [psutil.Process(pid) for pid in pids]
 
 
 @contextlib.contextmanager
 def extra_server(address):
     """Yields a server that may be killed. `psctl local` would stop if it lost one of its own."""
-    process, stack = started(PROGRAMS / "downpour-ps", "--name=extra", "--coordinators", address)
-    with stack:
-        while all(node["name"] != "extra" for node in psctl("node", "list", "--coordinators", address)):
+    flags = ["--coordinators", address]
+    with common.started(PROGRAMS / "downpour-ps", "--name=extra", *flags) as process:
+        while all(node["name"] != "extra" for node in psctl("node", "list", *flags)):
             assert process.poll() is None, "the server has failed"
         yield process
 
 
 @contextlib.contextmanager
 def model_server(*flags):
-    """Yields the process and the URL of the model of the job "size"."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    process, stack = started(PROGRAMS / "downpour-serve", "--listen", address, *flags)
-    url = f"http://{address}/v2/models/size"
-    with stack:
-        while not version_at(url):
-            assert process.poll() is None, "the model server has failed"
-        yield psutil.Process(process.pid), url
+    """Yields the process and the port of a model server."""
+
+    def command(port):
+        return [PROGRAMS / "downpour-serve", f"--listen=127.0.0.1:{port}", *flags]
+
+    def request(port):
+        common.fetch(port, MODEL)
+
+    with common.model_server(command, request, interval=0.05) as (process, port):
+        yield psutil.Process(process.pid), port
 
 
-def version_at(url):
+def version_at(port):
     time.sleep(0.05)
-    with contextlib.suppress(OSError), urllib.request.urlopen(url) as response:
-        return json.load(response)["versions"][0]
+    with contextlib.suppress(OSError):
+        return common.fetch(port, MODEL)["versions"][0]
 
 
 def join(root):
@@ -212,7 +199,9 @@ def tables(root):
     """The server's costs for 200 tables of 2,500 rows on 1,024 shards."""
     with local_cluster() as (cluster, [server]), cluster.job("size", shards=1024) as job:
         model = Linear(200, 16)
-        seconds = [sum(server.cpu_times()[:2]) for _ in steps(job, model, drawn(200, 41 << 10, 2500))]
+        seconds = [
+            sum(server.cpu_times()[:2]) for _ in steps(job, model, drawn(200, 41 << 10, 2500))
+        ]
         result = {
             "first_20_steps_cpu_ms": (seconds[20] - seconds[0]) * 50,
             "next_20_steps_cpu_ms": (seconds[40] - seconds[20]) * 50,
@@ -243,7 +232,16 @@ def export(root):
             # The counters include the children that have ended.
             before = psutil.Process().io_counters().write_chars
             start = time.monotonic()
-            psctl("export", "size", "--from", root / "checkpoints", "--to", root / "model", "--rows", rows)
+            psctl(
+                "export",
+                "size",
+                "--from",
+                root / "checkpoints",
+                "--to",
+                root / "model",
+                "--rows",
+                rows,
+            )
             times.append(time.monotonic() - start)
         result[f"{rows}_seconds"] = statistics.median(times)
         result[f"{rows}_written_mib"] = (psutil.Process().io_counters().write_chars - before) / MIB
@@ -256,7 +254,9 @@ def take_a_share(worker, address, root, barrier, results):
     logging.getLogger("downpour").addFilter(lambda record: messages.append(record.getMessage()))
     scored = []
     model = Linear(2, 32)
-    model.register_forward_hook(lambda _, __, logits: scored.append(len(logits) * (not model.training)))
+    model.register_forward_hook(
+        lambda _, __, logits: scored.append(len(logits) * (not model.training))
+    )
     # PyTorch takes seconds to build its first optimizer.
     torch.optim.SGD(model.top.parameters())
     options = {"worker": worker, "warm_start": root / "checkpoints", "checkpoints": root / "next"}
@@ -275,7 +275,9 @@ def take_a_share(worker, address, root, barrier, results):
         share["validation"] = sum(scored)
         for report in history["validation"]:
             alone = job.evaluate(root / "data")
-            assert all(abs(report[name] - alone[name]) < 1e-8 for name in ("auc", "logloss", "samples"))
+            assert all(
+                abs(report[name] - alone[name]) < 1e-8 for name in ("auc", "logloss", "samples")
+            )
     results.put((worker, share))
 
 
@@ -291,7 +293,9 @@ def shares(root):
     with downpour.connect() as cluster:
         filled(cluster, root, 8_000_000, 32)
         arguments = (cluster.address, root, context.Barrier(4, timeout=600), results)
-        workers = [context.Process(target=take_a_share, args=(index, *arguments)) for index in range(4)]
+        workers = [
+            context.Process(target=take_a_share, args=(index, *arguments)) for index in range(4)
+        ]
         for worker in workers:
             worker.start()
         for worker in workers:
@@ -311,7 +315,7 @@ def follow(root, latency=None, rounds=130):
     flags = ["--model", root / "model", "--follow", location, "--scratch-dir", root]
     with downpour.connect() as cluster:
         job, model, name = filled(cluster, root, 1_000_000, 32)
-        with model_server(*flags) as (server, url):
+        with model_server(*flags) as (server, port):
             before = server.io_counters().write_chars
             begun = {name: time.monotonic()}
             saved = 0
@@ -322,8 +326,8 @@ def follow(root, latency=None, rounds=130):
                 name = job.save()
                 begun[name] = now
                 saved += size_of(root / "checkpoints/size" / name)
-                while time.monotonic() < now + 2 if bucket else version_at(url) != name:
-                    ages.append(time.monotonic() - begun[version_at(url)])
+                while time.monotonic() < now + 2 if bucket else version_at(port) != name:
+                    ages.append(time.monotonic() - begun[version_at(port)])
             written = server.io_counters().write_chars - before
     if bucket:
         return {"median_age_seconds": statistics.median(ages), "highest_age_seconds": max(ages)}
@@ -370,12 +374,15 @@ def lifecycle(root):
     result["checkpoint_mib"] = size_of(root / "checkpoints") / MIB
     result["export_mib"] = summary["bytes"] / MIB
     columns = probe.drop_columns("label").to_pydict()
-    inputs = [{"name": name, "datatype": "INT64", "shape": [100], "data": ids} for name, ids in columns.items()]
+    inputs = [
+        {"name": name, "datatype": "INT64", "shape": [100], "data": ids}
+        for name, ids in columns.items()
+    ]
     start = time.monotonic()
-    with model_server("--model", root / "model") as (server, url):
+    with model_server("--model", root / "model") as (server, port):
         result["serving_start_seconds"] = time.monotonic() - start
-        with urllib.request.urlopen(f"{url}/infer", json.dumps({"inputs": inputs}).encode()) as response:
-            assert np.allclose(json.load(response)["outputs"][0]["data"], expected, atol=1e-5)
+        response = common.fetch(port, f"{MODEL}/infer", json.dumps({"inputs": inputs}).encode())
+        assert np.allclose(response["outputs"][0]["data"], expected, atol=1e-5)
         return result | {"serving_mib": peak_mib(server.pid)}
 
 
@@ -384,12 +391,11 @@ CASES = {case.__name__: case for case in [*COMPARED, shares, lifecycle]}
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--baseline", help="a Python that has another version of Downpour")
     parser.add_argument("--run-in", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    os.environ.pop("DOWNPOUR_COORDINATORS", None)
     os.environ["OMP_NUM_THREADS"] = "1"
     if args.run_in:
         print(json.dumps(CASES[args.cases[0]](args.run_in)))
@@ -400,14 +406,11 @@ def main():
         if args.baseline and CASES[case] in COMPARED:
             pythons[f"{case}, baseline"] = args.baseline
         for name, python in pythons.items():
-            with tempfile.TemporaryDirectory() as directory:
+            with common.sandbox() as directory:
                 command = [python, __file__, "--cases", case, "--run-in", directory]
-                report[name] = json.loads(subprocess.check_output(command).splitlines()[-1])
-            figures = (f"{key} {script.show(value)}" for key, value in report[name].items())
-            output = sys.stderr if args.output == "json" else sys.stdout
-            print(f"{name}: {', '.join(figures)}", file=output, flush=True)
-    if args.output == "json":
-        print(json.dumps(report))
+                report[name] = common.run_json(*command)
+            common.print_progress(name, report[name])
+    common.print_report(report, args.output)
 
 
 if __name__ == "__main__":

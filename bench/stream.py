@@ -13,16 +13,16 @@ import json
 import multiprocessing
 import statistics
 import sys
-import tempfile
 import threading
 import time
 from pathlib import Path
 
+import common
 import fastavro
 import numpy as np
 import pandas as pd
-import script
 import torch
+from common import KEY_COLUMNS, NUMBER_COLUMNS
 
 import downpour
 
@@ -31,15 +31,15 @@ import clusters
 import exactly_once
 from kafka_broker import Broker, Registry
 
-FIELDS = [f"c{index}" for index in range(26)]
-NUMBERS = [f"i{index}" for index in range(13)]
 #: The records per second besides the events whose effect is timed.
 LOAD = 5000
 DAYS, HOURS, HOURLY_CLICKS = 6, 24, 4096
 
 
 def produce_avro(broker, registry, frame):
-    fields = [{"name": name, "type": "float" if name in NUMBERS else "long"} for name in frame]
+    fields = [
+        {"name": name, "type": "float" if name in NUMBER_COLUMNS else "long"} for name in frame
+    ]
     schema = {"type": "record", "name": "Click", "fields": fields}
     prefix = b"\0" + registry.register(json.dumps(schema)).to_bytes(4)
     parsed = fastavro.parse_schema(schema)
@@ -58,12 +58,11 @@ def produce_avro(broker, registry, frame):
 
 def throughput(directory, broker, rows):
     random = np.random.default_rng(0)
-    columns = {name: random.zipf(1.2, rows) % 100_000 for name in FIELDS}
-    columns |= {name: random.random(rows, np.float32) for name in NUMBERS}
+    columns = {name: random.zipf(1.2, rows) % 100_000 for name in KEY_COLUMNS}
+    columns |= {name: random.random(rows, np.float32) for name in NUMBER_COLUMNS}
     frame = pd.DataFrame(columns | {"click": random.integers(0, 2, rows)})
     frame.to_parquet(directory / "backlog.parquet", row_group_size=16_384)
-    schema = {"dim": 16, "key": [{"columns": FIELDS}], "number": [{"columns": NUMBERS}]}
-    schema["label"] = [{"column": "click"}]
+    schema = common.click_schema(16, numbers=NUMBER_COLUMNS)
 
     def speed(data):
         with cluster.job("backlog", shards=8, fresh=True) as job:
@@ -185,28 +184,22 @@ def drift(broker, plot):
 
 
 def draw(losses, path):
-    import matplotlib.pyplot as plt
-
-    plt.rcParams["svg.fonttype"] = "none"
-    figure, axes = plt.subplots(figsize=(7, 3), layout="constrained")
-    for name, label in {"daily": "Retrained each night", "online": "Online"}.items():
-        axes.plot(1 + np.arange(len(losses[name])) / HOURS, losses[name], label=label)
-    axes.set(xlabel="Day", ylabel="Log loss of the next hour")
-    axes.legend()
-    figure.savefig(path, metadata={"Date": None})
+    with common.plot(path, (7, 3)) as axes:
+        for name, label in {"daily": "Retrained each night", "online": "Online"}.items():
+            axes.plot(1 + np.arange(len(losses[name])) / HOURS, losses[name], label=label)
+        axes.set(xlabel="Day", ylabel="Log loss of the next hour")
 
 
 def main():
-    parser = script.parser(__doc__, bin_dir=False)
+    parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="use a tenth of the records")
     parser.add_argument("--only", choices=["throughput", "freshness", "faults"])
     parser.add_argument("--drift", type=Path, metavar="SVG", help="draw the drift comparison")
     options = parser.parse_args()
-    clusters.PROGRAMS = Path(sys.executable).parent
+    clusters.PROGRAMS = common.PROGRAMS
     torch.set_num_threads(1)
     scale = 10 if options.quick else 1
-    with tempfile.TemporaryDirectory() as name, Broker(Path(name, "kafka")) as broker:
-        directory = Path(name)
+    with common.sandbox() as directory, Broker(directory / "kafka") as broker:
 
         def faults():
             records = 2_000_000 // scale
@@ -223,7 +216,7 @@ def main():
             if not options.drift and options.only in (None, part):
                 print(f"Measuring {part}", file=sys.stderr)
                 report |= measure()
-    script.print_report(report, options.output)
+    common.print_report(report, options.output)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import tempfile
 import zipfile
 from pathlib import Path
 
+import common
 import numpy as np
 import pandas as pd
 
@@ -39,8 +40,7 @@ def movielens():
 
 
 def click_schema(frame, dim):
-    columns = list(frame.columns.drop("click"))
-    return {"dim": dim, "key": [{"columns": columns}], "label": [{"column": "click"}]}
+    return common.click_schema(dim, list(frame.columns.drop("click")))
 
 
 def clicks():
