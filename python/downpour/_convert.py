@@ -16,8 +16,10 @@ from torch import Tensor, nn
 from downpour._base import _check, _torch_private
 from downpour._job import Job
 from downpour._training import _model
+from downpour._training._model import AttachedModel, attached_model
 from downpour._training._optimizer import Optimizer
-from downpour._training._worker import Worker
+from downpour._training._session import Session
+from downpour._training._table import Table
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule
@@ -194,26 +196,29 @@ def to_torch(model: _Model) -> _Model:
     copies: dict[int, Any] = {
         id(value): None for value in attributes if isinstance(value, Optimizer | Job)
     }
-    weights: dict[tuple[Worker, str], nn.Parameter] = {}
+    weights: dict[tuple[Session, str], nn.Parameter] = {}
     for module in model.modules():
         if not isinstance(module, EmbeddingModule):
             continue
         if not isinstance(module, Embedding | EmbeddingBag):
             raise UsageError(f"PyTorch has no module like {module}; use job.export() instead")
-        worker = module.require_attached().worker
-        if not any(worker is known for known, _ in weights):
-            module.require_attached().step.refresh()
-        if (worker, module.name) not in weights:
-            weights[worker, module.name] = _weight(worker, module)
-        copies[id(module)] = _plain(module, weights[worker, module.name])
+        module.require_source()
+        attached = attached_model(module)
+        assert attached is not None
+        session = attached.session
+        if not any(session is known for known, _ in weights):
+            attached.step.refresh()
+        if (session, module.name) not in weights:
+            weights[session, module.name] = _weight(attached, module)
+        copies[id(module)] = _plain(module, weights[session, module.name])
     copied = copy.deepcopy(model, copies)
     for module in copied.modules():
         _model.remove_copied_hooks(module)
     return copied
 
 
-def _weight(worker: Worker, module: Embedding | EmbeddingBag) -> nn.Parameter:
-    table = worker.table(module.name)
+def _weight(attached: AttachedModel, module: Embedding | EmbeddingBag) -> nn.Parameter:
+    table = Table(attached.session, module.name)
     keys = np.append(table.to_numpy()[0], module.padding_key or 0)
     if keys.min() < 0 or keys.max() >= _INDEX_MAX:
         raise UsageError(
@@ -225,9 +230,7 @@ def _weight(worker: Worker, module: Embedding | EmbeddingBag) -> nn.Parameter:
     values = torch.from_numpy(table.read(np.arange(size))).to(rows)
     if isinstance(module, Embedding) and module.padding_key is not None:
         sharers = [
-            other
-            for other in module.require_attached().embeddings
-            if other.definitions == module.definitions
+            other for other in attached.embeddings if other.definitions == module.definitions
         ]
         if all(other.padding_idx == module.padding_idx for other in sharers):
             values[module.padding_key] = 0

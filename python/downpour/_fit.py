@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, nullcontext, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,13 +25,10 @@ from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._schema import Schema, SchemaSource
-from downpour.data._signature import Output, Signature
+from downpour.data._signature import Output, Outputs, Signature
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import DataError, DownpourError, UsageError
-
-if TYPE_CHECKING:
-    from downpour._job import Job
 
 _log = logging.getLogger("downpour")
 
@@ -44,14 +41,15 @@ _FAILURES_MAX = 2
 
 
 def fit(
-    job: "Job",
     worker: Worker,
+    new_optimizer: Callable[[torch.nn.Module], Optimizer],
+    new_loader: Callable[..., Loader],
     module: Any,
     data: Data | Stream,
     schema: SchemaSource | None,
     validation: Validation | Data | None,
     loss: Callable[[Batch], Tensor] | None,
-    outputs: _outputs.Outputs,
+    outputs: Outputs,
     options: dict[str, Any],
 ) -> dict[str, Any]:
     for name in options.keys() & {"dense", "groups", "lr", "optimizer", "sparse"}:
@@ -64,7 +62,7 @@ def fit(
     schema = getattr(module, "schema", None) if schema is None else schema
     # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
-    optimizer = _optimizer(job, worker.model, module)
+    optimizer = _own_optimizer(worker.model, module) or new_optimizer(module)
     model = worker.require_model()
     run = Run(model.step)
     is_open_ended = False
@@ -77,19 +75,19 @@ def fit(
     if is_open_ended:
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
-    loader = job.loader(data, schema, train=True, validation=validation, **options)
+    loader = new_loader(data, schema, train=True, validation=validation, **options)
     loader.on_validated = run.record_validation
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
-    loss = loss or SchemaLoss(module, model, loader.schema, outputs)
+    loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
     with closing(iter(loader)) as read:
         batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
         history = run.train(loader, batches, optimizer, loss)
     if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
         _log.warning(
             "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",
-            job.name,
+            worker.session.name,
             _EPOCHS_MAX,
         )
     has_network = loader.is_left_behind and model.native.graph_fingerprint() is not None
@@ -101,19 +99,15 @@ def fit(
     return history
 
 
-def _optimizer(job: "Job", model: AttachedModel | None, module: torch.nn.Module) -> Optimizer:
-    """Returns the optimizer that the user has made for the module, or else a default one."""
-    if model is None or model.optimizer is None:
-        return job.optimizer(module)
-    if _uncompiled(model.module) is not _uncompiled(module):
-        return job.optimizer(module)
+def _own_optimizer(model: AttachedModel | None, module: torch.nn.Module) -> Optimizer | None:
+    """Returns the optimizer that the user has made for the module, if there is one."""
+    if model is None or not isinstance(model.optimizer, Optimizer):
+        return None
+    if model.root is not _torch_private.uncompiled(module):
+        return None
     if not model.shares_dense:
         raise UsageError("job.fit cannot train the dense weights with dense=None; pass a rule")
     return model.optimizer
-
-
-def _uncompiled(module: torch.nn.Module) -> object:
-    return _torch_private.uncompiled(module)
 
 
 class Run:
@@ -204,7 +198,8 @@ class SchemaLoss:
         predict: Callable[[Batch], Any],
         model: AttachedModel,
         schema: Schema,
-        outputs: _outputs.Outputs,
+        outputs: Outputs,
+        is_stream: bool,
     ) -> None:
         if not schema.labels:
             raise UsageError("the schema has no label to compute a loss from; pass `loss`")
@@ -222,6 +217,7 @@ class SchemaLoss:
         self._model = model
         self._schema = schema
         self._outputs = outputs
+        self._is_stream = is_stream
         #: What the result for each label is, from the first batch on.
         self._kinds: list[str] = []
 
@@ -259,7 +255,7 @@ class SchemaLoss:
             if kind and self._schema.objectives.get(name) != "regression":
                 given[name] = Output(kind, name)
         # A stream reads the signature during the forward pass. Otherwise, `decide` checks it first.
-        if given and isinstance(model.worker.training_source, Stream):
+        if given and self._is_stream:
             _signature.store(model.native, Signature(given))
         reading = _outputs.Reading(model.native, model.module, self._schema, self._outputs)
         with reading.recording():

@@ -13,9 +13,9 @@ from downpour import _export, _fit, _native
 from downpour._base import _check, _device
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
-from downpour._evaluation._outputs import Outputs
+from downpour._evaluation._progressive import ProgressiveValidation
 from downpour._training._loader import Loader, LoaderOptions, Validation, ValidationOptions
-from downpour._training._model import AttachedModel
+from downpour._training._model import ExportArguments
 from downpour._training._optimizer import Optimizer, RuleSource
 from downpour._training._prefetch import OwnBatch, Prefetched, Unfinished
 from downpour._training._table import Table
@@ -24,7 +24,7 @@ from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
-from downpour.data._signature import Signature
+from downpour.data._signature import Outputs, Signature
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import UsageError
@@ -169,11 +169,11 @@ class Job:
             UsageError: The job has a variable of the same name with another shape or initializer.
         """
         skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
-        attached = AttachedModel(self._worker, model, trains=True, shares_dense=dense is not None)
+        attached = self._worker.new_model(model, trains=True, shares_dense=dense is not None)
         self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
         is_new = self.model is not model and not any(
-            module.attached_model for module in attached.embeddings
+            module.row_source for module in attached.embeddings
         )
         if is_new and not is_loaded and self._session.has_trained and self._native.variables():
             # A notebook cell that runs again means to start over.
@@ -182,8 +182,9 @@ class Job:
                 "weights; to start over, pass fresh=True to cluster.job()",
                 self.name,
             )
-        attached.optimizer = Optimizer(attached, sparse, dense, groups, skip)
-        return attached.optimizer
+        optimizer = Optimizer(attached, sparse, dense, groups, skip)
+        attached.optimizer = optimizer
+        return optimizer
 
     def fit(
         self,
@@ -231,7 +232,18 @@ class Job:
             >>> [(entry["epoch"], entry["samples"]) for entry in history["validation"]]
             [(1, 4), (2, 4)]
         """
-        return _fit.fit(self, self._worker, model, data, schema, validation, loss, outputs, options)
+        return _fit.fit(
+            self._worker,
+            self.optimizer,
+            self.loader,
+            model,
+            data,
+            schema,
+            validation,
+            loss,
+            outputs,
+            options,
+        )
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
         """Attaches a model to a trained job for predictions, and loads its dense weights.
@@ -246,7 +258,7 @@ class Job:
         Raises:
             UsageError: The job lacks one of the model's tables or parameters.
         """
-        attached = AttachedModel(self._worker, model, trains=False, shares_dense=dense)
+        attached = self._worker.new_model(model, trains=False, shares_dense=dense)
         attached.apply_loaded_state()
         for name, rows in attached.tables.items():
             if (dim := self.table(name).dim) != rows.table.dim:
@@ -373,7 +385,10 @@ class Job:
             )
             trained_on = None if isinstance(data, Stream) else data
             evaluate = _evaluate.validator(self._worker, validation, trained_on, load)
-        return Loader(self._worker, source, resolved, options, evaluate)
+        new_scorer = None
+        if isinstance(data, Stream):
+            new_scorer = partial(ProgressiveValidation, has_limit=data.has_limit)
+        return Loader(self._worker, source, resolved, options, evaluate, new_scorer)
 
     def prefetch(
         self,
@@ -653,9 +668,9 @@ class Job:
         if register is not None:
             # After a short training, the run that the version links to may not exist yet.
             self._native.run_id()
-        return _export.export(
-            self, self._worker, _check.path("path", path), (example, predict, outputs), options
-        )
+        given = ExportArguments(example, predict, outputs)
+        destination = _check.path("path", path)
+        return _export.export(self._worker, destination, given, options, self.refresh, self.save)
 
     def wait_for_workers(self, timeout: float | None = None) -> None:
         """Waits until all other workers have left the job, then loads the final dense weights.

@@ -18,6 +18,7 @@ mod cycles;
 mod features;
 mod fuzz;
 mod kubernetes;
+mod layers;
 mod libtorch;
 mod onnxruntime;
 mod process;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use crate::{Result, cycles, features, rules};
+use crate::{Result, cycles, features, layers, rules};
 
 const FILE_BYTES_MAX: usize = 5_000_000;
 const SOURCE_LINES_MAX: usize = 900;
@@ -93,6 +93,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     let mut problems = Vec::new();
     let mut tests = rules::Tests::default();
     let mut imports = cycles::Imports::default();
+    let mut modules = layers::Modules::default();
     for path in &files {
         match fs::read(root.join(path)) {
             Ok(content) => {
@@ -103,6 +104,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
                 let text = std::str::from_utf8(&content).unwrap_or_default();
                 tests.collect(path, text);
                 imports.collect(path, text);
+                modules.collect(path, text);
             }
             // The file was deleted, but the deletion is not staged yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -110,6 +112,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         }
     }
     problems.extend(imports.problems());
+    problems.extend(modules.problems());
     problems.extend(features::problems(root)?);
     match fs::read_to_string(root.join(rules::PAGE)) {
         Ok(page) => problems.extend(
@@ -296,7 +299,7 @@ fn parsed_locations(path: &Path, text: &str) -> Vec<String> {
 /// Reports production code that opens the files of an export by itself.
 fn export_readers(path: &Path, text: &str) -> Vec<String> {
     let is_code = path.extension().is_some_and(|extension| extension == "rs")
-        || path.starts_with("python/downpour");
+        || path.starts_with(layers::PACKAGE);
     let is_owner = EXPORT_MODULES.iter().any(|module| path.with_extension("").starts_with(module));
     if !is_code || is_owner || is_test(path) {
         return Vec::new();

@@ -14,11 +14,12 @@ from torch import Tensor
 from downpour import metrics
 from downpour._base import _check
 from downpour._evaluation import _outputs, _retrieval
-from downpour._evaluation._outputs import Outputs, Reading
+from downpour._evaluation._outputs import Reading
 from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
 from downpour.data._batch import Batch
+from downpour.data._signature import Outputs
 from downpour.data._source import Data, Source
 from downpour.errors import UsageError
 

@@ -7,7 +7,7 @@ inferred, checked and stored (docs/reference/python.md#signatures).
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, NamedTuple, get_args
 
 import torch
 from torch import Tensor
@@ -18,11 +18,8 @@ from downpour._evaluation import _probe
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema
-from downpour.data._signature import Output, Signature
+from downpour.data._signature import Kind, Output, Outputs, Signature
 from downpour.errors import UsageError
-
-Kind = Literal["logits", "probabilities", "values"]
-Outputs = Kind | Mapping[str, str] | None
 
 _log = logging.getLogger("downpour")
 

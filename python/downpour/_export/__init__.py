@@ -4,12 +4,12 @@ import json
 import logging
 import os
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tqdm.auto import tqdm
 
@@ -17,13 +17,11 @@ from downpour import _native
 from downpour._base import _check
 from downpour._export import _graph
 from downpour._training import _network
+from downpour._training._model import ExportArguments
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.errors import CheckpointError, ClusterError, DownpourError, UsageError
-
-if TYPE_CHECKING:
-    from downpour._job import Job
 
 _log = logging.getLogger("downpour")
 
@@ -46,38 +44,44 @@ class Options:
 
 
 def export(
-    job: "Job", worker: Worker, path: str, given: tuple[Any, ...], options: Options
+    worker: Worker,
+    path: str,
+    given: ExportArguments,
+    options: Options,
+    refresh: Callable[[], None],
+    save: Callable[[str], str],
 ) -> dict[str, Any]:
-    """`given` holds the `example`, `predict` and `outputs` of `Job.export`, `options` the rest."""
+    """Exports the model. `refresh` and `save` are the methods of `Job`."""
+    session = worker.session
     destination = _check.location("path", path)
     directory = destination.directory()
     if directory and os.path.exists(directory) and not _native.is_free_for_export(directory):
         raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
-    if job.checkpoints is None and options.checkpoint:
+    if session.checkpoints is None and options.checkpoint:
         raise ValueError("checkpoint needs the job's location; pass `checkpoints` to cluster.job()")
-    if job.checkpoints is None and not worker.session.is_on_this_machine:
+    if session.checkpoints is None and not session.is_on_this_machine:
         raise UsageError(
             "an export is made from a checkpoint; pass a location that the servers can write to "
             "as `checkpoints` to cluster.job()"
         )
     if worker.model is not None and not worker.model.step.is_open:
-        job.refresh()
+        refresh()
     graph = None
     notes: dict[str, str] = {}
     if options.weights_only:
         _check_weights_only(given, options)
-    elif _has_example(worker) or any(value is not None for value in given):
+    elif _has_example(worker) or given.has_any:
         graph, notes = _convert(worker, given)
         _store(worker, graph)
     # The system's temporary directory may be too small for a checkpoint.
     parents = Path(directory).parents if directory else ()
     parent = next((folder for folder in parents if folder.exists()), tempfile.gettempdir())
     with closing(_native.Scratch(str(parent))) as scratch:
-        location = job.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
+        location = session.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
         source = {
             "location": location,
             "job": worker.session.native.name(),
-            "checkpoint": options.checkpoint or job.save(location),
+            "checkpoint": options.checkpoint or save(location),
             "is_named": options.checkpoint is not None,
         }
         target = {"path": directory or destination.uri(), "graph": graph}
@@ -85,7 +89,7 @@ def export(
             try:
                 result = _native.export(asdict(options) | source | target, progress)
             except CheckpointError as error:
-                raise CheckpointError(f"cannot export job {job.name!r}: {error}") from None
+                raise CheckpointError(f"cannot export job {session.name!r}: {error}") from None
     exported: dict[str, Any] = json.loads(result)
     if graph is None and worker.model is not None and not options.weights_only:
         exported["warnings"].append(
@@ -126,7 +130,7 @@ def _store_for_followers(worker: Worker) -> None:
         )
         return
     try:
-        graph, _ = _convert(worker, (None, None, None))
+        graph, _ = _convert(worker, ExportArguments())
     except ClusterError:
         # This says nothing about the model, so the stored network stays.
         raise
@@ -169,7 +173,7 @@ class _Progress:
             self._bar.close()
 
 
-def _check_weights_only(given: tuple[Any, ...], options: Options) -> None:
+def _check_weights_only(given: ExportArguments, options: Options) -> None:
     names = ("example", "predict", "outputs", "data", "register", "min_count")
     values = (*given, options.data, options.register, options.min_count or None)
     for name, value in zip(names, values, strict=True):
@@ -182,16 +186,16 @@ def _has_example(worker: Worker) -> bool:
     return model is not None and (model.batch is not None or model.exported is not None)
 
 
-def _convert(worker: Worker, given: tuple[Any, ...]) -> tuple[str, dict[str, str]]:
+def _convert(worker: Worker, given: ExportArguments) -> tuple[str, dict[str, str]]:
     """Returns the model's network as JSON, and a sentence on each of its predictions."""
-    is_requested = any(value is not None for value in given)
+    is_requested = given.has_any
     model = worker.require_model()
-    earlier = model.exported or (None, None, None)
-    example, predict, outputs = (
-        given
-        if given[0] is not None
-        else (old if new is None else new for new, old in zip(given, earlier, strict=True))
-    )
+    earlier = model.exported or ExportArguments()
+    example, predict, outputs = given
+    if example is None:
+        example = earlier.example
+        predict = earlier.predict if predict is None else predict
+        outputs = earlier.outputs if outputs is None else outputs
     if example is None:
         if model.batch is None:
             raise UsageError("`example` is required, because no loader has trained this model")
@@ -205,7 +209,7 @@ def _convert(worker: Worker, given: tuple[Any, ...]) -> tuple[str, dict[str, str
             f"the model cannot be converted with a batch of its loader ({error}); {_EXAMPLE_HINT}"
         ) from error
     if is_requested:
-        model.exported = (example, predict, outputs)
+        model.exported = ExportArguments(example, predict, outputs)
     automatic = isinstance(example, Batch) and predict is None and outputs is None
     origin = {"automatic": automatic, "fingerprint": model.fingerprint}
     return json.dumps(network | origin), notes

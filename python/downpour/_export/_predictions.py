@@ -8,11 +8,12 @@ import torch
 from torch import Tensor
 
 from downpour._evaluation import _outputs
-from downpour._evaluation._outputs import Outputs, Reading, Result
+from downpour._evaluation._outputs import Reading, Result
 from downpour._export._onnx import Dense
 from downpour._export._sampling import rate_to_correct
 from downpour._training._model import AttachedModel
 from downpour.data._schema import Schema
+from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")

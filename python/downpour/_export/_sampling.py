@@ -7,6 +7,7 @@ from downpour._evaluation import _outputs
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._schema import Schema, sampling_rate
+from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -16,7 +17,7 @@ def rate_to_correct(
     schema: Schema | None,
     example: Batch | None,
     kinds: Mapping[str, str | None],
-    outputs: _outputs.Outputs,
+    outputs: Outputs,
 ) -> float | None:
     """Returns the rate for the prediction of the schema's label. `kinds` has each one's kind."""
     if schema is None:

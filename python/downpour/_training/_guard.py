@@ -5,51 +5,37 @@ global hook sees such an optimizer, so it is registered while a model trains, an
 """
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from downpour.errors import UsageError
-
-if TYPE_CHECKING:
-    from downpour._training._model import AttachedModel
+_Check = Callable[[torch.optim.Optimizer], None]
 
 # All models share one hook, because a step fails if another thread changes several under it.
-_models: list["AttachedModel"] = []
+_checks: list[_Check] = []
 _hook = ExitStack()
 _lock = threading.RLock()
 
 
 @contextmanager
-def rejecting_other_optimizers(model: "AttachedModel") -> Iterator[None]:
+def checking_optimizers(check: _Check) -> Iterator[None]:
+    """Calls `check` before each step of any optimizer, during the block."""
     with _lock:
-        if not _models:
+        if not _checks:
             _hook.enter_context(register_optimizer_step_pre_hook(_before_step))
-        _models.append(model)
+        _checks.append(check)
     try:
         yield
     finally:
         with _lock:
-            _models.remove(model)
-            if not _models:
+            _checks.remove(check)
+            if not _checks:
                 _hook.close()
 
 
 @torch.compiler.disable
 def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    # A trainer's wrapper has the job's optimizer as an attribute.
-    kinds = {type(candidate) for candidate in (optimizer, *vars(optimizer).values())}
-    for model in list(_models):
-        if type(model.optimizer) in kinds or not model.step.is_live:
-            continue
-        shared = {*model.table_of, *(id(variable.tensor) for variable in model.mirror.parameters)}
-        params = (param for group in optimizer.param_groups for param in group["params"])
-        if any(id(param) in shared and param.grad is not None for param in params):
-            raise UsageError(
-                f"{type(optimizer).__name__} cannot update the model of job "
-                f"{model.session.name!r}, whose weights live on the servers; step the result of "
-                "job.optimizer(), or pass it to your trainer"
-            )
+    for check in list(_checks):
+        check(optimizer)

@@ -1,7 +1,5 @@
 """Writes and reads the tables of a job's item set (docs/internals/protocol.md 2.19)."""
 
-import hashlib
-import json
 import logging
 import math
 from collections import deque
@@ -14,10 +12,9 @@ from downpour import _native
 from downpour._base._device import Floats
 from downpour._training._session import Session
 from downpour.data._batch import Batch
-from downpour.data._inputs import Indices, Inputs, Lists, chosen_rows, find, last_rows, ranges
+from downpour.data._inputs import Indices, Inputs, Lists, chosen_rows, find, last_rows
+from downpour.data._item_side import IS_CUT, SPARE_KEYS, ItemSide
 from downpour.data._keys import Keys
-from downpour.data._schema import Schema
-from downpour.data._signature import Signature
 
 _log = logging.getLogger("downpour")
 
@@ -28,90 +25,10 @@ _WINDOW_MIN = 1 << 17
 _READ_STEPS = 64
 #: The maximum number of items that a worker reads per trained sample.
 _READ_ITEMS_PER_SAMPLE = 4
-#: The keys that an item's lists without a `max_len` can have together, besides one each.
-_SPARE_KEYS = 32
 #: Bounds the memory of a program that runs forward passes without ever taking a step.
 _PENDING_BATCHES_MAX = 4096
-#: A 64-bit integer is stored as three floats of this many bits.
-_DIGIT_BITS = 22
-_SHIFTS = np.array([2 * _DIGIT_BITS, _DIGIT_BITS, 0])
 #: The period, how often the item was chosen, and how often it occurred.
 _COUNTS_DIM = 3
-#: A row of inputs starts with its data, its position there, and whether a list was cut.
-_IS_CUT = 4
-_HEADER = 5
-
-
-def _digits(integers: Keys) -> Floats:
-    digits: Keys = (integers[..., None] >> _SHIFTS) & ((1 << _DIGIT_BITS) - 1)
-    return digits.astype(np.float32)
-
-
-class ItemSide:
-    """The inputs that describe an item, and their layout in a row of floats."""
-
-    def __init__(self, schema: Schema, names: Sequence[str]) -> None:
-        self.signature = Signature.retriever(schema, names)
-        self.schema = schema
-        self.names = set(names)
-        self.id = names[0]
-        [self.table] = (feature.table for feature in schema.features if feature.name == self.id)
-        #: The user's features whose values are items.
-        self.user_items = sorted(schema.sharing_keys_with(self.id) - self.names)
-        others = self.names - {self.id}
-        self._features = [feature for feature in schema.features if feature.name in others]
-        self._numbers = np.array([name for name in schema.numbers if name in self.names])
-        self._spare = 0 if all(feature.max_len for feature in self._features) else _SPARE_KEYS
-        self._slots = self._spare + sum(feature.max_len or 1 for feature in self._features)
-        sizes = [_HEADER, len(self._numbers), len(self._features), self._slots]
-        self._bounds = np.cumsum(sizes)
-        self.dim = sum(sizes) + len(_SHIFTS) * self._slots
-        self.has_inputs = self.dim > _HEADER
-        # A warm start must not take rows that mean something else.
-        columns = [column for column, side in self.signature.sides.items() if side != "user"]
-        spec = Schema(schema.native.select(columns)).spec
-        kinds = ("key", "bucket", "cross", "number")
-        sections = [section | {"dim": 0} for kind in kinds for section in spec.get(kind, ())]
-        text = json.dumps([sorted(self.names), sections], sort_keys=True)
-        self.layout = hashlib.sha256(text.encode()).hexdigest()[:8]
-
-    def encode(self, inputs: Inputs, data: Keys, positions: Keys) -> Floats:
-        size = len(inputs)
-        rows = np.zeros((size, self.dim), np.float32)
-        header, numbers, lengths, weights, digits = np.split(rows, self._bounds, 1)
-        header[:, 0] = data
-        header[:, 1:_IS_CUT] = _digits(positions)
-        for name, values in inputs.numbers.items():
-            numbers[:, self._numbers == name] = values
-        keys = np.zeros(weights.shape, np.int64)
-        used = np.zeros(size, np.int64)
-        room = self._spare
-        for index, feature in enumerate(self._features):
-            lists = inputs.features[feature.name]
-            room += feature.max_len or 1
-            lengths[:, index] = kept = np.minimum(lists.lengths, room - used)
-            header[kept < lists.lengths, _IS_CUT] = 1
-            source = ranges(lists.starts, kept)
-            target = (np.arange(size).repeat(kept), ranges(used, kept))
-            keys[target] = lists.keys[source]
-            weights[target] = lists.weights_or_ones()[source]
-            used += kept
-        digits[:] = _digits(keys).reshape(digits.shape)
-        return rows
-
-    def decode(self, ids: Keys, rows: Floats) -> Inputs:
-        _, numbers, lengths, weights, digits = np.split(rows, self._bounds, 1)
-        digits = digits.reshape(*weights.shape, len(_SHIFTS))
-        features = {self.id: Lists.single(ids)}
-        used = np.zeros(len(rows), np.int64)
-        for feature, own in zip(self._features, lengths.T.astype(np.int64), strict=True):
-            source = (np.arange(len(rows)).repeat(own), ranges(used, own))
-            keys = (digits[source].astype(np.int64) << _SHIFTS).sum(1)
-            is_weighted = (weights[source] != 1).any()
-            features[feature.name] = Lists(keys, own, weights[source] if is_weighted else None)
-            used += own
-        names = set(self._numbers.tolist())
-        return Inputs(features, {name: numbers[:, self._numbers == name] for name in names})
 
 
 def list_features(batch: Batch, names: Sequence[str]) -> list[str]:
@@ -228,12 +145,12 @@ class SharedItems:
         by_position = positions.argsort(kind="stable")
         latest = by_position[last_rows(keys[by_position])]
         rows = self.side.encode(inputs.take(latest), data[latest], positions[latest])
-        if rows[:, _IS_CUT].any() and not self._has_warned:
+        if rows[:, IS_CUT].any() and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "the item set keeps only about %d keys of an item's lists, so some negatives lack "
                 "the others; set `max_len` for those features in the schema",
-                _SPARE_KEYS,
+                SPARE_KEYS,
             )
         return [(self._inputs_table, keys[latest], rows.ravel())] if len(latest) else []
 
@@ -264,7 +181,7 @@ class SharedItems:
         if self.side.has_inputs:
             described, rows = self._scan(self._inputs_table, self.side.dim)
             inputs = self.side.decode(described, rows)
-            cut = described[rows[:, _IS_CUT] > 0]
+            cut = described[rows[:, IS_CUT] > 0]
         total = float(occurred.sum())
         return Snapshot(
             Counts(keys, chosen, occurred), total, period + halvings, described, inputs, cut

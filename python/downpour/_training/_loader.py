@@ -7,14 +7,13 @@ import sys
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from tqdm.auto import tqdm
 
 from downpour import _native
 from downpour._base import _check, _environment, _torch_private
-from downpour._evaluation._progressive import ProgressiveValidation
 from downpour._training._look_ahead import Events, Postponed, batches_of
 from downpour._training._model import AttachedModel
 from downpour._training._session import Loop
@@ -154,6 +153,16 @@ def _plain(value: Any) -> Any:
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
+class StreamScorer(Protocol):
+    """Takes the scores of a stream's batches during one iteration."""
+
+    def expect(self, batch: Batch, arrays: dict[str, Any]) -> None: ...
+
+    def score(self, batch: Batch, logits: torch.Tensor) -> None: ...
+
+    def stop_watching(self) -> None: ...
+
+
 class Loader:
     """An iterable of `Batch` objects that come with their rows. Returned by `Job.loader`.
 
@@ -183,10 +192,12 @@ class Loader:
         schema: Schema,
         options: LoaderOptions,
         evaluate: Callable[[Sharing | None], Mapping[str, Any]] | None = None,
+        new_scorer: Callable[[AttachedModel, Schema, Loop], StreamScorer] | None = None,
     ) -> None:
         self._worker = worker
         self._session = worker.session
         self._evaluate = evaluate
+        self._new_scorer = new_scorer
         #: Receives the metrics of each validation of which this worker was in charge.
         self.on_validated: Callable[[Mapping[str, Any]], None] = lambda metrics: None
         self.source = source
@@ -197,7 +208,7 @@ class Loader:
         #: The versions of the Delta tables in the first iteration, which later ones keep.
         self._versions: list[int] = []
         self._loop: Loop | None = None
-        self._progressive: ProgressiveValidation | None = None
+        self._progressive: StreamScorer | None = None
         self._report: dict[str, Any] = {}
         #: Whether the job has gone on to other data, so that this one was not opened.
         self.is_left_behind = False
@@ -338,10 +349,8 @@ class Loader:
         longest = 0
         # A quiet stream may have no larger batches, so that nothing would be trained.
         warns_of_skip = isinstance(self.source, Stream)
-        if isinstance(self.source, Stream):
-            self._progressive = ProgressiveValidation(
-                model, self.schema, loop, self.source.has_limit
-            )
+        if self._new_scorer is not None:
+            self._progressive = self._new_scorer(model, self.schema, loop)
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()

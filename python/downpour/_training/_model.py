@@ -2,12 +2,14 @@
 
 import warnings
 import weakref
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, MutableMapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from downpour import _native
@@ -15,27 +17,50 @@ from downpour._base import _check, _torch_private
 from downpour._base._device import floats
 from downpour._base._environment import group_size
 from downpour._training import _network
-from downpour._training._guard import rejecting_other_optimizers
+from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Definition, Mirror, Variable
+from downpour._training._session import Session
+from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
+from downpour._training._table import Table
 from downpour.data import _signature
 from downpour.data._batch import Batch
+from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 from downpour.nn import Embedding, ItemSet, _stamp
-from downpour.nn._rows import EmbeddingModule, InitialRows, TableRows, warn_of_initialization
+from downpour.nn._batch_rows import Request
+from downpour.nn._rows import (
+    EmbeddingModule,
+    Found,
+    InitialRows,
+    TableRows,
+    track,
+    warn_of_initialization,
+)
 from downpour.nn._stamp import Stamp
-
-if TYPE_CHECKING:
-    from downpour._training._optimizer import Optimizer
-    from downpour._training._worker import Worker
 
 #: The attached models by the `id` of their module. A hook must not hold one, as copies share hooks.
 _models: weakref.WeakValueDictionary[int, "AttachedModel"] = weakref.WeakValueDictionary()
 
 
+class ExportArguments(NamedTuple):
+    """The arguments of `Job.export` that describe the network."""
+
+    example: object = None
+    predict: Callable[..., object] | None = None
+    outputs: Outputs = None
+
+    @property
+    def has_any(self) -> bool:
+        return any(value is not None for value in self)
+
+
 class AttachedModel:
-    """A model whose embedding modules read from a job.
+    """A model whose embedding modules read from a job. It is their `RowSource`.
+
+    Args:
+        on_attach: Makes this the job's one model, once the job has its variables.
 
     Attributes:
         trains: Whether an optimizer pushes the model's gradients.
@@ -46,21 +71,28 @@ class AttachedModel:
     """
 
     def __init__(
-        self, worker: "Worker", module: nn.Module, trains: bool, shares_dense: bool
+        self,
+        session: Session,
+        state_dicts: StateDicts,
+        on_attach: Callable[["AttachedModel"], None],
+        module: nn.Module,
+        trains: bool,
+        shares_dense: bool,
     ) -> None:
         _check.instance("model", module, nn.Module, "a torch.nn.Module")
-        self.worker = worker
-        self.session = worker.session
+        self.session = session
+        self._state_dicts = state_dicts
+        self._on_attach = on_attach
         self.module = module
         self.trains = trains
         self.shares_dense = shares_dense
-        self.optimizer: Optimizer | None = None
+        self.optimizer: torch.optim.Optimizer | None = None
         #: A batch of the last training loader.
         self.batch: Batch | None = None
         #: The `device` of the last training loader.
         self.loader_device: torch.device | None = None
-        #: The `example`, `predict` and `outputs` of the last export that had any.
-        self.exported: tuple[Any, ...] | None = None
+        #: The arguments of the last export that had any.
+        self.exported: ExportArguments | None = None
         #: It is taken before training, which may change the attributes of a layer.
         self.fingerprint = _network.fingerprint(module)
         self.embeddings = [
@@ -93,6 +125,10 @@ class AttachedModel:
         return self.step.require_job()
 
     @property
+    def name(self) -> str:
+        return self.session.name
+
+    @property
     def root(self) -> nn.Module:
         """The module without the wrapper of `torch.compile`."""
         return _torch_private.uncompiled(self.module)
@@ -109,7 +145,7 @@ class AttachedModel:
         for module in self.embeddings:
             for attribute, table in module.definitions.items():
                 own = module.get_parameter(attribute)
-                if self.trains and module.attached_model is None and _was_initialized(own):
+                if self.trains and module.row_source is None and _was_initialized(own):
                     warn_of_initialization(table.name)
                 # The user's own optimizer must not see the rows, so they get another parameter.
                 shown = own if self.shares_dense else nn.Parameter(own.data, own.requires_grad)
@@ -148,11 +184,14 @@ class AttachedModel:
         frozen = self.step.frozen() if self.trains else {}
         items = self.items.definitions() if self.items and rule_of else []
         values = self.session.native.define((tables, items), dense, exact, frozen, skip)
-        self.worker.set_model(self)
+        self._on_attach(self)
+        parameters = {name: rows.parameter for name, rows in self.tables.items()}
         for module in self.embeddings:
-            module.attach_to(self)
+            if (earlier := attached_model(module)) is not None and earlier is not self:
+                earlier.detach()
+            module.attach_to(self, parameters if self.shares_dense else None)
         for item_set in self._item_sets:
-            item_set.attached_model = self
+            item_set.require_source = self._require_items
         # A restore may run inside one of the hooks, while PyTorch iterates over them.
         if self._hooks is None:
             self._add_hooks()
@@ -172,10 +211,87 @@ class AttachedModel:
         self.remove_hooks()
         self.step.detach()
 
+    def lookup(
+        self, module: EmbeddingModule, groups: Sequence[Sequence[Request]], argument: str
+    ) -> list[Found]:
+        for group in groups:
+            for table, keys, padding in group:
+                self.session.key_kinds.check(table, keys, argument, padding)
+        in_training = module.training and self.trains
+        records = in_training and torch.is_grad_enabled()
+        trains = records or (in_training and _torch_private.is_checkpointing())
+        evaluates = not (module.training or self.module.training)
+        results = self.step.lookup(groups, trains, evaluates, module)
+        if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
+            for attribute, definition in module.definitions.items():
+                self.tables[definition.name].note_lookup(getattr(module, attribute).requires_grad)
+        found = []
+        for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
+            tables = [self.tables[request.table] for request in group]
+            rows = values.view(-1, tables[0].table.dim).to(module.first_parameter).detach()
+            if records and any(table.parameter.requires_grad for table in tables):
+                track(rows, tables, keys, counts, self.step.note_backward)
+                if not self.shares_dense:
+                    # DistributedDataParallel waits for a gradient of every registered parameter.
+                    empty = [
+                        parameter
+                        for parameter in module.parameters()
+                        if parameter.shape[1] == rows.shape[1]
+                    ]
+                    rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
+            padding = len(keys) if len(rows) > len(keys) else None
+            found.append(Found(rows, positions.to(rows.device), padding))
+        return found
+
+    def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
+        return self.step.find_lengths(lengths)
+
+    def count_samples(self, module: EmbeddingModule, samples: int) -> None:
+        self.step.count_samples(module, samples)
+
+    def note_new_mode(self, module: EmbeddingModule) -> None:
+        # All embedding modules make this call, and one refresh is enough.
+        if module is self.embeddings[0]:
+            self.step.catch_up()
+
+    def add_stamp(self, destination: MutableMapping[str, Tensor], key: str) -> None:
+        self._state_dicts.add_entry(self, destination, key)
+
+    def load_stamp(self, stamp: Stamp | None) -> bool:
+        if not self.step.is_live:
+            return False
+        if stamp is not None and not self.is_loading:
+            if self.shares_dense:
+                raise UsageError(
+                    "load_state_dict cannot restore a part of an attached model; call it on the "
+                    "module that was passed to job.optimizer() or job.attach()"
+                )
+            self._state_dicts.load(self, [stamp], {})
+        return True
+
+    def _require_items(self) -> SharedItems:
+        self.step.require_job()
+        assert self.items is not None
+        return self.items
+
+    def _reject_other_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        # A trainer's wrapper has the job's optimizer as an attribute.
+        kinds = {type(candidate) for candidate in (optimizer, *vars(optimizer).values())}
+        if type(self.optimizer) in kinds or not self.step.is_live:
+            return
+        shared = {*self.table_of, *(id(variable.tensor) for variable in self.mirror.parameters)}
+        params = (param for group in optimizer.param_groups for param in group["params"])
+        if any(id(param) in shared and param.grad is not None for param in params):
+            raise UsageError(
+                f"{type(optimizer).__name__} cannot update the model of job {self.name!r}, whose "
+                "weights live on the servers; step the result of job.optimizer(), or pass it to "
+                "your trainer"
+            )
+
     def _add_hooks(self) -> None:
         hooks = self._hooks = ExitStack()
         if self.trains and self.shares_dense:
-            hooks.enter_context(rejecting_other_optimizers(self))
+            hooks.enter_context(checking_optimizers(self._reject_other_optimizer))
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))
@@ -234,7 +350,7 @@ class AttachedModel:
             getattr(other, "padding_key", None) == module.padding_key for other in sharers
         )
         return is_untrained and bool(
-            self.worker.table(module.name).read([module.padding_idx]).any()
+            Table(self.session, module.name).read([module.padding_idx]).any()
         )
 
     def _uploads(self) -> dict[str, InitialRows]:
@@ -274,10 +390,10 @@ class AttachedModel:
         """Gives the job the state that the model has loaded without one. Returns whether it had."""
         stamps = [module.loaded_stamp or Stamp() for module in self.embeddings]
         if any(stamp.job for stamp in stamps):
-            self.worker.state_dicts.load(self, stamps, self.mirror.tensors())
+            self._state_dicts.load(self, stamps, self.mirror.tensors())
             return True
         origins = {module.copied_from for module in self.embeddings if module.copied_from}
-        earlier = filter(None, (module.attached_model for module in self.embeddings))
+        earlier = filter(None, map(attached_model, self.embeddings))
         origins |= {
             model.session.name for model in earlier if model.step.has_pushed or not model.trains
         }
@@ -303,7 +419,7 @@ class AttachedModel:
         if keys and self.tables:
             self.step.store_buffers()
             stamps = [Stamp.from_tensor(key, state[key]) for key in keys]
-            self.worker.state_dicts.load(self, stamps, dense)
+            self._state_dicts.load(self, stamps, dense)
             self.is_loading = True
         elif dense:
             self.step.refresh()
@@ -335,7 +451,12 @@ class AttachedModel:
         return batch.map(lambda tensor: tensor.to(device) if tensor.is_floating_point() else tensor)
 
 
-def _before_load(module: nn.Module, state: Mapping[str, Tensor], prefix: str, *_: Any) -> None:
+def attached_model(module: EmbeddingModule) -> AttachedModel | None:
+    """Returns the model that an embedding module was last attached with."""
+    return module.row_source if isinstance(module.row_source, AttachedModel) else None
+
+
+def _before_load(module: nn.Module, state: Mapping[str, Tensor], prefix: str, *_: object) -> None:
     if (model := _models.get(id(module))) is not None and model.step.is_live:
         own = (key for key in state if key.startswith(prefix))
         model.load_state(

@@ -5,20 +5,20 @@ job's state, and restores its checkpoint if they differ.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Protocol
 
 from torch import Tensor
 
 from downpour import _native
+from downpour._training._mirror import Mirror
 from downpour._training._session import Session
+from downpour._training._step import Step
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
+from downpour.nn._rows import TableRows
 from downpour.nn._stamp import Checkpoint, Stamp, checksum
-
-if TYPE_CHECKING:
-    from downpour._training._model import AttachedModel
 
 _log = logging.getLogger("downpour")
 
@@ -29,7 +29,18 @@ _FINAL_SECONDS = 30 * 24 * 3600
 _WARM_START = "To start from a part of another model, use cluster.job(warm_start=...)"
 
 
-def _check_layout(model: "AttachedModel", saved: Mapping[str, str]) -> None:
+class Model(Protocol):
+    """The parts of an attached model that its state dict describes."""
+
+    shares_dense: bool
+    tables: dict[str, TableRows]
+    mirror: Mirror
+    step: Step
+
+    def layout(self) -> dict[str, str]: ...
+
+
+def _check_layout(model: Model, saved: Mapping[str, str]) -> None:
     """PyTorch does not compare tables, and compares the rest after the job has been restored."""
     own = model.layout()
     for name in {**own, **saved} if model.step.is_live and model.shares_dense else own:
@@ -79,19 +90,19 @@ class StateDicts:
         """Makes `location` stand for any other that has the same last component."""
         self._moved[location.rpartition("/")[2]] = location
 
-    def take_final(self, model: "AttachedModel | None") -> Stamp:
+    def take_final(self, model: Model | None) -> Stamp:
         """Returns the state of a job that is being closed, which later state dicts will name."""
         self._final = self.current_if_known(model)
         return self._final
 
-    def current_if_known(self, model: "AttachedModel | None") -> Stamp:
+    def current_if_known(self, model: Model | None) -> Stamp:
         """Returns the state of the job. A save or an exit must not fail for a stopped server."""
         try:
             return self.current(model)
         except ClusterError:
             return Stamp(self._session.name)
 
-    def current(self, model: "AttachedModel | None") -> Stamp:
+    def current(self, model: Model | None) -> Stamp:
         """Returns the state of the job, which is unknown if it has none of the model's tables."""
         session = self._session
         tables = set(session.native.variables()) & set(model.tables) if model else ()
@@ -102,7 +113,7 @@ class StateDicts:
             replace(stamp, job=session.name, passes=session.passes())
         )
 
-    def add_entry(self, model: "AttachedModel", destination: dict[str, Any], key: str) -> None:
+    def add_entry(self, model: Model, destination: MutableMapping[str, Tensor], key: str) -> None:
         # All modules of one state dict must name the same state, while other workers train on.
         if self._entry is not None and destination.get(self._entry[0]) is self._entry[1]:
             destination[key] = self._entry[1].clone()
@@ -117,7 +128,7 @@ class StateDicts:
         destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
         self._entry = (key, destination[key])
 
-    def _take(self, model: "AttachedModel") -> Stamp:
+    def _take(self, model: Model) -> Stamp:
         model.step.catch_up()
         model.step.store_buffers()
         stamp = self.current(model)
@@ -156,7 +167,7 @@ class StateDicts:
             _log.warning("%s", message)
 
     def _checkpoint_for(
-        self, model: "AttachedModel", stamps: list[Stamp], dense: Mapping[str, Tensor]
+        self, model: Model, stamps: list[Stamp], dense: Mapping[str, Tensor]
     ) -> Checkpoint | None:
         """Returns what the job must restore to match a state dict, or `None` if it matches.
 
@@ -201,16 +212,14 @@ class StateDicts:
             )
         return stamp.checkpoint._replace(uri=uri)
 
-    def load(
-        self, model: "AttachedModel", stamps: list[Stamp], dense: Mapping[str, Tensor]
-    ) -> None:
+    def load(self, model: Model, stamps: list[Stamp], dense: Mapping[str, Tensor]) -> None:
         """Gives the job the state of a state dict. Raises as `_checkpoint_for` does."""
         if checkpoint := self._checkpoint_for(model, stamps, dense):
             self._restore(model, checkpoint)
         if passes := stamps[0].passes:
             self._session.set_passes(passes)
 
-    def _restore(self, model: "AttachedModel", checkpoint: Checkpoint) -> None:
+    def _restore(self, model: Model, checkpoint: Checkpoint) -> None:
         try:
             self._restore_job(checkpoint, model.step.is_live)
         except ClusterError as error:

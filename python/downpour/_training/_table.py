@@ -1,16 +1,12 @@
 """Reads and writes the rows of a table outside of a model."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
 
 import numpy as np
-import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
-from downpour import _native
-from downpour.data._keys import Ids, Keys, to_keys
-
-if TYPE_CHECKING:
-    from downpour._training._worker import Worker
+from downpour._training._session import Session
+from downpour.data._keys import Ids, Keys, checked_rows, to_keys
 
 
 class Table:
@@ -29,14 +25,20 @@ class Table:
         [[3.0, 4.0]]
     """
 
-    def __init__(self, worker: "Worker", name: str) -> None:
-        self._worker = worker
-        self._session = worker.session
+    def __init__(
+        self, session: Session, name: str, before_write: Callable[[], None] = lambda: None
+    ) -> None:
+        self._session = session
+        self._before_write = before_write
         self.name = name
         self.dim = self._session.native.table_dim(name)
 
     def __repr__(self) -> str:
         return f"<downpour.Table {self.name!r}, dim {self.dim}>"
+
+    def __deepcopy__(self, memo: object) -> "Table":
+        # Trainers copy a model's attributes.
+        return self
 
     def _keys(self, ids: Ids) -> Keys:
         keys = to_keys(ids, self.name, "ids")
@@ -56,7 +58,7 @@ class Table:
         )
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 
-    def write(self, ids: Ids, rows: Any) -> None:
+    def write(self, ids: Ids, rows: ArrayLike) -> None:
         """Overwrites rows and resets their optimizer state. Returns once all replicas have them.
 
         The rows count as imported: expiry, eviction and `min_count` never remove them. Every run
@@ -71,10 +73,9 @@ class Table:
             ClusterError: The rows exceed the table's budget or the servers' memory.
         """
         keys = self._keys(ids)
-        rows = checked_rows(keys, rows, self.dim, "rows")
-        if self._worker.model is not None:
-            self._worker.model.step.drop_batch_rows()
-        self._session.write_rows(self.name, keys, rows.ravel())
+        values = checked_rows(keys, rows, self.dim, "rows")
+        self._before_write()
+        self._session.write_rows(self.name, keys, values.ravel())
 
     def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:
         """Returns all stored rows: `int64` keys `[n]` in ascending order, and rows `[n, dim]`.
@@ -85,22 +86,3 @@ class Table:
         keys, rows = self._session.native.scan_rows(self.name)
         order = keys.argsort()
         return keys[order], rows.reshape(-1, self.dim)[order]
-
-
-def checked_rows(keys: Keys, rows: Any, dim: int, argument: str) -> NDArray[np.float32]:
-    """Returns `rows` as an array that has one finite row for each of the distinct `keys`."""
-    if isinstance(rows, torch.Tensor):
-        rows = rows.detach().to("cpu", torch.float32)
-    try:
-        array = np.require(rows, np.float32, ["A", "E"])
-    except (TypeError, ValueError):
-        raise TypeError(f"{argument} must be a tensor or an array of numbers") from None
-    if keys.ndim != 1:
-        raise ValueError(f"ids must have one dimension, got shape {list(keys.shape)}")
-    if array.shape != (len(keys), dim):
-        raise ValueError(f"{argument} must have shape {[len(keys), dim]}, got {[*array.shape]}")
-    if not np.isfinite(array).all():
-        raise ValueError(f"{argument} has a value that is not finite")
-    if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
-        raise ValueError("ids has a repeated or missing value")
-    return array

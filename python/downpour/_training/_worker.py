@@ -3,6 +3,8 @@
 import logging
 from collections import Counter
 
+from torch import nn
+
 from downpour import _native
 from downpour._training._model import AttachedModel
 from downpour._training._session import Session
@@ -45,8 +47,18 @@ class Worker:
             self._model.detach()
         self._model = model
 
+    def new_model(self, module: nn.Module, trains: bool, shares_dense: bool) -> AttachedModel:
+        """Returns a model that replaces the current one once it is attached."""
+        return AttachedModel(
+            self.session, self.state_dicts, self.set_model, module, trains, shares_dense
+        )
+
     def table(self, name: str) -> Table:
-        return Table(self, name)
+        return Table(self.session, name, self._drop_batch_rows)
+
+    def _drop_batch_rows(self) -> None:
+        if self.model is not None:
+            self.model.step.drop_batch_rows()
 
     def end_training(self) -> None:
         """Closes the training loop, and gives the job all that only the model has."""
@@ -92,7 +104,3 @@ class Worker:
         # The model stays attached, so that its state dict names the job's final state.
         if self._model is not None:
             self._model.remove_hooks()
-
-    def __deepcopy__(self, memo: object) -> "Worker":
-        # Trainers copy a model's attributes, which may include a `Table`.
-        return self

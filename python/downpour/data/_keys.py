@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from downpour import _native
 from downpour._base import _check
@@ -141,6 +141,25 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
     items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
     keys = torch.from_numpy(_hash(table, items, "ids").reshape(array.shape))
     return keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
+
+
+def checked_rows(keys: Keys, rows: ArrayLike, dim: int, argument: str) -> NDArray[np.float32]:
+    """Returns `rows` as an array that has one finite row for each of the distinct `keys`."""
+    if isinstance(rows, torch.Tensor):
+        rows = rows.detach().to("cpu", torch.float32)
+    try:
+        array = np.require(rows, np.float32, ["A", "E"])
+    except (TypeError, ValueError):
+        raise TypeError(f"{argument} must be a tensor or an array of numbers") from None
+    if keys.ndim != 1:
+        raise ValueError(f"ids must have one dimension, got shape {list(keys.shape)}")
+    if array.shape != (len(keys), dim):
+        raise ValueError(f"{argument} must have shape {[len(keys), dim]}, got {[*array.shape]}")
+    if not np.isfinite(array).all():
+        raise ValueError(f"{argument} has a value that is not finite")
+    if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
+        raise ValueError("ids has a repeated or missing value")
+    return array
 
 
 class KeyKinds:

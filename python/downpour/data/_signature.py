@@ -10,6 +10,10 @@ from downpour import _native
 from downpour._base import _check
 from downpour.data._schema import Schema, SchemaSource
 
+Kind = Literal["logits", "probabilities", "values"]
+#: The argument that says what all of a model's results are, or what each is.
+Outputs = Kind | Mapping[str, str] | None
+
 
 @dataclass(frozen=True)
 class Output:

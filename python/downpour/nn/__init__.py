@@ -22,9 +22,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour._base import _check
-from downpour._training._table import checked_rows
 from downpour.data._batch import SparseFeatures
-from downpour.data._keys import Ids, flatten, is_nested, is_transposed, to_keys
+from downpour.data._keys import Ids, checked_rows, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._storage import Storage
 from downpour.init import Initializer, Uniform

@@ -1,19 +1,29 @@
 """The module through which a retrieval model uses its job's item set."""
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 
 from downpour._base import _check
-from downpour._training._item_set import ItemSide, SharedItems
+from downpour._base._device import Floats
 from downpour.data._batch import Batch
+from downpour.data._inputs import Inputs
+from downpour.data._item_side import ItemSide
+from downpour.data._keys import Keys
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import UsageError
 
-if TYPE_CHECKING:
-    from downpour._training._model import AttachedModel
+
+class ItemSource(Protocol):
+    """The items and the counts behind an `ItemSet`."""
+
+    def observe(self, batch: Batch) -> None: ...
+
+    def shares(self, keys: Keys) -> Floats: ...
+
+    def draw(self, count: int) -> tuple[Inputs, float]: ...
 
 
 class ItemSet(nn.Module):
@@ -54,7 +64,8 @@ class ItemSet(nn.Module):
         super().__init__()
         self.side = ItemSide(Schema(schema), [item] if isinstance(item, str) else list(item))
         self.count_histories = count_histories
-        self.attached_model: AttachedModel | None = None
+        #: Returns the source, or fails if it can no longer be used.
+        self.require_source: Callable[[], ItemSource] | None = None
 
     @torch.compiler.disable
     def observe(self, batch: Batch) -> None:
@@ -78,12 +89,10 @@ class ItemSet(nn.Module):
         inputs, rate = self._shared().draw(_check.integer("count", count, 1))
         return inputs.to_batch(self.side.schema), rate
 
-    def _shared(self) -> SharedItems:
-        model = self.attached_model
-        if model is None or model.items is None:
+    def _shared(self) -> ItemSource:
+        if self.require_source is None:
             raise UsageError("the ItemSet has no job; pass its model to job.optimizer() first")
-        model.step.require_job()
-        return model.items
+        return self.require_source()
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {**super().__getstate__(), "attached_model": None}
+    def __getstate__(self) -> dict[str, object]:
+        return {**super().__getstate__(), "require_source": None}

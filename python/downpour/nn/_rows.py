@@ -1,4 +1,4 @@
-"""Connects embedding modules to the tables of a job.
+"""Connects embedding modules to the source of their rows, and the rows to autograd.
 
 Each lookup makes an autograd leaf of the distinct rows that it needs. After the backward pass, a
 hook moves the leaf's gradient to the table's one parameter, where optimizers, gradient scalers and
@@ -6,13 +6,14 @@ clipping expect it. That parameter has no rows between steps.
 """
 
 import warnings
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.types import Device
 
 from downpour import _native
 from downpour._base import _check, _device, _torch_private
@@ -24,8 +25,7 @@ from downpour.nn import _stamp
 from downpour.nn._batch_rows import Request
 from downpour.nn._stamp import Stamp
 
-if TYPE_CHECKING:
-    from downpour._training._model import AttachedModel
+_Module = TypeVar("_Module", bound="EmbeddingModule")
 
 
 class TableDefinition(NamedTuple):
@@ -36,7 +36,7 @@ class TableDefinition(NamedTuple):
 
     @staticmethod
     def checked(
-        name: Any, dim: Any, init: Initializer | None, storage: Storage | None
+        name: str, dim: int, init: Initializer | None, storage: Storage | None
     ) -> "TableDefinition":
         if isinstance(name, int):
             raise TypeError("name must be a string: a table has a name in place of num_embeddings")
@@ -163,10 +163,40 @@ class _WatchedParameter(nn.Parameter):
         _set_data(self, values)
 
 
+class RowSource(Protocol):
+    """What an embedding module needs from whatever holds its rows."""
+
+    @property
+    def name(self) -> str:
+        """Tells a copy of the module where its rows have stayed."""
+
+    def lookup(
+        self, module: "EmbeddingModule", groups: Sequence[Sequence[Request]], argument: str
+    ) -> list[Found]:
+        """Fetches the rows of all groups in one round trip. A table may appear only once."""
+
+    def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
+        """Returns the lengths of bags on the device, if they have come with the rows."""
+
+    def count_samples(self, module: "EmbeddingModule", samples: int) -> None:
+        """Notes the size of a forward pass that trains."""
+
+    def note_new_mode(self, module: "EmbeddingModule") -> None:
+        """Notes that the module is about to switch between training and evaluation."""
+
+    def add_stamp(self, destination: MutableMapping[str, Tensor], key: str) -> None:
+        """Adds the entry that stands for the rows to a state dict."""
+
+    def load_stamp(self, stamp: Stamp | None) -> bool:
+        """Gives the rows the state of a state dict. Returns False if the source is closed."""
+
+
 class EmbeddingModule(nn.Module):
     """The base class of the modules in `downpour.nn`."""
 
-    def __init__(self, tables: Sequence[TableDefinition], device: Any, dtype: Any) -> None:
+    def __init__(
+        self, tables: Sequence[TableDefinition], device: Device, dtype: torch.dtype | None
+    ) -> None:
         super().__init__()
         if dtype is not None and not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
             raise TypeError(f"dtype must be a floating-point torch.dtype, got {dtype!r}")
@@ -175,7 +205,9 @@ class EmbeddingModule(nn.Module):
         names = ["rows"] if len(tables) == 1 else [f"rows_{n}" for n in range(len(tables))]
         #: The tables, by the name of their parameter.
         self.definitions = dict(zip(names, tables, strict=True))
-        self.attached_model: AttachedModel | None = None
+        self.row_source: RowSource | None = None
+        #: Whether a write to the parameters must be noticed, because it would have no effect.
+        self._is_watched = True
         self.initial_rows: InitialRows | None = None
         #: The state that `load_state_dict` has asked of the job that the module joins next.
         self.loaded_stamp: Stamp | None = None
@@ -185,101 +217,69 @@ class EmbeddingModule(nn.Module):
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
             self.register_parameter(name, _WatchedParameter(empty))
 
-    def attach_to(self, model: "AttachedModel") -> None:
-        """Makes the module a part of `model`, which detaches any other that it was a part of."""
-        if self.attached_model is not None and self.attached_model is not model:
-            self.attached_model.detach()
-        self.attached_model = model
-        self._watch_parameters(model.shares_dense)
+    def attach_to(self, source: RowSource, parameters: Mapping[str, nn.Parameter] | None) -> None:
+        """Takes the rows from `source`, and adopts its `parameters` by table if it has any."""
+        self.row_source = source
+        self._is_watched = parameters is not None
+        self._watch_parameters(self._is_watched)
         self.loaded_stamp = None
         self.copied_from = None
-        if model.shares_dense:
+        if parameters is not None:
             for attribute, table in self.definitions.items():
-                setattr(self, attribute, model.tables[table.name].parameter)
+                setattr(self, attribute, parameters[table.name])
 
     def _watch_parameters(self, watches: bool) -> None:
         for parameter in self.parameters():
             if type(parameter) in (nn.Parameter, _WatchedParameter):
                 parameter.__class__ = _WatchedParameter if watches else nn.Parameter
 
-    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+    def _apply(self: _Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> _Module:
         # Some conversions of `Module.to` reject a subclass of Parameter, and others drop it.
         self._watch_parameters(False)
-        super()._apply(*args, **kwargs)
-        self._watch_parameters(self.attached_model is None or self.attached_model.shares_dense)
+        super()._apply(fn, recurse)
+        self._watch_parameters(self._is_watched)
         return self
 
     @property
-    def _first_parameter(self) -> Tensor:
+    def first_parameter(self) -> Tensor:
         # Every lookup needs this, and `parameters()` takes much longer.
         parameter: Tensor = getattr(self, next(iter(self.definitions)))
         return parameter
 
     @property
     def rows_device(self) -> torch.device:
-        return self._first_parameter.device
+        return self.first_parameter.device
 
     def _lengths(self, lengths: NDArray[np.int64]) -> Tensor:
         """Returns the `[features, batch]` lengths of bags on the module's device, flattened."""
         device = self.rows_device
-        model = None if device.type == "cpu" else self.attached_model
-        if model is not None and (found := model.step.find_lengths(lengths)) is not None:
+        source = None if device.type == "cpu" else self.row_source
+        if source is not None and (found := source.find_lengths(lengths)) is not None:
             return found.to(device)
         return _device.upload(torch.from_numpy(lengths.ravel()), device)
 
-    def require_attached(self) -> "AttachedModel":
-        if self.attached_model is None:
+    def require_source(self) -> RowSource:
+        if self.row_source is None:
             raise UsageError(
                 f"{self} is not attached to a job; pass the model to job.optimizer() or "
                 "job.attach() first. A copy is not attached, and has no rows of its own: to keep "
                 "a version of the model, copy its state_dict()"
             )
-        return self.attached_model
+        return self.row_source
 
     def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
-        """Fetches the rows of all groups in one round trip. A table may appear only once."""
-        model = self.require_attached()
-        for group in groups:
-            for table, keys, padding in group:
-                model.session.key_kinds.check(table, keys, argument, padding)
-        in_training = self.training and model.trains
-        records = in_training and torch.is_grad_enabled()
-        trains = records or (in_training and _torch_private.is_checkpointing())
-        evaluates = not (self.training or model.module.training)
-        results = model.step.lookup(groups, trains, evaluates, self)
-        if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
-            for attribute, definition in self.definitions.items():
-                model.tables[definition.name].note_lookup(getattr(self, attribute).requires_grad)
-        found = []
-        for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
-            tables = [model.tables[request.table] for request in group]
-            rows = values.view(-1, tables[0].table.dim).to(self._first_parameter).detach()
-            if records and any(table.parameter.requires_grad for table in tables):
-                _track(rows, tables, keys, counts, model.step.note_backward)
-                if not model.shares_dense:
-                    # DistributedDataParallel waits for a gradient of every registered parameter.
-                    empty = [
-                        parameter
-                        for parameter in self.parameters()
-                        if parameter.shape[1] == rows.shape[1]
-                    ]
-                    rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
-            padding = len(keys) if len(rows) > len(keys) else None
-            found.append(Found(rows, positions.to(rows.device), padding))
-        return found
+        return self.require_source().lookup(self, groups, argument)
 
     def _count_samples(self, samples: int) -> None:
-        if self.attached_model is not None and self.training and torch.is_grad_enabled():
-            self.attached_model.step.count_samples(self, samples)
+        if self.row_source is not None and self.training and torch.is_grad_enabled():
+            self.row_source.count_samples(self, samples)
 
-    def train(self, mode: bool = True) -> Any:
-        model = self.attached_model
-        # All embedding modules get this call, and one refresh is enough.
-        if model is not None and mode != self.training and self is model.embeddings[0]:
-            model.step.catch_up()
+    def train(self: _Module, mode: bool = True) -> _Module:
+        if self.row_source is not None and mode != self.training:
+            self.row_source.note_new_mode(self)
         return super().train(mode)
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Tensor | nn.Module:
         if name in ("weight", "num_embeddings"):
             raise AttributeError(
                 f"{type(self).__name__} has no {name}, because its rows are on the servers; pass "
@@ -288,11 +288,11 @@ class EmbeddingModule(nn.Module):
             )
         return super().__getattr__(name)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         # A copy leaves the connection behind, and any rows of the current step.
-        state = {**super().__getstate__(), "attached_model": None}
-        if self.attached_model is not None:
-            state["copied_from"] = self.attached_model.session.name
+        state = {**super().__getstate__(), "row_source": None, "_is_watched": True}
+        if self.row_source is not None:
+            state["copied_from"] = self.row_source.name
         parameters = {
             name: type(rows)(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
@@ -302,26 +302,34 @@ class EmbeddingModule(nn.Module):
     def _set_initial(self, rows: InitialRows) -> None:
         self.initial_rows = rows
 
-    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+    def _save_to_state_dict(
+        self, destination: dict[str, Tensor], prefix: str, keep_vars: bool
+    ) -> None:
         key = prefix + _stamp.KEY
-        if self.attached_model is not None and self.loaded_stamp is None:
-            self.attached_model.worker.state_dicts.add_entry(self.attached_model, destination, key)
+        if self.row_source is not None and self.loaded_stamp is None:
+            self.row_source.add_stamp(destination, key)
             return
         stamp = self.loaded_stamp or Stamp(self.copied_from)
         destination[key] = stamp.to_tensor()
         if self.initial_rows is not None and stamp.job is None:
             destination[prefix + "weight"] = self.initial_rows.values
 
-    def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
-        # PyTorch treats the errors as fatal, even with `strict=False`.
-        *_, missing, _, errors = args
+    def _load_from_state_dict(
+        self,
+        state_dict: Mapping[str, Tensor],
+        prefix: str,
+        local_metadata: object,
+        strict: bool,
+        missing_keys: list[str],
+        unexpected_keys: list[str],
+        error_msgs: list[str],
+    ) -> None:
         entries = {key: value for key, value in state_dict.items() if key.startswith(prefix)}
         key = prefix + _stamp.KEY
         if not entries:
-            missing.append(key)
+            missing_keys.append(key)
         stamp = Stamp.from_tensor(key, entries.pop(key)) if key in entries else None
-        model = self.attached_model
-        if model is None or not model.step.is_live:
+        if self.row_source is None or not self.row_source.load_stamp(stamp):
             self.loaded_stamp = stamp or self.loaded_stamp
             weight = entries.get(prefix + "weight")
             if (
@@ -333,21 +341,15 @@ class EmbeddingModule(nn.Module):
                 self._set_initial(self.initial_rows._replace(values=values, is_loaded=True))
                 self.loaded_stamp = None
                 del entries[prefix + "weight"]
-        elif stamp is not None and not model.is_loading:
-            if model.shares_dense:
-                raise UsageError(
-                    "load_state_dict cannot restore a part of an attached model; call it on the "
-                    "module that was passed to job.optimizer() or job.attach()"
-                )
-            model.worker.state_dicts.load(model, [stamp], {})
-        errors.extend(
+        # PyTorch treats the errors as fatal, even with `strict=False`.
+        error_msgs.extend(
             f"{key} cannot be loaded, because the rows of {self} are on the servers; load it "
             "before downpour.convert(), or pass it to from_pretrained()"
             for key in entries
         )
 
 
-def _track(
+def track(
     rows: Tensor,
     tables: list[TableRows],
     keys: Keys,
