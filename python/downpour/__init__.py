@@ -5,7 +5,7 @@ which does not need PyTorch, start with `load` (docs/guides/predict.md).
 """
 
 import importlib.util
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from downpour._native import PADDING
 from downpour._native import VERSION as __version__
@@ -136,7 +136,7 @@ def __dir__() -> list[str]:
 
 if not TYPE_CHECKING:
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> object:
         try:
             if name in _SUBMODULES:
                 return importlib.import_module(f"downpour.{name}")

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal, NoReturn
 
 from downpour import _native, _torchrun
 from downpour._base import _check, _environment, _signals
@@ -395,7 +395,7 @@ class Cluster:
         finally:
             _signals.remove_connection()
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError("a Cluster cannot be pickled; pass cluster.address to downpour.connect()")
 
     def __repr__(self) -> str:

@@ -145,7 +145,7 @@ def _table_names(chosen: dict[str, _Plain], modules: Iterable[nn.Module]) -> dic
     return names
 
 
-def _options(module: Any) -> dict[str, Any]:
+def _options(module: nn.Module) -> dict[str, Any]:
     """Returns the arguments that both kinds of module have."""
     is_bag = isinstance(module, nn.EmbeddingBag | EmbeddingBag)
     names = ["mode", "include_last_offset"] if is_bag else ["scale_grad_by_freq"]
@@ -193,7 +193,7 @@ def to_torch(model: _Model) -> _Model:
     _check.instance("model", model, nn.Module, "a torch.nn.Module")
     # Model libraries keep their optimizer in an attribute.
     attributes = (value for module in model.modules() for value in vars(module).values())
-    copies: dict[int, Any] = {
+    copies: dict[int, nn.Module | None] = {
         id(value): None for value in attributes if isinstance(value, Optimizer | Job)
     }
     weights: dict[tuple[Session, str], nn.Parameter] = {}

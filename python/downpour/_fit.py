@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, nullcontext, suppress
 from itertools import islice
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
@@ -40,18 +40,33 @@ _RECENT_BATCHES = 200
 _FAILURES_MAX = 2
 
 
+class EpochLoss(TypedDict):
+    epoch: int
+    samples: int
+    loss: float
+
+
+class History(TypedDict):
+    """The result of `Job.fit`."""
+
+    train: list[EpochLoss]
+    validation: list[dict[str, Any]]
+    best: Mapping[str, Any] | None
+    stopped_early: bool
+
+
 def fit(
     worker: Worker,
     new_optimizer: Callable[[torch.nn.Module], Optimizer],
     new_loader: Callable[..., Loader],
-    module: Any,
+    module: torch.nn.Module,
     data: Data | Stream,
     schema: SchemaSource | None,
     validation: Validation | Data | None,
     loss: Callable[[Batch], Tensor] | None,
     outputs: Outputs,
-    options: dict[str, Any],
-) -> dict[str, Any]:
+    options: dict[str, object],
+) -> History:
     for name in options.keys() & {"dense", "groups", "lr", "optimizer", "sparse"}:
         raise TypeError(f"fit has no argument {name!r}; call job.optimizer(model, ...) before it")
     if isinstance(loss, torch.nn.Module) or not (loss is None or callable(loss)):
@@ -116,16 +131,15 @@ class Run:
     def __init__(self, step: Step) -> None:
         self._step = step
         self._epoch = 0
-        self._epochs: dict[int, dict[str, float]] = {}
-        self._validations: list[dict[str, Any]] = []
+        self._epochs: dict[int, EpochLoss] = {}
+        self._validations: list[dict[str, object]] = []
+        #: The last epoch after which this worker has validated.
+        self.validated_epochs = 0
         #: Whether each of the latest batches of a stream has failed.
         self._failures: deque[bool] = deque(maxlen=_RECENT_BATCHES)
 
-    @property
-    def validated_epochs(self) -> int:
-        return max((entry["epoch"] for entry in self._validations), default=0)
-
-    def record_validation(self, metrics: Mapping[str, Any]) -> None:
+    def record_validation(self, metrics: Mapping[str, object]) -> None:
+        self.validated_epochs = max(self.validated_epochs, self._epoch)
         self._validations.append({**metrics, "epoch": self._epoch})
 
     def train(
@@ -134,7 +148,7 @@ class Run:
         batches: Iterator[Batch],
         optimizer: Optimizer,
         loss_of: Callable[[Batch], Tensor],
-    ) -> dict[str, Any]:
+    ) -> History:
         def compute(batch: Batch) -> Tensor:
             optimizer.zero_grad()
             loss = loss_of(batch)
@@ -195,7 +209,7 @@ class SchemaLoss:
 
     def __init__(
         self,
-        predict: Callable[[Batch], Any],
+        predict: Callable[[Batch], object],
         model: AttachedModel,
         schema: Schema,
         outputs: Outputs,

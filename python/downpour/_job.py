@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, SupportsFloat
+from typing import Any, Literal, NoReturn, SupportsFloat
 
 import torch
 from numpy.typing import ArrayLike
@@ -23,11 +23,13 @@ from downpour._training._trainer import TrainerSupport
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
+from downpour.data._keys import Ids
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._signature import Outputs, Signature
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import UsageError
+from downpour.nn._jagged import JaggedFeatures
 from downpour.nn._stamp import Checkpoint
 from downpour.optim import Adagrad, Adam
 
@@ -143,7 +145,7 @@ class Job:
         sparse: RuleSource = _SPARSE_DEFAULT,
         dense: RuleSource | None = _DENSE_DEFAULT,
         *,
-        groups: Iterable[Mapping[str, Any]] = (),
+        groups: Iterable[Mapping[str, object]] = (),
         on_nonfinite: Literal["raise", "skip"] = "raise",
     ) -> Optimizer:
         """Attaches a model to the job, and returns the optimizer that trains it.
@@ -195,8 +197,8 @@ class Job:
         validation: Validation | Data | None = None,
         loss: Callable[[Batch], torch.Tensor] | None = None,
         outputs: Outputs = None,
-        **options: Any,
-    ) -> dict[str, Any]:
+        **options: object,
+    ) -> _fit.History:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
 
         Every worker makes the same call, and a restarted program resumes. To choose the update
@@ -393,7 +395,7 @@ class Job:
     def prefetch(
         self,
         batches: Iterable[OwnBatch],
-        ids: Callable[[OwnBatch], Any],
+        ids: Callable[[OwnBatch], Mapping[str, Ids] | JaggedFeatures],
         *,
         pipeline_depth: int | None = None,
     ) -> Iterable[OwnBatch]:
@@ -587,9 +589,9 @@ class Job:
     def export(
         self,
         path: _check.Path,
-        example: Any = None,
+        example: object = None,
         *,
-        predict: Callable[..., Any] | None = None,
+        predict: Callable[..., object] | None = None,
         outputs: Outputs = None,
         rows: Literal["f32", "fp16", "int8"] = "f32",
         unseen: Literal["initial", "zero"] = "initial",
@@ -600,7 +602,7 @@ class Job:
         checkpoint: str | None = None,
         register: str | None = None,
         alias: str | None = None,
-    ) -> dict[str, Any]:
+    ) -> _export.Exported:
         """Exports the current model for `downpour.load`, `psctl predict` and `downpour-serve`.
 
         The export is made from a new checkpoint, for which a job on a local cluster needs no
@@ -713,7 +715,7 @@ class Job:
         # Trainers copy a model's attributes and hyperparameters.
         return self
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError("a Job cannot be pickled; call downpour.connect() in the other process")
 
     def __repr__(self) -> str:

@@ -40,9 +40,9 @@ class Call:
 
     def __init__(
         self,
-        dumps: Callable[[Any], bytes],
-        function: Callable[..., Any],
-        args: Sequence[Any],
+        dumps: Callable[[object], bytes],
+        function: Callable[..., object],
+        args: Sequence[object],
         workers: int,
         coordinators: str | Sequence[str] | None,
         threads: int,
@@ -223,7 +223,7 @@ def main(source: int, sink: int, lifeline: int | None = None) -> None:
     """Runs the call in `source` in a worker process, and writes its outcome to `sink`."""
     if lifeline is not None:
         _end_with_supervisor(lifeline, _WORKER_STOP_S)
-    dumps: Callable[[Any], bytes] = pickle.dumps
+    dumps: Callable[[object], bytes] = pickle.dumps
     with open(source, "rb") as call, open(sink, "wb") as file:
         # A restarted worker gets the files of its predecessor.
         call.seek(0)

@@ -3,8 +3,8 @@
 import json
 import numbers
 import os
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypedDict, TypeVar
 
 from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour._base import _check
@@ -36,6 +36,48 @@ class Output(NamedTuple):
     optional: bool
 
 
+class Drift(TypedDict):
+    """How one feature or score differs from its training data (docs/guides/drift.md)."""
+
+    name: str
+    psi: float | None
+    psi_limit: float | None
+    missing: float
+    training_missing: float | None
+    keys: int
+    unseen_keys: int
+    unseen: float | None
+    unseen_limit: float | None
+    drifted: bool
+
+
+class DriftReport(TypedDict):
+    """The result of `Model.drift`."""
+
+    rows: int
+    features: list[Drift]
+    scores: list[Drift]
+    alerts: list[str]
+
+
+class Item(TypedDict, total=False):
+    """A recommended item. It has `attributes` only if the request names some."""
+
+    id: int | str
+    score: float | None
+    attributes: dict[str, object]
+
+
+class Recommendations(TypedDict, total=False):
+    """The result of `Recommender.recommend`. It has a `ranker_version` only with a ranker."""
+
+    model_version: str
+    ranker_version: str
+    items: list[Item]
+    unknown: list[int | str]
+    fallback: str | None
+
+
 class Model:
     """One version of an exported model, from `downpour.load`.
 
@@ -64,18 +106,11 @@ class Model:
         location = _check.location("path", path)
         self.path = location.directory() or location.uri()
         self.native = _native.Model(self.path)
-        described = json.loads(self.native.describe())
-        self._aliases: dict[str, list[str]] = described["aliases"]
-        self.job: str = described["job"]
-        self.version: str = described["version"]
-        self.inputs = tuple(
-            Input(entry["name"], entry["kind"], entry.get("length"))
-            for entry in described["inputs"]
-        )
-        self.outputs = tuple(
-            Output(entry["name"], entry["width"], entry.get("optional", False))
-            for entry in described["outputs"]
-        )
+        self._aliases = self.native.aliases()
+        self.job = self.native.job()
+        self.version = self.native.version()
+        self.inputs = tuple(map(Input._make, self.native.inputs()))
+        self.outputs = tuple(map(Output._make, self.native.outputs()))
 
     def predict(self, frame: Frame, outputs: str | Sequence[str] | None = None) -> Frame:
         """Scores each row of a frame, on the calling thread and without holding the GIL.
@@ -109,14 +144,14 @@ class Model:
         result: Frame = _frames.like(frame, columns)
         return result
 
-    def drift(self, frame: object) -> dict[str, Any]:
+    def drift(self, frame: object) -> DriftReport:
         """Compares a frame with the training data. `frame` and errors are as in `predict`.
 
         Returns:
             `rows`, the lists `features` and `scores`, and `alerts`, which has a sentence for each
             entry that has drifted. docs/guides/drift.md describes the entries.
         """
-        report: dict[str, Any] = json.loads(self.native.drift(self._stream(frame)))
+        report: DriftReport = json.loads(self.native.drift(self._stream(frame)))
         return report
 
     def _stream(self, frame: object) -> object:
@@ -128,7 +163,7 @@ class Model:
             names += found or [column.name]
         return _frames.select(frame, names).__arrow_c_stream__()
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[Callable[[str, str], "Model"], tuple[str, str]]:
         return _reload, (self.path, self.version)
 
     def __repr__(self) -> str:
@@ -177,8 +212,8 @@ class Recommender:
         self.unseen = dict(self.native.unseen())
 
     def recommend(
-        self, user: Mapping[str, Any] | None = None, k: int | None = None, **request: Any
-    ) -> dict[str, Any]:
+        self, user: Mapping[str, object] | None = None, k: int | None = None, **request: object
+    ) -> Recommendations:
         """Returns the best items, on the calling thread and without holding the GIL.
 
         Args:
@@ -195,11 +230,11 @@ class Recommender:
             DataError: A field is invalid.
         """
         fields = _plain(dict(user=user, k=k, ranker=self._ranker, **request))
-        response: dict[str, Any] = json.loads(self.native.recommend(json.dumps(fields)))
+        response: Recommendations = json.loads(self.native.recommend(json.dumps(fields)))
         return response
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: object) -> object:
     """Converts a value to what JSON can hold, without changing its key."""
     if isinstance(value, Mapping):
         return {str(_plain(name)): _plain(item) for name, item in value.items()}

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
-from typing import Any
+from typing import Protocol
 
 import torch.distributed as dist
 
@@ -20,6 +20,16 @@ _log = logging.getLogger("downpour")
 # The store's own waits cannot be interrupted, so this module polls.
 _POLL_INTERVAL_S = 0.05
 _QUIET_WAIT_S = 60
+
+
+class _Store(Protocol):
+    """The calls of `torch.distributed.Store`, which some builds of PyTorch lack."""
+
+    def set(self, key: str, value: str) -> None: ...
+
+    def get(self, key: str) -> bytes: ...
+
+    def check(self, keys: list[str]) -> bool: ...
 
 
 def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout: float) -> str:
@@ -65,7 +75,7 @@ def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout
     return str(store.get("address"), "utf-8")
 
 
-def _store_of_this_call(rank: int, timeout: float) -> Any:
+def _store_of_this_call(rank: int, timeout: float) -> _Store:
     """Returns the part of torchrun's store that belongs to the n-th `connect` of every rank."""
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     # Without a world size, this client does not count as a member of any process group.
@@ -76,7 +86,7 @@ def _store_of_this_call(rank: int, timeout: float) -> Any:
     return dist.PrefixStore(f"{prefix}/{call}", store)  # type: ignore[attr-defined]
 
 
-def _wait_until_closed(store: Any, rank: int) -> None:
+def _wait_until_closed(store: _Store, rank: int) -> None:
     process = int(store.get(f"process/{rank}"))
     warn_at = time.monotonic() + _QUIET_WAIT_S
     while not store.check([f"closed/{rank}"]):

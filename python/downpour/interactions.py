@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import closing
 from datetime import date, datetime, timezone
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -22,6 +22,9 @@ from downpour.data import _frames
 from downpour.data._schema import Schema
 from downpour.data._source import Data, is_frame
 from downpour.errors import DataError, NotFoundError, UsageError
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection, DuckDBPyRelation
 
 __all__ = ["Prepared", "prepare"]
 
@@ -190,9 +193,9 @@ def prepare(
     return Prepared(target)
 
 
-def _schema(task: Task, history: int) -> dict[str, Any]:
+def _schema(task: Task, history: int) -> dict[str, object]:
     ids = ["item"] if task == "sequences" else ["user", "item"]
-    keys: list[dict[str, Any]] = [{"columns": ids}]
+    keys: list[dict[str, object]] = [{"columns": ids}]
     if history:
         pool = "padded" if task == "sequences" else "mean"
         window = {"pool": pool, "max_len": history, "keep": "last"}
@@ -225,7 +228,9 @@ def _files(log: Data) -> list[Path]:
     return files
 
 
-def _open(database: Any, log: Data, columns: Mapping[str, str]) -> Any:
+def _open(
+    database: "DuckDBPyConnection", log: Data, columns: Mapping[str, str]
+) -> "DuckDBPyRelation":
     if is_frame(log):
         return database.from_arrow(pa.table(_frames.select(log, list(columns.values()), "log")))
     files = _files(log)
@@ -233,16 +238,24 @@ def _open(database: Any, log: Data, columns: Mapping[str, str]) -> Any:
         raise DataError("log has files of several formats; pass only Parquet, only CSV or only TSV")
     names = [glob.escape(str(file)) for file in files]
     # Without a union, all files would be cast to the types of the first.
-    options = {"union_by_name": True, "hive_partitioning": False}
     if _TEXT_SUFFIXES.isdisjoint(files[0].suffixes):
-        return database.read_parquet(names, **options)
+        return database.read_parquet(names, union_by_name=True, hive_partitioning=False)
     # DuckDB's guesses can merge rows and misread dates (findings/duckdb-late-time-zone.sh).
     delimiter, quote = ("\t", "") if ".tsv" in files[0].suffixes else (",", '"')
-    dialect = {"delimiter": delimiter, "quotechar": quote, "comment": "", "skiprows": 0}
-    return database.read_csv(names, header=True, all_varchar=True, **dialect, **options)
+    return database.read_csv(
+        names,
+        header=True,
+        all_varchar=True,
+        delimiter=delimiter,
+        quotechar=quote,
+        comment="",
+        skiprows=0,
+        union_by_name=True,
+        hive_partitioning=False,
+    )
 
 
-def _load(database: Any, log: Data, columns: Mapping[str, str]) -> dict[str, int]:
+def _load(database: "DuckDBPyConnection", log: Data, columns: Mapping[str, str]) -> dict[str, int]:
     """Creates the table `log`, in which every missing value is null."""
     source = _open(database, log, columns)
     selected = [f'{_column(source, role, name)} as "{role}"' for role, name in columns.items()]
@@ -251,7 +264,7 @@ def _load(database: Any, log: Data, columns: Mapping[str, str]) -> dict[str, int
     return _counts(database, f"select count(*) as rows, {absent} from log")
 
 
-def _column(source: Any, role: str, name: str) -> str:
+def _column(source: "DuckDBPyRelation", role: str, name: str) -> str:
     """Checks a column, and returns the expression that reads it."""
     if name not in source.columns:
         raise DataError(f"log has no column {name!r}; pass one of {source.columns} as `{role}`")
@@ -296,7 +309,9 @@ def _bound(value: Time) -> float | datetime:
     return moment.astimezone(timezone.utc).replace(tzinfo=None) if moment.tzinfo else moment
 
 
-def _split(database: Any, split_at: tuple[Time, Time] | None, keep_repeats: bool) -> dict[str, int]:
+def _split(
+    database: "DuckDBPyConnection", split_at: tuple[Time, Time] | None, keep_repeats: bool
+) -> dict[str, int]:
     """Creates the table `events`. Its column `part` is an index into `_PARTS`."""
     database.execute("""
         create table distinct_events as
@@ -348,14 +363,19 @@ def _split(database: Any, split_at: tuple[Time, Time] | None, keep_repeats: bool
     return counts
 
 
-def _counts(database: Any, query: str) -> dict[str, int]:
+def _counts(database: "DuckDBPyConnection", query: str) -> dict[str, int]:
     result = database.sql(query)
     [counts] = result.fetchall()
     return {name: count or 0 for name, count in zip(result.columns, counts, strict=True)}
 
 
 def _write(
-    database: Any, output: Path, task: Task, history: int, negatives: int, seed: int
+    database: "DuckDBPyConnection",
+    output: Path,
+    task: Task,
+    history: int,
+    negatives: int,
+    seed: int,
 ) -> None:
     # The items that are known by the end of a part have the lowest numbers.
     database.execute("""
@@ -380,7 +400,7 @@ def _write(
             raise DataError("log: no user has two training events; pass task='pairs'")
 
 
-def _samples(database: Any, task: Task, part: int, history: int) -> str:
+def _samples(database: "DuckDBPyConnection", task: Task, part: int, history: int) -> str:
     """Returns the query for the events of a part that become samples."""
     query = f"from events where part = {part}"
     if task == "sequences" and part == 0:

@@ -5,15 +5,14 @@ every sample. A sample whose label is NaN is left out. A metric that is undefine
 lack of samples, is NaN and emits a warning.
 """
 
-import json
 import math
 import warnings
 from collections.abc import Sequence
-from typing import Any
+from typing import NamedTuple, TypedDict
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from downpour import _native
 from downpour._base import _check
@@ -31,7 +30,13 @@ __all__ = [
 ]
 
 
-def auc(logits: Any, labels: Any, weights: Any = None, *, users: Ids = None) -> float:
+def auc(
+    logits: ArrayLike,
+    labels: ArrayLike,
+    weights: ArrayLike | None = None,
+    *,
+    users: Ids | None = None,
+) -> float:
     """Returns the area under the ROC curve, as `sklearn.metrics.roc_auc_score` does.
 
     It ranks the raw scores, counts a tie as one half, and is undefined if only one class occurs.
@@ -44,12 +49,14 @@ def auc(logits: Any, labels: Any, weights: Any = None, *, users: Ids = None) -> 
     return _metric("auc", "logits", logits, labels, weights, users)
 
 
-def log_loss(logits: Any, labels: Any, weights: Any = None) -> float:
+def log_loss(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
     """Returns the mean binary cross-entropy, in nats. Labels are between 0 and 1."""
     return _metric("log_loss", "logits", logits, labels, weights)
 
 
-def normalized_entropy(logits: Any, labels: Any, weights: Any = None) -> float:
+def normalized_entropy(
+    logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None
+) -> float:
     """Returns the log loss, divided by that of always predicting the mean label.
 
     A useful model is below 1. Source: He et al., "Practical Lessons from Predicting Clicks on Ads
@@ -62,7 +69,7 @@ def normalized_entropy(logits: Any, labels: Any, weights: Any = None) -> float:
     return _metric("normalized_entropy", "logits", logits, labels, weights)
 
 
-def calibration(logits: Any, labels: Any, weights: Any = None) -> float:
+def calibration(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
     """Returns the mean predicted probability, divided by the mean label. The best value is 1.
 
     Examples:
@@ -72,7 +79,7 @@ def calibration(logits: Any, labels: Any, weights: Any = None) -> float:
     return _metric("calibration", "logits", logits, labels, weights)
 
 
-def recall(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float:
+def recall(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None = None) -> float:
     """Returns the mean share of a user's relevant items that are among the `k` highest scores.
 
     A tie counts against the relevant item. Users without a relevant item are left out.
@@ -91,7 +98,7 @@ def recall(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float
     return _at_k("recall", scores, labels, k, users)
 
 
-def ndcg(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float:
+def ndcg(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None = None) -> float:
     """Returns the mean normalized discounted cumulative gain, with the arguments of `recall`.
 
     A relevant item at position `p`, from 1 to `k`, gains `1 / log2(p + 1)`. A user's sum is divided
@@ -104,17 +111,17 @@ def ndcg(scores: Any, labels: Any, k: int = 10, *, users: Ids = None) -> float:
     return _at_k("ndcg", scores, labels, k, users)
 
 
-def accuracy(logits: Any, labels: Any, weights: Any = None) -> float:
+def accuracy(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
     """Returns the fraction of samples whose label is predicted with a probability above 0.5."""
     return _metric("accuracy", "logits", logits, labels, weights)
 
 
-def rmse(predictions: Any, labels: Any, weights: Any = None) -> float:
+def rmse(predictions: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
     """Returns the root mean squared error."""
     return _metric("rmse", "predictions", predictions, labels, weights)
 
 
-def _floats(name: str, values: Any) -> NDArray[np.float32]:
+def _floats(name: str, values: ArrayLike) -> NDArray[np.float32]:
     if isinstance(values, torch.Tensor):
         values = values.detach().to("cpu", torch.float32)
     try:
@@ -123,7 +130,7 @@ def _floats(name: str, values: Any) -> NDArray[np.float32]:
         raise TypeError(f"{name} must be a tensor, an array or a list of numbers") from None
 
 
-def _column(name: str, values: Any, count: int | None = None) -> NDArray[np.float32]:
+def _column(name: str, values: ArrayLike, count: int | None = None) -> NDArray[np.float32]:
     column = _floats(name, values)
     if column.ndim == 0 or column.size != len(column) or count not in (None, column.size):
         expected = "samples" if count is None else count
@@ -132,14 +139,18 @@ def _column(name: str, values: Any, count: int | None = None) -> NDArray[np.floa
 
 
 def _metric(
-    metric: str, argument: str, scores: Any, labels: Any, weights: Any, users: Ids = None
+    metric: str,
+    argument: str,
+    scores: ArrayLike,
+    labels: ArrayLike,
+    weights: ArrayLike | None,
+    users: Ids | None = None,
 ) -> float:
     scores = _column(argument, scores)
     labels = _column("labels", labels, len(scores))
     weights = np.ones_like(scores) if weights is None else _column("weights", weights, len(scores))
     known = ~np.isnan(labels)
-    if users is not None:
-        users = _users(users, len(scores))[known]
+    keys = None if users is None else _users(users, len(scores))[known]
     scores, labels, weights = scores[known], labels[known], weights[known]
     for name, column in ((argument, scores), ("labels", labels), ("weights", weights)):
         if not np.isfinite(column).all():
@@ -151,7 +162,7 @@ def _metric(
         raise ValueError("labels must be between 0 and 1")
     if metric in ("auc", "accuracy") and ((labels != 0) & (labels != 1)).any():
         raise ValueError("labels must be 0 or 1")
-    value = _native.metric(metric, [scores, labels, weights], users)
+    value = _native.metric(metric, [scores, labels, weights], keys)
     if value is None:
         cause = "only one class occurs" if weights.any() else "there are no samples"
         warnings.warn(f"{metric} is undefined, because {cause}", RuntimeWarning, stacklevel=3)
@@ -165,7 +176,7 @@ def _users(users: Ids, count: int) -> Keys:
     return keys
 
 
-def _at_k(metric: str, scores: Any, labels: Any, k: int, users: Ids) -> float:
+def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids | None) -> float:
     k = _check.integer("k", k, 1)
     if users is None:
         scores = _floats("scores", scores)
@@ -178,14 +189,16 @@ def _at_k(metric: str, scores: Any, labels: Any, k: int, users: Ids) -> float:
         users = np.arange(len(scores)).repeat(scores.shape[1])
         scores = scores.ravel()
         labels = labels.ravel()
-    value: float | None = rank_by_user(scores, labels, users, [k])[f"{metric}@{k}"]
+    value = rank_by_user(scores, labels, users, [k]).values[f"{metric}@{k}"]
     if value is None:
         message = f"{metric} is undefined, because no user has a relevant item"
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return math.nan if value is None else value
 
 
-def rank_by_user(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -> dict[str, Any]:
+def rank_by_user(
+    scores: ArrayLike, labels: ArrayLike, users: Ids, cutoffs: Sequence[int]
+) -> "_Ranked":
     # `Job.evaluate` shares this. A docstring would put it into the API reference.
     scores = _column("scores", scores)
     labels = _column("labels", labels, len(scores))
@@ -200,6 +213,27 @@ def rank_by_user(scores: Any, labels: Any, users: Ids, cutoffs: Sequence[int]) -
     return ranking_report(ranking, "users")
 
 
-def ranking_report(ranking: _native.Ranking, unit: str) -> dict[str, Any]:
-    values, coverage = json.loads(ranking.report())
-    return {**values, "coverage": {name: coverage | {"unit": unit} for name in values}}
+class _Coverage(TypedDict, total=False):
+    unit: str
+    covered: int
+    left_out: int
+    reasons: dict[str, int]
+    undefined: str
+
+
+class _Ranked(NamedTuple):
+    """The ranking metrics and what each of them covers, by name."""
+
+    values: dict[str, float | None]
+    coverage: dict[str, _Coverage]
+
+
+def ranking_report(ranking: _native.Ranking, unit: str) -> _Ranked:
+    counts = ranking.coverage()
+    coverage = _Coverage(unit=unit, covered=counts.covered, left_out=counts.left_out)
+    if counts.reasons:
+        coverage["reasons"] = counts.reasons
+    if counts.undefined is not None:
+        coverage["undefined"] = counts.undefined
+    values = ranking.by_name()
+    return _Ranked(values, {name: coverage.copy() for name in values})

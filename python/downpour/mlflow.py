@@ -4,9 +4,12 @@
 neither PyTorch nor a cluster (docs/guides/mlflow.md).
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import downpour
+
+if TYPE_CHECKING:
+    import pandas
 
 _ROUNDING_ADVICE = (
     "pandas turns an integer column that has a null into floats, which rounds large IDs. Pass the "
@@ -19,11 +22,11 @@ class _PyfuncModel:
     def __init__(self, path: str) -> None:
         self._model = downpour.load(path)
 
-    def get_raw_model(self) -> Any:
+    def get_raw_model(self) -> downpour.Model:
         """Returns the result of `downpour.load`, which also takes Polars and Arrow data."""
         return self._model
 
-    def predict(self, data: Any) -> Any:
+    def predict(self, data: "pandas.DataFrame") -> "pandas.DataFrame":
         """Scores a pandas DataFrame, and returns one with a column for each output."""
         try:
             scores = self._model.predict(data)

@@ -5,27 +5,34 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 from downpour import _launch
 from downpour._base import _check
 from downpour.errors import UsageError
 
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+    from ray.util.placement_group import PlacementGroup
+
 __all__ = ["run"]
+
+_Result = TypeVar("_Result")
 
 _PLACEMENT_TIMEOUT_S = 60
 
 
 def run(
-    function: Callable[..., Any],
-    args: Sequence[Any] = (),
+    function: Callable[..., _Result],
+    args: Sequence[object] = (),
     *,
     workers: int,
     coordinators: str | Sequence[str] | None = None,
     threads: int | None = None,
     restarts: int = 3,
     gpus: float = 0,
-) -> list[Any]:
+) -> list[_Result | None]:
     """Calls `function(*args)` once per worker on Ray's nodes, and returns the results.
 
     It calls `ray.init()` unless that has been done. Each worker is a process of its own, in which
@@ -72,13 +79,13 @@ def run(
             max_restarts=call.restarts,
             max_task_retries=call.restarts,
         )(_Actor)
-        running: dict[Any, Any] = {}
+        running: dict[ObjectRef, ActorHandle] = {}
         cleanup.callback(_stop, running)
         places = _places(group)
         shared = ray.put(call)
         for worker, (bundle, _) in enumerate(places):
             strategy = PlacementGroupSchedulingStrategy(group, bundle)
-            actor: Any = supervisor.options(scheduling_strategy=strategy).remote()
+            actor = supervisor.options(scheduling_strategy=strategy).remote()
             running[actor.run.remote(shared, worker, {}, [host for _, host in places])] = actor
         outcomes = []
         while running:
@@ -103,7 +110,7 @@ class _Actor(_launch.Supervisor):
             os.environ.update(_launch.RESTARTED)
 
 
-def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:
+def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> "PlacementGroup":
     """Returns a placement group for all workers. Without one, actors would wait forever."""
     import ray
 
@@ -125,7 +132,7 @@ def _reserve(workers: int, needs: dict[str, float], cleanup: ExitStack) -> Any:
     return group
 
 
-def _places(group: Any) -> list[tuple[int, str]]:
+def _places(group: "PlacementGroup") -> list[tuple[int, str]]:
     """Returns each worker's bundle and host. The first ones, which coordinate, are apart."""
     import ray
 
@@ -138,7 +145,7 @@ def _places(group: Any) -> list[tuple[int, str]]:
     return [(bundle, host) for _, bundle, host in sorted(places)]
 
 
-def _stop(running: dict[Any, Any]) -> None:
+def _stop(running: "dict[ObjectRef, ActorHandle]") -> None:
     """Lets the workers hand their data back first, because `ray.kill` sends them no SIGTERM."""
     import ray
 

@@ -6,12 +6,17 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 from downpour import _launch
 from downpour.errors import UsageError
 
+if TYPE_CHECKING:
+    from pyspark import SparkContext
+
 __all__ = ["run"]
+
+_Result = TypeVar("_Result")
 
 # The executors of a new application register some seconds after its session has started.
 _REGISTRATION_TIMEOUT_S = 30
@@ -20,14 +25,14 @@ _MARKER = "downpour-outcome:"
 
 
 def run(
-    function: Callable[..., Any],
-    args: Sequence[Any] = (),
+    function: Callable[..., _Result],
+    args: Sequence[object] = (),
     *,
     workers: int,
     coordinators: str | Sequence[str] | None = None,
     threads: int | None = None,
     restarts: int = 3,
-) -> list[Any]:
+) -> list[_Result | None]:
     """Calls `function(*args)` once per worker on Spark's executors, and returns the results.
 
     It uses the active Spark session, or creates one. Each worker is a process of its own, in which
@@ -73,7 +78,7 @@ def run(
     return _launch.results(outcomes)
 
 
-def _check_slots(context: Any, workers: int) -> None:
+def _check_slots(context: "SparkContext", workers: int) -> None:
     """Fails early, because Spark retries a stage that has too few slots for ten minutes."""
     # PySpark has no public way to count the slots.
     scala = context._jsc.sc()  # noqa: SLF001

@@ -20,6 +20,8 @@ use serde_json::json;
 
 use crate::arrays::{Array, array, key_array};
 use crate::error::{raise, usage};
+use crate::signature::Signature;
+use crate::spec::variant_name;
 use crate::wait::{Local, wait};
 
 /// A Parquet file in memory, whose name is a valid path for as long as this object lives.
@@ -68,6 +70,40 @@ impl Paths {
     fn versions(&self, py: Python<'_>) -> PyResult<Vec<u64>> {
         let paths = self.get(py)?;
         wait(py, move || paths.versions())
+    }
+}
+
+/// A sparse feature of a schema.
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct Feature {
+    name: String,
+    table: String,
+    dim: u32,
+    pooling: String,
+    max_len: Option<u32>,
+    hashed: bool,
+    weighted: bool,
+    keep: String,
+}
+
+impl From<&downpour_data::Feature> for Feature {
+    fn from(feature: &downpour_data::Feature) -> Self {
+        let (hashed, weighted) = match &feature.source {
+            downpour_data::Source::Column { hash, weights, .. } => {
+                (hash.is_some(), weights.is_some())
+            }
+            _ => (true, false),
+        };
+        Self {
+            name: feature.name.clone(),
+            table: feature.table.clone(),
+            dim: feature.dim,
+            pooling: variant_name(feature.pooling),
+            max_len: feature.max_len,
+            hashed,
+            weighted,
+            keep: variant_name(feature.keep),
+        }
     }
 }
 
@@ -158,46 +194,44 @@ impl Schema {
         wait(py, move || Ok(Self(paths.with_list_lengths(schema)?)))
     }
 
-    /// Returns, as JSON, the signature of a retrieval model with these features and numbers.
-    fn retriever(&self, user: Vec<String>, item: Vec<String>) -> String {
+    /// Returns the signature of a retrieval model with these features and numbers.
+    fn retriever(&self, user: Vec<String>, item: Vec<String>) -> Signature {
         let [user, item] =
             [&user, &item].map(|names| Vec::from_iter(names.iter().map(String::as_str)));
-        json!(downpour_engine::Signature::retriever(&self.0, &user, &item)).to_string()
+        Signature(downpour_engine::Signature::retriever(&self.0, &user, &item))
     }
 
-    /// Returns, as JSON, the schema's source form and its features, numbers, labels and storage.
-    fn describe(&self) -> String {
-        let features = self.0.features().iter().map(|feature| {
-            let (hashed, weighted) = match &feature.source {
-                downpour_data::Source::Column { hash, weights, .. } => {
-                    (hash.is_some(), weights.is_some())
-                }
-                _ => (true, false),
-            };
-            json!({
-                "name": feature.name, "table": feature.table, "dim": feature.dim,
-                "pooling": feature.pooling, "max_len": feature.max_len,
-                "hashed": hashed, "weighted": weighted, "keep": feature.keep,
-            })
-        });
-        let storage = self.0.features().iter().filter_map(|feature| {
+    /// Returns the settings, in the form that [`Schema::from_json`] reads.
+    fn to_json(&self) -> String {
+        json!(self.0.spec()).to_string()
+    }
+
+    fn features(&self) -> Vec<Feature> {
+        self.0.features().iter().map(Feature::from).collect()
+    }
+
+    fn numbers(&self) -> Vec<&str> {
+        self.0.numbers().iter().map(|number| number.column.as_str()).collect()
+    }
+
+    fn labels(&self) -> Vec<&str> {
+        self.0.labels().iter().map(|label| label.name.as_str()).collect()
+    }
+
+    /// Returns the objective of each label whose settings decide it.
+    fn objectives(&self) -> BTreeMap<&str, String> {
+        let labels = self.0.labels().iter();
+        let known = labels.filter_map(|label| Some((&label.name, label.implied_objective()?)));
+        known.map(|(name, objective)| (name.as_str(), variant_name(objective))).collect()
+    }
+
+    /// Returns the storage settings of each table that has any.
+    fn storage(&self) -> BTreeMap<&str, BTreeMap<&str, String>> {
+        let tables = self.0.features().iter().filter_map(|feature| {
             let settings = self.0.storage(&feature.table)?.settings();
-            Some((&feature.table, BTreeMap::from(settings)))
+            Some((feature.table.as_str(), BTreeMap::from(settings)))
         });
-        let objectives = self
-            .0
-            .labels()
-            .iter()
-            .filter_map(|label| Some((&label.name, label.implied_objective()?)));
-        json!({
-            "objectives": BTreeMap::from_iter(objectives),
-            "storage": BTreeMap::from_iter(storage),
-            "spec": self.0.spec(),
-            "features": Vec::from_iter(features),
-            "numbers": Vec::from_iter(self.0.numbers().iter().map(|number| &number.column)),
-            "labels": Vec::from_iter(self.0.labels().iter().map(|label| &label.name)),
-        })
-        .to_string()
+        tables.collect()
     }
 }
 

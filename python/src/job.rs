@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::{raise, usage};
+use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
 use crate::wait::{Local, wait};
 
@@ -78,6 +79,16 @@ impl Shared {
             result => result,
         }
     }
+}
+
+/// See [`engine::ModelVersion`].
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct ModelVersion {
+    life: String,
+    step: u64,
+    version: u64,
+    /// The location, the job and the name.
+    checkpoint: Option<(String, String, String)>,
 }
 
 /// The names and shapes of dense variables, their initial values, and their optimizer.
@@ -334,17 +345,16 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
-    /// Returns the job's signature, as JSON.
-    fn signature(&self, py: Python<'_>) -> PyResult<String> {
-        self.with_job(py, |job| Ok(serde_json::json!(job.signature()?).to_string()))
+    fn signature(&self, py: Python<'_>) -> PyResult<Signature> {
+        self.with_job(py, |job| job.signature().map(Signature))
     }
 
-    /// Adds to the job's signature, and returns the result. Both are JSON.
-    fn store_signature(&self, py: Python<'_>, given: String) -> PyResult<String> {
+    /// Adds to the job's signature, and returns the result.
+    fn store_signature(&self, py: Python<'_>, given: String) -> PyResult<Signature> {
         self.with_job(py, move |job| {
             let given = serde_json::from_str(&given);
             let given = given.map_err(|error| usage(format!("signature: {error}")))?;
-            Ok(serde_json::json!(job.store_signature(&given)?).to_string())
+            job.store_signature(&given).map(Signature)
         })
     }
 
@@ -388,10 +398,13 @@ impl Job {
         self.with_job(py, |job| job.announce_initial_rows(tables))
     }
 
-    /// Returns the model's version as JSON. `table` is any table of the job.
-    fn model_version(&self, py: Python<'_>, table: String) -> PyResult<String> {
+    /// Returns the model's version. `table` is any table of the job.
+    fn model_version(&self, py: Python<'_>, table: String) -> PyResult<ModelVersion> {
         self.with_state(py, move |job, _| {
-            Ok(serde_json::json!(job.model_version(&job.existing_table(&table)?)?).to_string())
+            let engine::ModelVersion { life, step, version, checkpoint } =
+                job.model_version(&job.existing_table(&table)?)?;
+            let checkpoint = checkpoint.map(|id| (id.uri, id.job, id.name));
+            Ok(ModelVersion { life, step, version, checkpoint })
         })
     }
 

@@ -6,6 +6,9 @@
 //!
 //! PyTorch supports few operations on `uint64`, so keys cross the boundary as `int64` with
 //! the same bits.
+//!
+//! Results are classes. JSON is only for documents that the package hands to the user whole, such
+//! as a schema's settings or the server's response.
 
 #![deny(unsafe_code)]
 
@@ -21,6 +24,7 @@ mod logging;
 mod metrics;
 mod pool;
 mod predict;
+mod signature;
 mod spec;
 mod stream;
 mod wait;
@@ -67,6 +71,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;
+    module.add_class::<data::Feature>()?;
     module.add_class::<data::Frame>()?;
     module.add_class::<data::Paths>()?;
     module.add_function(wrap_pyfunction!(stream::stream_paths, module)?)?;
@@ -74,14 +79,17 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<data::Schema>()?;
     module.add_class::<export::Scratch>()?;
     module.add_class::<job::Job>()?;
+    module.add_class::<job::ModelVersion>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;
+    module.add_class::<metrics::Coverage>()?;
     module.add_class::<metrics::Ranking>()?;
     module.add_class::<metrics::Search>()?;
     module.add_function(wrap_pyfunction!(spec::item_set_tables, module)?)?;
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;
+    module.add_class::<signature::Signature>()?;
     module.add_function(wrap_pyfunction!(rank, module)?)?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;

@@ -1,5 +1,6 @@
 //! The engine's metrics, over arrays.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
 use downpour_engine::metrics::{
@@ -69,10 +70,24 @@ impl Ranking {
         split(&ranks, &lengths, |rank| rank as usize).iter().for_each(|own| self.0.add(own, 1.0));
     }
 
-    /// Returns, as a JSON array, the metrics by name and their common coverage.
-    fn report(&self) -> String {
-        serde_json::json!([self.0.by_name(), self.0.coverage()]).to_string()
+    fn by_name(&self) -> BTreeMap<String, Option<f64>> {
+        self.0.by_name()
     }
+
+    fn coverage(&self) -> Coverage {
+        let downpour_engine::metrics::Coverage { covered, left_out, reasons, undefined, .. } =
+            self.0.coverage();
+        Coverage { covered, left_out, reasons, undefined }
+    }
+}
+
+/// The queries that the metrics of a [`Ranking`] cover, and those that they leave out.
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct Coverage {
+    covered: u64,
+    left_out: u64,
+    reasons: BTreeMap<&'static str, u64>,
+    undefined: Option<&'static str>,
 }
 
 fn split<T>(values: &KeysIn<'_>, lengths: &KeysIn<'_>, convert: fn(i64) -> T) -> Vec<Vec<T>> {

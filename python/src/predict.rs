@@ -1,11 +1,12 @@
 //! Scores Arrow data with an exported model.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow_array::ffi_stream::{FFI_ArrowArrayStream, RecordBatchStreamReader};
 use arrow_schema::ArrowError;
 use downpour_predict::recommend::{Catalog, Index, Request};
-use downpour_predict::{Error, Predictor, Tally};
+use downpour_predict::{ColumnKind, Error, Predictor, Tally};
 use pyo3::prelude::*;
 use pyo3::types::PyCapsule;
 use serde_json::json;
@@ -29,17 +30,36 @@ impl Model {
         Ok(Self { predictor: predictor.into() })
     }
 
-    /// Returns the job, version, inputs and outputs as JSON.
-    fn describe(&self) -> String {
-        let model = &self.predictor;
-        let described = json!({
-            "job": model.job(),
-            "version": model.version(),
-            "inputs": model.columns(),
-            "aliases": model.schema().spec().file.aliases,
-            "outputs": model.outputs(),
+    fn job(&self) -> &str {
+        self.predictor.job()
+    }
+
+    fn version(&self) -> &str {
+        self.predictor.version()
+    }
+
+    /// Returns the name, the kind and the length of each column that the model reads.
+    fn inputs(&self) -> Vec<(&str, &str, Option<u32>)> {
+        let inputs = self.predictor.columns().iter().map(|column| {
+            let (kind, length) = match column.kind {
+                ColumnKind::Key => ("key", None),
+                ColumnKind::Number => ("number", None),
+                ColumnKind::Numbers(length) => ("numbers", Some(length)),
+                ColumnKind::Weights => ("weights", None),
+            };
+            (column.name.as_str(), kind, length)
         });
-        described.to_string()
+        inputs.collect()
+    }
+
+    fn aliases(&self) -> BTreeMap<String, Vec<String>> {
+        self.predictor.schema().spec().file.aliases.clone()
+    }
+
+    /// Returns the name and the width of each output, and whether it is optional.
+    fn outputs(&self) -> Vec<(&str, usize, bool)> {
+        let outputs = self.predictor.outputs().iter();
+        outputs.map(|output| (output.name.as_str(), output.width, output.optional)).collect()
     }
 
     /// Returns the row-major values of the outputs with these indices. `stream` is the result of

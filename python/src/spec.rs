@@ -12,6 +12,7 @@ use downpour_engine::{
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{raise, usage};
@@ -29,6 +30,11 @@ impl<T: DeserializeOwned> FromPyObject<'_, '_> for Json<T> {
         let parsed = serde_json::from_str(&text).and_then(serde_json::from_value);
         parsed.map(Self).map_err(|error| PyValueError::new_err(error.to_string()))
     }
+}
+
+/// Returns the name that a variant without fields has in schemas and signatures.
+pub(crate) fn variant_name(variant: impl Serialize) -> String {
+    serde_json::json!(variant).as_str().unwrap_or_default().to_owned()
 }
 
 /// Returns the engine's options and their defaults, as JSON.

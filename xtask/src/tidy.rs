@@ -11,6 +11,8 @@ const SOURCE_LINES_MAX: usize = 900;
 const COMMENT_COLUMNS_MAX: usize = 100;
 const MARKDOWN_COLUMNS_MAX: usize = 120;
 const TEST_NAME_CHARS_MAX: usize = 60;
+/// Each `Any` in the Python package turns off mypy for the code that uses its value.
+const ANY_PER_1000_LINES_MAX: usize = 10;
 const SOURCES: [&str; 6] = ["rs", "py", "pyi", "proto", "sh", "js"];
 /// Build output and caches.
 const GENERATED: [&str; 9] = [
@@ -94,6 +96,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     let mut tests = rules::Tests::default();
     let mut imports = cycles::Imports::default();
     let mut modules = layers::Modules::default();
+    let mut package = String::new();
     for path in &files {
         match fs::read(root.join(path)) {
             Ok(content) => {
@@ -105,6 +108,9 @@ pub(crate) fn check(root: &Path) -> Result<()> {
                 tests.collect(path, text);
                 imports.collect(path, text);
                 modules.collect(path, text);
+                if layers::module_name(path).is_some() {
+                    package.push_str(text);
+                }
             }
             // The file was deleted, but the deletion is not staged yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -113,6 +119,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     }
     problems.extend(imports.problems());
     problems.extend(modules.problems());
+    problems.extend(untyped(&package));
     problems.extend(features::problems(root)?);
     match fs::read_to_string(root.join(rules::PAGE)) {
         Ok(page) => problems.extend(
@@ -269,6 +276,21 @@ fn flags(path: &Path, text: &str) -> Vec<String> {
     problems
 }
 
+/// Reports if the sources of the Python package, taken together, use `Any` too often.
+fn untyped(package: &str) -> Option<String> {
+    let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
+    let code = package.lines().filter(|line| !line.starts_with("from typing import "));
+    let count =
+        code.flat_map(|line| line.split(is_separator)).filter(|word| *word == "Any").count();
+    let limit = package.lines().count() * ANY_PER_1000_LINES_MAX / 1000;
+    (count > limit).then(|| {
+        format!(
+            "{}: {count} uses of `Any` (limit {limit}); use a TypedDict, a dataclass or a Protocol",
+            layers::PACKAGE
+        )
+    })
+}
+
 fn is_test(path: &Path) -> bool {
     let names = ["tests", "tests.rs", "testing", "testing.rs", "chaos-tests"];
     path.iter().any(|part| names.iter().any(|name| part == *name))
@@ -407,6 +429,14 @@ mod tests {
         let line = r#"fs::read(dir.join("features.json"))"#;
         assert_eq!(problems("crates/engine/src/a.rs", line).len(), 1);
         assert_eq!(problems("crates/model/src/export.rs", line), [""; 0]);
+    }
+
+    #[test]
+    fn python_package_has_at_most_10_any_per_1000_lines() {
+        let others = "x: AnyStr\n".repeat(198);
+        let package = format!("from typing import Any\n{others}def f(x: Any) -> list[Any]: ...");
+        assert_eq!(untyped(&package), None);
+        assert!(untyped(&format!("{package}\ny: Any")).is_some());
     }
 
     #[test]

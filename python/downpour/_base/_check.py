@@ -4,7 +4,7 @@ import math
 import numbers
 import os
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import SupportsFloat, TypeVar
 
 from downpour import _native
 from downpour.errors import UsageError
@@ -21,7 +21,7 @@ def instance(name: str, value: object, kind: type[T], expected: str | None = Non
     return value
 
 
-def integer(name: str, value: Any, low: int = 0, high: int = 2**31 - 1) -> int:
+def integer(name: str, value: object, low: int = 0, high: int = 2**31 - 1) -> int:
     if isinstance(value, bool) or not isinstance(value, numbers.Integral):
         raise TypeError(f"{name} must be an integer, got {type(value).__name__}")
     if not low <= int(value) <= high:
@@ -29,7 +29,9 @@ def integer(name: str, value: Any, low: int = 0, high: int = 2**31 - 1) -> int:
     return int(value)
 
 
-def number(name: str, value: Any, low: float = -math.inf, high: float = math.inf) -> float:
+def number(
+    name: str, value: SupportsFloat | str, low: float = -math.inf, high: float = math.inf
+) -> float:
     """Accepts a finite number, or a tensor or array that has one element."""
     try:
         if isinstance(value, str | bytes | bool):
@@ -94,5 +96,5 @@ def optional_integer(name: str, value: object, low: int = 0, high: int = 2**31) 
     return None if value is None else integer(name, value, low, high)
 
 
-def optional_fraction(name: str, value: object) -> float | None:
+def optional_fraction(name: str, value: float | None) -> float | None:
     return None if value is None else number(name, value, 0, 1)

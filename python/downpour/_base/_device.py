@@ -3,7 +3,8 @@
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from functools import partial
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -80,28 +81,29 @@ class Download:
     """Tensors that travel to the host together, so that each device is waited for once."""
 
     def __init__(self) -> None:
-        self._groups: dict[torch.device, list[tuple[Tensor, dict[Any, Floats], object]]]
+        self._groups: dict[torch.device, list[tuple[Tensor, Callable[[Floats], None]]]]
         self._groups = defaultdict(list)
 
     def add(self, tensors: Mapping[_Key, Tensor]) -> dict[_Key, Floats]:
         """Returns a dictionary that has each tensor as a flat array after `receive`."""
-        arrays = {}
+        arrays: dict[_Key, Floats] = {}
         for key, tensor in tensors.items():
             values = (tensor.to_dense() if tensor.is_sparse else tensor).detach().float()
             if values.is_cpu:
                 arrays[key] = values.numpy().ravel()
             else:
-                self._groups[values.device].append((values.flatten(), arrays, key))
+                store = partial(arrays.__setitem__, key)
+                self._groups[values.device].append((values.flatten(), store))
         return arrays
 
     def receive(self) -> None:
         while self._groups:
             device, items = self._groups.popitem()
-            joined = torch.cat([values for values, _, _ in items])
+            joined = torch.cat([values for values, _ in items])
             host = _host_buffer(len(joined), joined.dtype, device).copy_(joined)
-            parts = host.split([len(values) for values, _, _ in items])
-            for part, (_, arrays, key) in zip(parts, items, strict=True):
-                arrays[key] = part.numpy()
+            parts = host.split([len(values) for values, _ in items])
+            for part, (_, store) in zip(parts, items, strict=True):
+                store(part.numpy())
 
 
 def download(tensors: Mapping[_Key, Tensor]) -> dict[_Key, Floats]:

@@ -15,10 +15,13 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 import sys
 import traceback
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
+
+# The type of the ATen operators that a dispatch mode receives has no public name.
+from torch._ops import OpOverload as Operator
 
 # Libraries register their containers with this module, such as the outputs of Transformers.
 from torch.utils import _pytree as pytree
@@ -26,7 +29,10 @@ from torch.utils import _pytree as pytree
 # PyTorch documents this class under its private name. No other mode sees the ATen operators.
 from torch.utils._python_dispatch import TorchDispatchMode
 
-__all__ = ["TorchDispatchMode", "pytree"]
+if TYPE_CHECKING:
+    from torch._guards import ShapeGuard
+
+__all__ = ["Operator", "TorchDispatchMode", "pytree"]
 
 #: pyproject.toml declares the same version, but pip enforces it only with an extra.
 OLDEST = "2.10"
@@ -78,7 +84,9 @@ def is_persistent(module: nn.Module, buffer: str) -> bool:
     return buffer not in module._non_persistent_buffers_set
 
 
-def with_parameters(state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> dict[str, Any]:
+def with_parameters(
+    state: Mapping[str, object], parameters: Mapping[str, Tensor]
+) -> dict[str, object]:
     """Replaces the parameters in the result of `Module.__getstate__`, whose keys are private."""
     return {**state, "_parameters": dict(parameters)}
 
@@ -89,7 +97,7 @@ def has_hooks(module: nn.Module) -> bool:
     return any(hooks) or any(parameter._backward_hooks for parameter in module.parameters())
 
 
-def remove_hooks(module: nn.Module, functions: Collection[Callable[..., Any]]) -> None:
+def remove_hooks(module: nn.Module, functions: Collection[Callable[..., None]]) -> None:
     """Removes forward pre-hooks and state hooks. A copy of a module has no handles for them."""
     for hooks in (
         module._load_state_dict_pre_hooks,
@@ -133,7 +141,7 @@ class Guards:
 
     def __init__(self, size: torch.SymInt) -> None:
         self._shapes = size.node.shape_env
-        self._seen: set[Any] = set()
+        self._seen: set[object] = set()
 
     def new_violation(self, sizes: Collection[int]) -> traceback.FrameSummary | None:
         """Returns the origin of a new assumption that one of `sizes` violates."""
@@ -143,7 +151,7 @@ class Guards:
                 return origin
         return None
 
-    def _is_new_violation(self, guard: Any, sizes: Collection[int]) -> bool:
+    def _is_new_violation(self, guard: "ShapeGuard", sizes: Collection[int]) -> bool:
         if guard.expr in self._seen:
             return False
         self._seen.add(guard.expr)

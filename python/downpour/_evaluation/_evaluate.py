@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -25,6 +25,8 @@ from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
+Predict = Callable[[Batch], Tensor | Mapping[str, Tensor]]
+
 BATCH_SIZE = 4096
 _CUTOFF_DEFAULT = 10
 
@@ -35,7 +37,7 @@ class _IsRetrieverError(Exception):
 
 def validator(
     worker: Worker, given: Validation, trained_on: Data | None, load: Callable[[Data], Loader]
-) -> Callable[[Sharing | None], Mapping[str, Any]]:
+) -> Callable[[Sharing | None], Mapping[str, object]]:
     """Returns the function with which a training loader validates."""
     subject = given.evaluate
     if callable(subject):
@@ -57,12 +59,12 @@ def evaluate(
     worker: Worker,
     plain: Loader,
     retrieval: _retrieval.Options,
-    predict: Callable[[Batch], Any] | None = None,
+    predict: Predict | None = None,
     outputs: Outputs = None,
     k: int | Sequence[int] | None = None,
     sampled: bool = False,
     sharing: Sharing | None = None,
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Returns the report for the data of a loader, with the model in evaluation mode."""
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
@@ -90,15 +92,15 @@ def evaluate(
 def _report(
     model: AttachedModel,
     loader: ScoredLoader,
-    predict: Callable[[Batch], Any] | None,
+    predict: Predict | None,
     outputs: Outputs,
     k: int | Sequence[int] | None,
     options: _retrieval.Options,
-) -> dict[str, Any]:
+) -> dict[str, object]:
     reading = Reading(model.native, model.module, loader.schema, outputs, predict is None)
     given = () if k is None else k if isinstance(k, Sequence) else [k]
     cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
-    function = model.module if predict is None else predict
+    function: Predict = model.module if predict is None else predict
     is_young = model.trains and model.step.pushes < _outputs.YOUNG_STEPS
     scores = _LabelScores(loader, reading, cutoffs, is_young)
     retrieval = None
@@ -114,7 +116,9 @@ def _report(
                 if loader.options.sharing:
                     raise _IsRetrieverError
                 size = loader.options.batch_size
-                retrieval = _retrieval.Retrieval(model, loader.schema, predict, options, size)
+                # The first result has shown that `predict` returns vectors.
+                vectors_of = cast("Callable[[Batch], Mapping[str, Tensor]] | None", predict)
+                retrieval = _retrieval.Retrieval(model, loader.schema, vectors_of, options, size)
                 retrieval.add(read, results)
             elif options.needs_retriever:
                 raise ValueError(
@@ -122,7 +126,7 @@ def _report(
                     "dictionary with the vectors `user` and `item`"
                 )
             else:
-                scores.add(batch, results)
+                scores.add(batch, _check.instance("the result of predict", results, Tensor))
     if retrieval is None:
         report = scores.report()
     else:
@@ -165,7 +169,7 @@ class _LabelScores:
         #: With cutoffs, each batch's scores and values of the first label, and its users.
         self._ranked: list[tuple[Tensor, Tensor, Tensor]] = []
 
-    def add(self, batch: Batch, returned: Any) -> None:
+    def add(self, batch: Batch, returned: Tensor) -> None:
         results = _as_matrix(returned, batch, len(self._labels)).to("cpu", torch.float32)
         if not self._kinds:
             self._decide(batch, returned)
@@ -204,13 +208,12 @@ class _LabelScores:
         if self._ranked:
             scores, labels, users = map(torch.cat, zip(*self._ranked, strict=True))
             ranked = metrics.rank_by_user(scores, labels, users, self._cutoffs)
-            report["coverage"] |= ranked.pop("coverage")
-            report |= ranked
+            report["coverage"] |= ranked.coverage
+            report |= ranked.values
         return report
 
 
 def _as_matrix(results: Tensor, batch: Batch, labels: int) -> Tensor:
-    _check.instance("the result of predict", results, Tensor)
     shape = [len(batch), labels]
     if list(results.shape) not in (shape, list(batch.labels.shape)):
         raise ValueError(

@@ -7,7 +7,7 @@ inferred, checked and stored (docs/reference/python.md#signatures).
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, get_args
+from typing import NamedTuple, TypeGuard, get_args
 
 import torch
 from torch import Tensor
@@ -302,7 +302,7 @@ def declared(outputs: Outputs, name: str) -> str | None:
     return outputs.get(name) if isinstance(outputs, Mapping) else outputs
 
 
-def is_retrieval(result: Any) -> bool:
+def is_retrieval(result: object) -> TypeGuard[Mapping[str, Tensor]]:
     """Returns True for a dictionary with the vectors `user` and `item`."""
     if not isinstance(result, Mapping):
         return False

@@ -8,15 +8,15 @@ does not run again, and neither the model nor the random number generators chang
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from downpour._base._torch_private import TorchDispatchMode, pytree
+from downpour._base._torch_private import Operator, TorchDispatchMode, pytree
 from downpour.nn import KeyedTensor
 from downpour.nn._rows import EmbeddingModule
 
@@ -36,9 +36,10 @@ _is_repeating = ContextVar("is_repeating", default=False)
 class _Call(NamedTuple):
     """A call of an operator, or else the rows that an embedding module returned."""
 
-    operator: Callable[..., Any] | None
-    arguments: Any
-    result: Any
+    operator: Callable[..., object] | None
+    #: The positional and the keyword arguments.
+    arguments: tuple[Sequence[object], Mapping[str, object]] | None
+    result: object
 
 
 class Recording(TorchDispatchMode):
@@ -53,7 +54,13 @@ class Recording(TorchDispatchMode):
         self._lookup_start = 0
         self._thread = threading.get_ident()
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self,
+        func: Operator,
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
         result = func(*args, **(kwargs or {}))
         # Other operators, such as collectives, may have effects beyond their tensors.
         is_wanted = func.namespace == "aten" and not _is_repeating.get()
@@ -112,7 +119,8 @@ class Recording(TorchDispatchMode):
 
         for operator, arguments, recorded in self._calls:
             if operator is None:
-                repeated = random_like(recorded)
+                assert isinstance(recorded, Tensor)
+                repeated: object = random_like(recorded)
             else:
                 args, options = pytree.tree_map_only(Tensor, substitute, arguments)
                 repeated = operator(*args, **options)

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from downpour._base._device import Floats
 from downpour._evaluation import _outputs, _probe
 from downpour._training._model import AttachedModel
 from downpour._training._session import Loop
@@ -22,6 +23,8 @@ from downpour.nn._rows import EmbeddingModule
 _log = logging.getLogger("downpour")
 
 _Result = TypeVar("_Result")
+_Args = tuple[object, ...]
+_Kwargs = dict[str, object]
 
 #: The most batches that wait for their forward pass.
 _WAITING_MAX = 64
@@ -38,7 +41,7 @@ class ProgressiveValidation:
         self._schema = schema
         self._loop = loop
         #: The first label and the weights of each batch that has no scores yet, by its number.
-        self._waiting: dict[int | None, tuple[Any, Any]] = {}
+        self._waiting: dict[int | None, tuple[Floats, Floats]] = {}
         self._has_binary_label = any(
             schema.objectives.get(label) != "regression" for label in schema.labels[:1]
         )
@@ -58,7 +61,7 @@ class ProgressiveValidation:
 
         # A plain function, so that a copy of the model does not copy this object.
         @torch.compiler.disable
-        def hook(module: torch.nn.Module, args: Any, kwargs: Any, result: Any) -> None:
+        def hook(module: torch.nn.Module, args: _Args, kwargs: _Kwargs, result: object) -> None:
             if module is model.module and isinstance(result, Tensor) and result.requires_grad:
                 self._after_forward(args, kwargs, result)
             elif module is model.root and _outputs.is_retrieval(result) and torch.is_grad_enabled():
@@ -112,7 +115,7 @@ class ProgressiveValidation:
             values = logits.detach().to("cpu", torch.float32).numpy().ravel()
             self._loop.native.score_stream(values, *targets)
 
-    def _waiting_batch(self, args: Any) -> Batch | None:
+    def _waiting_batch(self, args: _Args) -> Batch | None:
         """Returns the batch of a forward pass, unless it has been scored."""
         if self._fetches_ahead is None:
             self._fetches_ahead = self._fetched > 1
@@ -121,7 +124,7 @@ class ProgressiveValidation:
         return batch if batch is not None and batch.number in self._waiting else None
 
     @torch.no_grad()
-    def _score_vectors(self, args: Any, kwargs: Any, vectors: Mapping[str, Tensor]) -> None:
+    def _score_vectors(self, args: _Args, kwargs: _Kwargs, vectors: Mapping[str, Tensor]) -> None:
         """Asks a retriever which of two items a user chose: the sample's, or another sample's."""
         batch = self._waiting_batch(args)
         if batch is None or len(vectors["user"]) != len(batch):
@@ -140,7 +143,7 @@ class ProgressiveValidation:
         weights = (chosen_rows(batch) * (weights if len(weights) else 1)).astype(np.float32)
         self._loop.native.score_stream(margins * (2 * labels - 1), labels, weights)
 
-    def _as_served(self, args: Any, kwargs: Any, result: _Result) -> _Result:
+    def _as_served(self, args: _Args, kwargs: _Kwargs, result: _Result) -> _Result:
         """Repeats a pass in evaluation mode if a quality limit depends on it."""
         if not self._has_limit:
             return result
@@ -154,7 +157,7 @@ class ProgressiveValidation:
             served: _Result = root.forward(*args, **kwargs)
         return served
 
-    def _after_forward(self, args: Any, kwargs: Any, result: Tensor) -> None:
+    def _after_forward(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> None:
         batch = self._waiting_batch(args)
         if batch is None or not self._has_binary_label:
             return
@@ -199,7 +202,7 @@ class ProgressiveValidation:
         _outputs.require_probabilities(result.name, values)
         return values.logit(1e-7)
 
-    def _trials(self, args: Any, kwargs: Any, result: Tensor) -> Iterator[Tensor]:
+    def _trials(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> Iterator[Tensor]:
         """Records another pass on demand, because the user's loop has made the first."""
         module = self._model.module
         with ExitStack() as undo:

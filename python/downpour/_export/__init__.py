@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import NoReturn, TypedDict
 
 from tqdm.auto import tqdm
 
@@ -43,6 +43,41 @@ class Options:
     alias: str | None
 
 
+class _Table(TypedDict):
+    name: str
+    file: str | None
+    rows: int
+
+
+class _Signature(TypedDict):
+    outputs: dict[str, dict[str, str | bool | None]]
+    objectives: dict[str, str]
+    sides: dict[str, str]
+    ids: dict[str, str]
+
+
+class Exported(TypedDict, total=False):
+    """The result of `Job.export`. Only `registered` and `predictions` may be absent."""
+
+    job: str
+    checkpoint: str
+    directory: str | None
+    registered: dict[str, str | None]
+    tables: list[_Table]
+    parts: int
+    rows: int
+    dropped_rows: int
+    bytes: int
+    features: bool
+    signature: _Signature
+    scores_raw_rows: bool
+    check_difference: float | None
+    profile_rows: int
+    prediction_change: list[float] | None
+    warnings: list[str]
+    predictions: dict[str, str]
+
+
 def export(
     worker: Worker,
     path: str,
@@ -50,7 +85,7 @@ def export(
     options: Options,
     refresh: Callable[[], None],
     save: Callable[[str], str],
-) -> dict[str, Any]:
+) -> Exported:
     """Exports the model. `refresh` and `save` are the methods of `Job`."""
     session = worker.session
     destination = _check.location("path", path)
@@ -90,13 +125,14 @@ def export(
                 result = _native.export(asdict(options) | source | target, progress)
             except CheckpointError as error:
                 raise CheckpointError(f"cannot export job {session.name!r}: {error}") from None
-    exported: dict[str, Any] = json.loads(result)
+    exported: Exported = json.loads(result)
     if graph is None and worker.model is not None and not options.weights_only:
         exported["warnings"].append(
             "the export has the network that the job stored earlier, because no loader has trained "
             f"this model; if it has changed, {_EXAMPLE_HINT}"
         )
-    _signature.adopt_sides(worker.session.native, exported["signature"])
+    signature = exported["signature"]
+    _signature.adopt_sides(session.native, signature["sides"], signature["ids"])
     for warning in exported["warnings"]:
         _log.warning("%s", warning)
     return exported if graph is None else exported | {"predictions": notes}
@@ -151,10 +187,10 @@ class _Progress:
 
     def __init__(self) -> None:
         self._stage: str | None = None
-        self._bar: Any = None
+        self._bar: tqdm[NoReturn] | None = None
 
     def __call__(self, stage: str, done: int, total: int, unit: str) -> None:
-        if stage != self._stage:
+        if self._bar is None or stage != self._stage:
             self.close()
             _log.info("export: %s %d of %d %s", stage, done, total, unit)
             self._stage = stage

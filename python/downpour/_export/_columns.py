@@ -7,18 +7,37 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
+from downpour.data._keys import Ids as IdsLike
 from downpour.data._keys import _array, _is_integer
 
-Json = dict[str, Any]
+
+class Part(TypedDict, total=False):
+    """The rows of one table in an input (docs/reference/export-format.md)."""
+
+    table: str
+    features: list[str] | None
+    key: str
+    pool: str
+    weighted: bool
+    padding: int | None
+
+
+class Description(TypedDict, total=False):
+    """Where the predictor gets an input from. Its `kind` decides which other fields it has."""
+
+    kind: str
+    features: list[str]
+    range: list[int]
+    parts: list[Part]
 
 
 class Ids(NamedTuple):
     """The arguments of the model that an embedding module received unchanged."""
 
     name: str
-    value: Any
+    value: IdsLike
     dim: int
     offsets: str | None
     weights: str | None
@@ -30,11 +49,13 @@ class Input(NamedTuple):
     """A part of the example, or the result of a lookup with the IDs of each of its parts."""
 
     value: Any
-    description: Json
+    description: Description
     ids: Sequence[Ids | None] = ()
 
 
-def derive_schema(inputs: dict[str, Input], complete: set[str]) -> tuple[Json, dict[str, int]]:
+def derive_schema(
+    inputs: dict[str, Input], complete: set[str]
+) -> tuple[dict[str, object], dict[str, int]]:
     """Returns the schema, and makes the descriptions of `inputs` refer to its features.
 
     The `complete` arguments are neither padded nor cut. The second result has the length of each
@@ -57,11 +78,11 @@ def derive_schema(inputs: dict[str, Input], complete: set[str]) -> tuple[Json, d
     )
     lengths = {name: math.prod(argument.value.shape[1:]) for name, argument in arguments.items()}
     lengths |= {ids.name: ids.length for _, ids in lookups if ids.length}
-    keys: dict[str, Json] = {}
+    keys: dict[str, dict[str, str | int]] = {}
     first: dict[str, str] = {}
     required: dict[str, int] = {}
 
-    def feature(name: str, **key: Any) -> str:
+    def feature(name: str, **key: str | int) -> str:
         key |= {"column": columns[name]}
         if lengths.get(name, 1) > 1 and name not in complete:
             key |= {"pool": "padded", "max_len": lengths[name]}

@@ -6,8 +6,9 @@ docs/reference/export-format.md describes its fields.
 import base64
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -16,14 +17,17 @@ from torch import Tensor
 
 from downpour._evaluation import _outputs
 from downpour._export import _onnx, _predictions
-from downpour._export._columns import derive_schema
+from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import LastOfTies, evaluating
 from downpour._training._mirror import ExactBuffer
 from downpour._training._model import AttachedModel
+from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from onnx import ModelProto
+
 Values = dict[str, Tensor]
 
 _log = logging.getLogger("downpour")
@@ -33,8 +37,8 @@ _CHECK_ROWS = 3
 
 
 def build(
-    model: AttachedModel, example: Any, predict: Any, outputs: Any
-) -> tuple[Json, dict[str, str]]:
+    model: AttachedModel, example: object, predict: Callable[..., object] | None, outputs: Outputs
+) -> tuple[dict[str, object], dict[str, str]]:
     """Returns the network, and for each of its predictions a sentence on how it is computed."""
     if predict is not None and not callable(predict):
         raise TypeError(f"predict must be a function, got {type(predict).__name__}")
@@ -74,7 +78,10 @@ def build(
     weights = [name for name in session.used if name not in inputs]
     del proto.graph.input[len(inputs.keys() & session.names) :]
     graph = {"weights": weights, "outputs": list(results), **predictions}
-    network: Json = {"template": base64.b64encode(proto.SerializeToString()).decode(), **graph}
+    network: dict[str, object] = {
+        "template": base64.b64encode(proto.SerializeToString()).decode(),
+        **graph,
+    }
     complete: dict[str, int] = {}
     if dense.derives_schema:
         network["schema"], complete = derive_schema(inputs, ids.complete if ids else set())
@@ -85,17 +92,17 @@ def build(
         for name, feature in ids.features.items():
             inputs[name].description["parts"][0]["features"] = [feature]
     network["inputs"] = [{"name": name, **source.description} for name, source in inputs.items()]
-    _refuse_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
+    _refuse_unknown_inputs(inputs, dense.derives_schema or dense.batch is not None)
     return network | ({"check": check} if check else {}), notes
 
 
-def _refuse_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
+def _refuse_unknown_inputs(inputs: dict[str, Input], has_columns: bool) -> None:
     causes = []
-    for source in inputs:
+    for name, (_, source, _) in inputs.items():
         if source["kind"] == "argument":
-            causes.append(f"{source['name']} is not a feature or number of the job's schema")
+            causes.append(f"{name} is not a feature or number of the job's schema")
         elif any(part["features"] is None for part in source.get("parts", ())):
-            causes.append(f"the IDs of {source['name']} do not come unchanged from a column")
+            causes.append(f"the IDs of {name} do not come unchanged from a column")
     fix = (
         "Use only features and numbers, and pass bags to the embedding modules unchanged"
         if has_columns
@@ -118,7 +125,7 @@ def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
 class _Session:
     """The graph in ONNX Runtime, with the dense variables as inputs."""
 
-    def __init__(self, dense: _onnx.Dense, proto: Any, ids: IdGraph | None) -> None:
+    def __init__(self, dense: _onnx.Dense, proto: "ModelProto", ids: IdGraph | None) -> None:
         self._session = _onnx.start_session(proto)
         self._ids = ids
         self.dense = dense
@@ -244,7 +251,7 @@ class _Session:
             for name, tensor in self._values(size).items()
         }
 
-    def check(self) -> Json | None:
+    def check(self) -> dict[str, object] | None:
         """Returns PyTorch's results for synthetic values, if they are fit for a comparison.
 
         They are not if the model needs its inputs in some range, or amplifies rounding errors.

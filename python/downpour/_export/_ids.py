@@ -1,7 +1,7 @@
 """The graph that computes IDs before the lookups (docs/reference/export-format.md)."""
 
 import base64
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -9,7 +9,9 @@ from torch import Tensor
 from downpour._export import _onnx
 from downpour.errors import UsageError
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from onnx import ModelProto
+
 Values = dict[str, Tensor]
 
 #: From here on, a float32 stands for several integers.
@@ -27,7 +29,7 @@ class IdGraph:
         complete: The integer arguments that cannot have missing values.
     """
 
-    def __init__(self, dense: _onnx.Dense, whole: Any, lookups: list[str]) -> None:
+    def __init__(self, dense: _onnx.Dense, whole: "ModelProto", lookups: list[str]) -> None:
         self._dense = dense
         self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
         self.features = _distinct_outputs(dense, whole, lookups)
@@ -66,7 +68,7 @@ class IdGraph:
         """Returns the positions in a float argument at which the last digit selects a row."""
         sample = self._example | {key: self._example[key][:1] for key in self._dense.inputs}
 
-        def ids_with(position: int, value: int) -> list[Any]:
+        def ids_with(position: int, value: int) -> list[list[int]]:
             changed = sample[name].clone()
             changed.view(-1)[position] = value
             return [ids.tolist() for ids in self._run(sample | {name: changed}).values()]
@@ -110,7 +112,7 @@ class IdGraph:
                     + self._dense.diagnosis.advice_on_len()
                 )
 
-    def describe(self, complete: dict[str, int]) -> Json:
+    def describe(self, complete: dict[str, int]) -> dict[str, object]:
         """Returns the field `ids`. The inputs must have their final descriptions."""
         inputs = self._dense.inputs
         weights = [name for name in self.names if name not in inputs]
@@ -129,7 +131,9 @@ class IdGraph:
         }
 
 
-def _distinct_outputs(dense: _onnx.Dense, whole: Any, lookups: list[str]) -> dict[str, str]:
+def _distinct_outputs(
+    dense: _onnx.Dense, whole: "ModelProto", lookups: list[str]
+) -> dict[str, str]:
     """Gives repeated lookups the same output, so that `min_count` counts their IDs once."""
     nodes = whole.graph.node
     copies = {node.output[0]: node.input[0] for node in nodes if node.op_type == "Identity"}

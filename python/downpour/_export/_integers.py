@@ -4,26 +4,32 @@ That is the last release for Python 3.10, and an export may be served by another
 one that verified it (findings/onnxruntime-int64-clip.sh).
 """
 
-import importlib
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from onnxscript import ir
 
 
-def replace_comparisons(graph: Any) -> None:
+def replace_comparisons(graph: "ir.Graph") -> None:
     """Rewrites each `Clip`, `Max`, `Min` and `Sign` of int64 values in an `ir.Graph`."""
-    ir = importlib.import_module("onnxscript").ir
+    from onnxscript import ir
+
     for node in list(graph.all_nodes()):
         is_affected = node.op_type in ("Clip", "Max", "Min", "Sign")
         if is_affected and node.outputs[0].dtype == ir.DataType.INT64:
-            nodes = _equivalent(ir, node)
+            assert node.graph is not None
+            nodes = _equivalent(node)
             ir.convenience.replace_nodes_and_values(
                 node.graph, node, [node], nodes, node.outputs, nodes[-1].outputs
             )
 
 
-def _equivalent(ir: Any, node: Any) -> list[Any]:
-    nodes: list[Any] = []
+def _equivalent(node: "ir.Node") -> "list[ir.Node]":
+    from onnxscript import ir
 
-    def add(operator: str, *inputs: Any, **attributes: Any) -> Any:
+    nodes: list[ir.Node] = []
+
+    def add(operator: str, *inputs: ir.Value | None, **attributes: int) -> ir.Value:
         nodes.append(ir.node(operator, inputs, attributes))
         [output] = nodes[-1].outputs
         output.name = nodes[-1].name = f"{node.outputs[0].name}/{len(nodes)}"

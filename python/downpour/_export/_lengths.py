@@ -6,7 +6,7 @@ the model passes it to PyTorch. If the model uses it in another way, the trace f
 disagrees with the model, and the export is refused.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -49,7 +49,9 @@ class Lengths:
                 return int(factor) * PLACEHOLDER
         return None
 
-    def restore(self, args: Any, kwargs: Any) -> Any:
+    def restore(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> tuple[Sequence[object], Mapping[str, object]]:
         """Returns the arguments of one call, with the symbolic size for the placeholder."""
         if self._size is None:
             self._calls_left += 2
@@ -58,7 +60,7 @@ class Lengths:
             self._calls_left -= 1
             if self._calls_left < 0 or any(map(_has_item_per_sample, args)):
                 raise LoopError
-            return _map_integers(self._symbolic, (args, kwargs))
+            return _map_integers(self._symbolic, args), _map_integers(self._symbolic, kwargs)
         return args, kwargs
 
     def _note(self, number: int) -> int:
@@ -75,11 +77,11 @@ class Lengths:
         return size + offset if offset else size
 
 
-def _has_item_per_sample(value: Any) -> bool:
+def _has_item_per_sample(value: object) -> bool:
     return isinstance(value, list | tuple) and len(value) > 0 and len(value) % PLACEHOLDER == 0
 
 
-def _map_integers(change: Callable[[int], Any], value: Any) -> Any:
+def _map_integers(change: Callable[[int], int | torch.SymInt], value: Any) -> Any:
     if type(value) is int:
         return change(value)
     if type(value) in (list, tuple, torch.Size):

@@ -1,7 +1,7 @@
 """Lookups whose IDs the model computes. An export reads one row for each ID, without pooling."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from downpour._native import PADDING
 class Lookup(NamedTuple):
     """One call of an `Embedding` or an `EmbeddingBag` on the example."""
 
-    module: Any
+    module: nn.Embedding | nn.EmbeddingBag
     #: The flattened IDs, on the CPU.
     ids: Tensor
     #: The row of each ID, with shape `[ids, dim]`.
@@ -22,7 +22,7 @@ class Lookup(NamedTuple):
     line: str
 
     @staticmethod
-    def record(module: Any, ids: Tensor, line: str) -> "Lookup":
+    def record(module: nn.Embedding | nn.EmbeddingBag, ids: Tensor, line: str) -> "Lookup":
         found = module.find(ids)
         rows = found.rows[found.positions.flatten()].detach()
         return Lookup(module, ids.flatten().to("cpu", torch.int64, copy=True), rows, line)
@@ -42,7 +42,11 @@ class Lookup(NamedTuple):
 
 
 def result_of(
-    module: Any, rows: Tensor, ids: Tensor, offsets: None = None, weights: Tensor | None = None
+    module: nn.Embedding | nn.EmbeddingBag,
+    rows: Tensor,
+    ids: Tensor,
+    offsets: Tensor | None = None,
+    weights: Tensor | None = None,
 ) -> Tensor:
     """Returns what `module` does for these arguments, given the row of each ID."""
     rows = rows.flatten().view(*ids.shape, module.embedding_dim)

@@ -1,6 +1,6 @@
 """Makes a model run as its export will: in evaluation mode, and without mixed precision."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -69,21 +69,28 @@ class Portable(TorchFunctionMode):
         #: Whether the model enters autocast by itself.
         self.has_autocast = False
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        self,
+        func: Callable[..., object],
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
         for device in _autocasting(self._device):
             # The end of the model's autocast block restores the earlier state.
             torch.set_autocast_enabled(device, False)
             self.has_autocast = True
         self._diagnosis.observe(getattr(func, "__name__", ""))
-        args, kwargs = self._lengths.restore(args, kwargs)
-        if func is Tensor.__len__ and (length := self._lengths.of(*args)):
+        args, kwargs = self._lengths.restore(args, kwargs or {})
+        tensor = args[0] if func is Tensor.__len__ else None
+        if isinstance(tensor, Tensor) and (length := self._lengths.of(tensor)):
             self._diagnosis.observe(BATCH_LEN)
             return length
         if _torch_private.is_mask_check(func):
             # The answer only selects a kernel, and this one applies the mask as it is.
             return False
         args = [torch.float32 if arg is torch.bfloat16 else arg for arg in args]
-        kwargs = dict(kwargs or {})
+        kwargs = dict(kwargs)
         if kwargs.get("dtype") is torch.bfloat16:
             kwargs["dtype"] = torch.float32
         return _REWRITES.get(func, func)(*args, **kwargs)
@@ -95,7 +102,9 @@ class LastOfTies(TorchFunctionMode):
     #: Whether `topk` has selected whole numbers, among which ties are likely.
     ranks_integers = False
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        self, func: Callable[..., object], types: object, args: Any = (), kwargs: Any = None
+    ) -> object:
         if func not in (torch.topk, Tensor.topk):
             return func(*args, **(kwargs or {}))
         result = _last_topk(*args, **(kwargs or {}))
@@ -105,23 +114,32 @@ class LastOfTies(TorchFunctionMode):
 
 def _last_topk(
     input: Tensor, k: int, dim: int = -1, largest: bool = True, sorted: bool = True
-) -> Any:
+) -> torch.return_types.topk:
     order = input.argsort(dim=dim, descending=not largest, stable=True)
     indices = order.flip(dim).narrow(dim, 0, k)
     return torch.return_types.topk((input.gather(dim, indices), indices))
 
 
-def _squeeze(input: Tensor, *dims: Any, dim: Any = None, axis: Any = None) -> Tensor:
+_Dims = int | tuple[int, ...] | list[int]
+
+
+def _squeeze(
+    input: Tensor, *dims: _Dims, dim: _Dims | None = None, axis: _Dims | None = None
+) -> Tensor:
     """ONNX fails for a dimension that is not 1, and without any it squeezes a batch of one."""
     given = [entry for entry in (*dims, dim, axis) if entry is not None] or range(input.ndim)
-    chosen = given[0] if given and isinstance(given[0], tuple | list) else given
+    chosen = [
+        index
+        for entry in given
+        for index in (entry if isinstance(entry, tuple | list) else [entry])
+    ]
     for index in sorted({index % input.ndim for index in chosen if input.ndim}, reverse=True):
         if isinstance(input.shape[index], int) and input.shape[index] == 1:
             input = input.squeeze(index)
     return input
 
 
-_REWRITES: dict[Any, Any] = {
+_REWRITES: dict[Callable[..., object], Callable[..., object]] = {
     torch.squeeze: _squeeze,
     Tensor.squeeze: _squeeze,
     Tensor.bfloat16: Tensor.float,

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -27,7 +27,7 @@ from downpour import _native, nn
 from downpour._base import _torch_private
 from downpour._base._torch_private import pytree
 from downpour._evaluation._outputs import is_retrieval
-from downpour._export._columns import Ids, Input
+from downpour._export._columns import Description, Ids, Input, Part
 from downpour._export._diagnosis import Diagnosis, current_line
 from downpour._export._integers import replace_comparisons
 from downpour._export._lengths import Lengths
@@ -40,10 +40,18 @@ from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn._interception import intercepting
-from downpour.nn._jagged import Jagged
+from downpour.nn._jagged import Jagged, JaggedFeatures
 from downpour.nn._rows import EmbeddingModule
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from onnx import GraphProto, ModelProto
+    from onnxruntime import InferenceSession
+    from onnxscript import ir
+
+#: Receives the name and the value of a part of the example, and returns what the model gets.
+_Take = Callable[..., Any]
+_Module = nn.Embedding | nn.EmbeddingBag | nn.EmbeddingBagCollection
+_Forward = Callable[..., Tensor | nn.KeyedTensor]
 
 #: An input without values, which tells the batch size to a graph that reads no other.
 SAMPLES = "samples"
@@ -70,12 +78,12 @@ class _Hidden:
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def to(self, *args: Any, **kwargs: Any) -> "_Hidden":
+    def to(self, *args: object, **kwargs: object) -> "_Hidden":
         return self
 
     long = contiguous = cpu = to
 
-    def _refuse(self, *args: Any) -> NoReturn:
+    def _refuse(self, *args: object) -> NoReturn:
         raise UsageError(
             f"model uses {self._name} outside of a downpour.nn module, which cannot be exported; "
             "pass what it needs as a tensor of its own, with the batch as its first dimension"
@@ -89,7 +97,7 @@ class _Hidden:
 class _Batch(Batch):
     """A `Batch` whose tensors pass through `take`."""
 
-    def __init__(self, batch: Batch, prefix: str, take: Callable[..., Any]) -> None:
+    def __init__(self, batch: Batch, prefix: str, take: _Take) -> None:
         self._batch = batch
         self._prefix = prefix
         self._take = take
@@ -101,13 +109,15 @@ class _Batch(Batch):
         for name in ("labels", "weights", "users"):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
 
-    def __getitem__(self, name: str) -> Any:
-        return self._take(f"{self._prefix}keys.{name}", self._batch[name], "keys", [name])
+    def __getitem__(self, name: str) -> Tensor:
+        keys: Tensor = self._take(f"{self._prefix}keys.{name}", self._batch[name], "keys", [name])
+        return keys
 
-    def ids(self, names: Any = None) -> Any:
+    def ids(self, names: Sequence[str] | None = None) -> Tensor:
         names = list(names or self._batch.sparse.keys())
         name = f"{self._prefix}keys[{','.join(names)}]"
-        return self._take(name, self._batch.ids(names), "keys", names)
+        keys: Tensor = self._take(name, self._batch.ids(names), "keys", names)
+        return keys
 
     def bags(self, name: str) -> Bags:
         bags = self._batch.bags(name)
@@ -136,7 +146,9 @@ class Dense(torch.nn.Module):
         padded: The arguments whose missing values reach those lookups as padding.
     """
 
-    def __init__(self, attached: AttachedModel, example: Any, predict: Any) -> None:
+    def __init__(
+        self, attached: AttachedModel, example: object, predict: Callable[..., object] | None
+    ) -> None:
         super().__init__()
         model = _torch_private.uncompiled(attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
@@ -152,7 +164,7 @@ class Dense(torch.nn.Module):
             bound = inspect.signature(function).bind(*arguments)
         except TypeError as error:
             raise TypeError(f"example must be a tuple of the model's arguments: {error}") from None
-        self._arguments: Json = {}
+        self._arguments: dict[str, object] = {}
         for name, value in bound.arguments.items():
             if bound.signature.parameters[name].kind == inspect.Parameter.VAR_POSITIONAL:
                 self._arguments |= {f"{name}.{index}": item for index, item in enumerate(value)}
@@ -186,7 +198,7 @@ class Dense(torch.nn.Module):
         self.portable = Portable(attached.device, self.diagnosis, self.lengths)
         self.size = 0
 
-    def _run(self, take: Callable[..., Any], look_up: Callable[..., Any]) -> dict[str, Tensor]:
+    def _run(self, take: _Take, look_up: Callable[..., Tensor]) -> dict[str, Tensor]:
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
         # The tracer wraps a module that has two names in a proxy, which shares its attributes.
         paths = {
@@ -196,13 +208,15 @@ class Dense(torch.nn.Module):
         }
         calls: Counter[str] = Counter()
 
-        def part(path: Any, value: Any) -> Any:
+        def part(path: Sequence[object], value: object) -> object:
             if isinstance(value, Batch):
                 prefix = "" if value is self.batch else _name("input", path) + "."
                 return _Batch(value, prefix, take)
             return take(_name("input", path), value)
 
-        def intercept(forward: Callable[..., Any], module: Any, *args: Any, **kwargs: Any) -> Any:
+        def intercept(
+            forward: _Forward, module: _Module, *args: object, **kwargs: object
+        ) -> Tensor | nn.KeyedTensor:
             if (path := paths.get(id(module.definitions))) is None:
                 return forward(module, *args, **kwargs)
             calls[path] += 1
@@ -225,17 +239,20 @@ class Dense(torch.nn.Module):
 
     def record(self) -> dict[str, Tensor]:
         """Runs the real model on the example, fills `inputs`, and returns the model's outputs."""
-        handed: list[tuple[str, Any]] = []
+        handed: list[tuple[str, object]] = []
         ragged: set[str | None] = set()
         lookups: dict[str, Lookup] = {}
         lines: dict[str, str] = {}
         has_columns = self.derives_schema or self._has_schema
 
-        def take(name: str, value: Any, kind: str = "argument", features: Any = None) -> Any:
+        def take(
+            name: str, value: object, kind: str = "argument", features: list[str] | None = None
+        ) -> object:
             if isinstance(value, _SETTING):
                 return value
-            description: Json = {"kind": kind if self._has_schema else "argument"}
-            description |= {"features": features} if features and self._has_schema else {}
+            description: Description = {"kind": kind if self._has_schema else "argument"}
+            if features and self._has_schema:
+                description["features"] = features
             if isinstance(value, Tensor):
                 value = widen(value.detach()).clone(memory_format=torch.contiguous_format)
             self.inputs[name] = Input(value, description)
@@ -244,10 +261,10 @@ class Dense(torch.nn.Module):
                 ragged.add(name)
             return value
 
-        def origin(value: Any) -> str | None:
+        def origin(value: object) -> str | None:
             return next((name for name, given in handed if _is_same(given, value)), None)
 
-        def look_up(name: str, forward: Callable[..., Any], module: Any, *args: Any) -> Any:
+        def look_up(name: str, forward: _Forward, module: _Module, *args: Any) -> Tensor:
             lines[name] = current_line()
             origins = [origin(arg) for arg in args if arg is not None]
             is_flat = len(args) == 3 and args[1] is not None
@@ -262,19 +279,19 @@ class Dense(torch.nn.Module):
             if len(args) == 3 and module.mode != "sum" and origins[-1] in ragged:
                 # This bag takes no weights, so those of a feature without entries are not real.
                 args = args if args[2] is None or args[2].numel() else (*args[:2], None)
-            rows = forward(module, *args)
-            if is_computable:
-                # Other workers may change the rows, so the result must come from this reading.
-                lookups[name] = Lookup.record(module, args[0], lines[name])
-                rows = result_of(module, lookups[name].rows, *args)
+            result = forward(module, *args)
+            rows = result.values() if isinstance(result, nn.KeyedTensor) else result
             if isinstance(module, nn.EmbeddingBagCollection):
-                rows = rows.values()
                 found = self._collection_parts(module, args[0], origins[0])
             else:
+                if is_computable:
+                    # Other workers may change the rows, so the result must come from this reading.
+                    lookups[name] = Lookup.record(module, args[0], lines[name])
+                    rows = result_of(module, lookups[name].rows, *args)
                 if is_flat:
                     ragged.update(origins)
                 found = [self._part(module, args, origins, rows)]
-            description = {"kind": "rows", "parts": [part for part, _ in found]}
+            description = Description(kind="rows", parts=[part for part, _ in found])
             self.inputs[name] = Input(rows.detach(), description, [ids for _, ids in found])
             return rows
 
@@ -304,10 +321,10 @@ class Dense(torch.nn.Module):
             if not is_replaceable and not isinstance(leaf, _SETTING):
                 return None
 
-        def take(name: str, value: Any) -> Any:
+        def take(name: str, value: object) -> object:
             return features if isinstance(value, SparseFeatures) else value
 
-        def look_up(name: str, forward: Callable[..., Any], *args: Any) -> Any:
+        def look_up(name: str, forward: _Forward, *args: object) -> Tensor:
             rows = forward(*args)
             return rows.values() if isinstance(rows, nn.KeyedTensor) else rows
 
@@ -343,7 +360,7 @@ class Dense(torch.nn.Module):
         # The graph reads the batch size from its first input, which should not be one of IDs.
         self.inputs = rows | others
         if self.computed:
-            nothing = {"kind": "numbers", "range": [0, 0]}
+            nothing = Description(kind="numbers", range=[0, 0])
             self.inputs[SAMPLES] = Input(torch.empty(self.size, 0), nothing)
 
     def arrange_lookups(self) -> None:
@@ -356,7 +373,13 @@ class Dense(torch.nn.Module):
         def doubled(name: str) -> Tensor:
             return torch.cat([self.inputs[name].value] * 2)
 
-        def look_up(name: str, _: Any, module: Any, ids: Any, *args: Any) -> Tensor:
+        def look_up(
+            name: str,
+            _: _Forward,
+            module: nn.Embedding | nn.EmbeddingBag,
+            ids: Tensor,
+            *args: Tensor | None,
+        ) -> Tensor:
             if name not in self.computed:
                 return doubled(name)
             counts[name] = ids.numel()
@@ -378,7 +401,7 @@ class Dense(torch.nn.Module):
             rows = lookup.rows.unflatten(0, (self.size, -1))
             self.inputs[name] = self.inputs[name]._replace(value=rows)
 
-    def _take(self, given: Mapping[str, Tensor], name: str, value: Any, *_: Any) -> Any:
+    def _take(self, given: Mapping[str, Tensor], name: str, value: object, *_: object) -> object:
         if isinstance(value, _SETTING):
             return value
         if name not in given:
@@ -404,8 +427,12 @@ class Dense(torch.nn.Module):
                 self._fills[name] = default
 
     def _part(
-        self, module: Any, args: Any, origins: list[str | None], rows: Tensor
-    ) -> tuple[Json, Ids | None]:
+        self,
+        module: nn.Embedding | nn.EmbeddingBag,
+        args: Sequence[Any],
+        origins: list[str | None],
+        rows: Tensor,
+    ) -> tuple[Part, Ids | None]:
         """Describes a lookup, and which arguments of the model it received unchanged, if any."""
         is_bag = isinstance(module, nn.EmbeddingBag)
         is_flat = is_bag and args[1] is not None
@@ -417,10 +444,10 @@ class Dense(torch.nn.Module):
             is_known = is_flat and origins == expected[: len(origins)]
         else:
             is_known = source.get("kind") == "keys" and len(origins) == 1
-        part = {
+        part: Part = {
             "table": module.name,
             "features": source["features"] if is_known else None,
-            "pool": module.mode if is_bag else "none",
+            "pool": module.mode if isinstance(module, nn.EmbeddingBag) else "none",
             "weighted": is_weighted,
             "padding": None if module.padding_key is None else module.padding_key % 2**64,
         }
@@ -442,8 +469,8 @@ class Dense(torch.nn.Module):
         )
 
     def _collection_parts(
-        self, module: Any, sparse: Any, origin: str | None
-    ) -> list[tuple[Json, Ids | None]]:
+        self, module: nn.EmbeddingBagCollection, sparse: JaggedFeatures, origin: str | None
+    ) -> list[tuple[Part, Ids | None]]:
         names = [feature.name for feature in self.schema.features] if self.schema else None
         is_known = origin and isinstance(sparse, SparseFeatures) and sparse.keys() == names
         is_known = is_known and (self._has_schema or self.batch is None)
@@ -451,7 +478,7 @@ class Dense(torch.nn.Module):
         found = []
         for config in module.embedding_bag_configs():
             for key in config.feature_names or [config.name]:
-                part = {
+                part: Part = {
                     "table": config.name,
                     "features": [key] if is_known else None,
                     "key": key,
@@ -523,7 +550,13 @@ class Dense(torch.nn.Module):
                 tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
             given[name] = tensor.to(source.value.dtype)
 
-        def look_up(name: str, _: Any, module: Any, ids: Any, *args: Any) -> Tensor:
+        def look_up(
+            name: str,
+            _: _Forward,
+            module: nn.Embedding | nn.EmbeddingBag,
+            ids: Tensor,
+            *args: Tensor | None,
+        ) -> Tensor:
             if name in self.computed:
                 rows = given[name]
                 length = rows.shape[1]
@@ -575,10 +608,13 @@ def ids_output(lookup: str) -> str:
     return "ids" + lookup.removeprefix("rows")
 
 
-def _is_same(argument: Any, value: Any) -> bool:
+def _is_same(argument: object, value: object) -> bool:
     """Returns True if `value` is `argument`, or a view with the same elements for each sample."""
-    is_view: bool = isinstance(value, Tensor) and _torch_private.is_view_of(value, argument)
-    if not is_view:
+    if not (
+        isinstance(value, Tensor)
+        and isinstance(argument, Tensor)
+        and _torch_private.is_view_of(value, argument)
+    ):
         return value is argument
     is_whole = value.is_contiguous() and value.numel() == argument.numel()
     return bool(
@@ -586,18 +622,18 @@ def _is_same(argument: Any, value: Any) -> bool:
     )
 
 
-def _is_ids(value: Any) -> bool:
+def _is_ids(value: object) -> bool:
     """Returns True for lists of plain values and for objects that are like a KeyedJaggedTensor."""
     if isinstance(value, list | tuple):
         return not any(isinstance(leaf, Tensor | Batch) for leaf in pytree.tree_leaves(value))
     return not isinstance(value, dict)
 
 
-def _name(prefix: str, path: Any) -> str:
+def _name(prefix: str, path: Sequence[object]) -> str:
     return ".".join([prefix, *(str(entry).strip("[].'") for entry in path)])
 
 
-def convert(dense: Dense, outputs: list[str]) -> Any:
+def convert(dense: Dense, outputs: list[str]) -> "ModelProto":
     """Returns a `ModelProto` whose inputs are those of `dense`, then its variables."""
     example = dense.example()
     tensors = [example[name] for name in dense.inputs]
@@ -614,7 +650,7 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
             program = program.run_decompositions({attention: decomposed})
     names = list(dense.inputs)
     outputs = [*map(ids_output, dense.computed), *outputs]
-    converted: Any = torch.onnx.export(
+    converted = torch.onnx.export(
         program,
         (tensors,),
         input_names=names,
@@ -623,6 +659,7 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
         verbose=False,
         optimize=False,
     )
+    assert converted is not None
     # The optimizer folds constants, so the variables must have become inputs before it runs.
     _replace_variables(dense, program, converted.model.graph)
     converted.optimize()
@@ -640,7 +677,7 @@ def convert(dense: Dense, outputs: list[str]) -> Any:
     return proto
 
 
-def _keep_batched_shapes(graph: Any) -> None:
+def _keep_batched_shapes(graph: "GraphProto") -> None:
     """Keeps the shapes of the inner tensors at which the predictor can split the network."""
     for index, value in reversed(list(enumerate(graph.value_info))):
         del value.metadata_props[:]
@@ -649,7 +686,9 @@ def _keep_batched_shapes(graph: Any) -> None:
             del graph.value_info[index]
 
 
-def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, set[str]]:
+def extract(
+    whole: "ModelProto", outputs: list[str], sized: Sequence[str]
+) -> tuple["ModelProto", set[str]]:
     """Returns the part of a `ModelProto` that computes `outputs`, and the inputs that it reads.
 
     The part takes the batch size from one of `sized` that it reads anyway, or else the first.
@@ -681,13 +720,14 @@ def extract(whole: Any, outputs: list[str], sized: Sequence[str]) -> tuple[Any, 
     return part, read
 
 
-def _is_batch_size(node: Any) -> bool:
+def _is_batch_size(node: "ir.Node") -> bool:
     bounds = {"start": 0} | {name: attribute.value for name, attribute in node.attributes.items()}
     is_first_size = node.op_type == "Shape" and bounds == {"start": 0, "end": 1}
-    return is_first_size and str(node.inputs[0].shape[0]) == "batch"
+    source = node.inputs[0] if is_first_size else None
+    return source is not None and source.shape is not None and str(source.shape[0]) == "batch"
 
 
-def start_session(proto: Any) -> Any:
+def start_session(proto: "ModelProto") -> "InferenceSession":
     runtime = importlib.import_module("onnxruntime")
     options = runtime.SessionOptions()
     options.intra_op_num_threads = 1
@@ -697,11 +737,13 @@ def start_session(proto: Any) -> Any:
     )
 
 
-def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
+def _replace_variables(
+    dense: Dense, program: torch.export.ExportedProgram, graph: "ir.Graph"
+) -> None:
     """Replaces the initializers that hold dense variables by `float32` inputs of the graph."""
-    ir = importlib.import_module("onnxscript").ir
+    from onnxscript import ir
 
-    def place(tensor: Tensor) -> tuple[Any, ...]:
+    def place(tensor: Tensor) -> tuple[int, torch.Size, tuple[int, ...], torch.dtype]:
         return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
     # Tied weights have several names, and only their memory shows that they are one variable.
@@ -709,15 +751,17 @@ def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
     tensors = {**program.state_dict, **program.constants}
     inputs = {}
     for key, old in list(graph.initializers.items()):
-        tensor: Any = tensors.get(key)
-        is_dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
-        if not is_dense or (name := names.get(place(tensor))) is None:
+        tensor = tensors.get(key)
+        if not isinstance(tensor, Tensor) or tensor.layout != torch.strided:
+            continue
+        if (name := names.get(place(tensor))) is None:
             continue
         if name not in inputs:
             kind = ir.TensorType(ir.DataType.FLOAT)
             shape = ir.Shape(dense.variables[name].encode().shape)
             inputs[name] = ir.Value(name=name, type=kind, shape=shape)
             graph.inputs.append(inputs[name])
+        assert old.dtype is not None
         nodes = _decoding_nodes(dense.variables[name], inputs[name], old.dtype)
         new = nodes[-1].outputs[0]
         new.type = old.type
@@ -727,16 +771,19 @@ def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
         del graph.initializers[key]
 
 
-def _decoding_nodes(variable: Variable, stored: Any, dtype: Any) -> list[Any]:
+def _decoding_nodes(
+    variable: Variable, stored: "ir.Value", dtype: "ir.DataType"
+) -> "list[ir.Node]":
     """Returns the nodes that compute a tensor from its variable, as `Variable.decode` does."""
-    ir = importlib.import_module("onnxscript").ir
+    from onnxscript import ir
+
     nodes = []
 
-    def add(operator: str, *inputs: Any, **attributes: Any) -> Any:
+    def add(operator: str, *inputs: ir.Value, **attributes: int) -> ir.Value:
         nodes.append(ir.node(operator, inputs, attributes))
         return nodes[-1].outputs[0]
 
-    def part(parts: Any, index: int) -> Any:
+    def part(parts: ir.Value, index: int) -> ir.Value:
         return add("Gather", parts, add("Constant", value_int=index))
 
     if not isinstance(variable, ExactBuffer):
@@ -747,7 +794,7 @@ def _decoding_nodes(variable: Variable, stored: Any, dtype: Any) -> list[Any]:
     else:
         digits = add("Cast", stored, to=int(ir.DataType.INT64))
         value = part(digits, 0)
-        for index in range(1, stored.shape[0]):
+        for index in range(1, len(variable.encode())):
             factor = add("Constant", value_int=2 ** (_exact.DIGIT_BITS * index))
             value = add("Add", value, add("Mul", part(digits, index), factor))
     add("Cast", value, to=int(dtype))

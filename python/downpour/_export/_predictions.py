@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -37,7 +36,7 @@ def describe(
     dense: Dense,
     tensors: Mapping[str, Tensor],
     outputs: Outputs,
-) -> tuple[dict[str, Any], dict[str, str]]:
+) -> tuple[dict[str, object], dict[str, str]]:
     """Returns the graph's `predictions` and `doubt` for its `tensors`, and a sentence on each."""
     schema = dense.schema
     batch = dense.batch

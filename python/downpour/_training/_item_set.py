@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from downpour import _native
 from downpour._base._device import Floats
@@ -78,7 +79,7 @@ class Snapshot(NamedTuple):
 class _Observation(NamedTuple):
     counts: Counts
     inputs: Inputs
-    order: tuple[int, Keys]
+    order: tuple[int, NDArray[np.integer]]
 
 
 class SharedItems:

@@ -321,13 +321,14 @@ class AttachedModel:
             if (rows := module.initial_rows) is None:
                 continue
             module.initial_rows = rows._replace(is_loaded=False)
-            if module.name in uploaded:
+            name = module.definitions["rows"].name
+            if name in uploaded:
                 continue
             if rows.is_loaded:
-                ignored.add(module.name)
+                ignored.add(name)
             if self._hides_padding_row(module, rows):
                 raise UsageError(
-                    f"table {module.name!r} of job {self.session.name!r} has a row for "
+                    f"table {name!r} of job {self.session.name!r} has a row for "
                     "padding_idx, but this model's is zero; initialize the model like the one that "
                     "trained"
                 )

@@ -108,10 +108,12 @@ class StateDicts:
         tables = set(session.native.variables()) & set(model.tables) if model else ()
         if not tables:
             return Stamp(session.name)
-        stamp = Stamp.from_json(session.native.model_version(min(tables)))
-        return session.saves.with_checkpoint(
-            replace(stamp, job=session.name, passes=session.passes())
+        found = session.native.model_version(min(tables))
+        checkpoint = None if found.checkpoint is None else Checkpoint(*found.checkpoint)
+        stamp = Stamp(
+            session.name, found.life, found.step, found.version, checkpoint, session.passes()
         )
+        return session.saves.with_checkpoint(stamp)
 
     def add_entry(self, model: Model, destination: MutableMapping[str, Tensor], key: str) -> None:
         # All modules of one state dict must name the same state, while other workers train on.

@@ -4,14 +4,15 @@ import copy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour import _native
-from downpour._base._device import Upload
+from downpour._base._device import Floats, Upload
 from downpour.data._schema import Schema
 
 
@@ -92,7 +93,7 @@ class Batch:
         self.numbers = torch.from_numpy(arrays["numbers"].reshape(size, len(schema.numbers)))
         matrix = arrays["labels"].reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
-        self.host_labels: dict[str, Any] = dict(zip(schema.labels, matrix.T, strict=True))
+        self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
         labels = torch.from_numpy(matrix)
         self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
         self.weights = optional("weights")
@@ -101,7 +102,10 @@ class Batch:
         #: The loader's number for the batch, which copies on other devices keep.
         self.number: int | None = arrays.get("number")
         #: A number that identifies the data, and each sample's position in it before the shuffle.
-        self.order: tuple[int, Any] = arrays.get("order") or (0, np.zeros(size, np.uint64))
+        self.order: tuple[int, NDArray[np.integer]] = arrays.get("order") or (
+            0,
+            np.zeros(size, np.uint64),
+        )
         lengths = arrays["lengths"].reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self.longest: list[int] = lengths.max(1).tolist()
@@ -109,7 +113,7 @@ class Batch:
     def __len__(self) -> int:
         return len(self.numbers)
 
-    def __iter__(self) -> Any:
+    def __iter__(self) -> NoReturn:
         raise TypeError("a Batch cannot be unpacked; use batch[name], .numbers and .labels")
 
     def __repr__(self) -> str:

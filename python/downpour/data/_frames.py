@@ -6,17 +6,24 @@ same keys and numbers (docs/reference/schema.md#values).
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from downpour.errors import DataError
+
+if TYPE_CHECKING:
+    import pandas
+    import polars
+
+_Arrow: TypeAlias = "pa.Table | pa.RecordBatch | polars.DataFrame"
 
 _LISTS = (list, tuple, np.ndarray)
 _VECTOR_FIELDS = ("type", "size", "indices", "values")
@@ -31,10 +38,18 @@ def _is(value: object, module: str, *classes: str) -> bool:
     )
 
 
-def column_names(frame: Any, argument: str) -> list[Any]:
+def _is_pandas(frame: object) -> "TypeGuard[pandas.DataFrame]":
+    return _is(frame, "pandas", "DataFrame")
+
+
+def _is_polars(frame: object) -> "TypeGuard[polars.DataFrame]":
+    return _is(frame, "polars", "DataFrame")
+
+
+def column_names(frame: object, argument: str) -> list[Hashable]:
     if isinstance(frame, pa.Table | pa.RecordBatch):
         return list(frame.schema.names)
-    if _is(frame, "pandas", "DataFrame") or _is(frame, "polars", "DataFrame"):
+    if _is_pandas(frame) or _is_polars(frame):
         return list(frame.columns)
     if isinstance(frame, Mapping):
         return list(frame)
@@ -44,7 +59,7 @@ def column_names(frame: Any, argument: str) -> list[Any]:
     )
 
 
-def select(frame: Any, names: Sequence[str], subject: str = "input") -> Any:
+def select(frame: object, names: Sequence[str], subject: str = "input") -> _Arrow:
     """Returns a source of an Arrow stream with the columns `names`, or with their structs."""
     try:
         return _select(frame, names)
@@ -52,9 +67,9 @@ def select(frame: Any, names: Sequence[str], subject: str = "input") -> Any:
         raise DataError(f"{subject}: {error}") from None
 
 
-def records(frame: Any, name: str) -> Any:
+def records(frame: object, name: str) -> "pa.Array | None":
     """Converts a column of Python dictionaries to structs, as pandas does for a Parquet file."""
-    if isinstance(frame, Mapping) or _is(frame, "pandas", "DataFrame"):
+    if isinstance(frame, Mapping) or _is_pandas(frame):
         with suppress(*_NOT_CONVERTIBLE):
             array = pa.array(frame[name], from_pandas=True)
             if pa.types.is_struct(getattr(array.type, "value_type", array.type)):
@@ -62,13 +77,13 @@ def records(frame: Any, name: str) -> Any:
     return None
 
 
-def _select(frame: Any, names: Sequence[str]) -> Any:
+def _select(frame: Any, names: Sequence[str]) -> _Arrow:
     present = column_names(frame, "frame")
     sources = {name: _source(name, present) for name in names}
     needed = list(dict.fromkeys(sources.values()))
     if isinstance(frame, pa.Table | pa.RecordBatch):
         return frame.select(needed)
-    if _is(frame, "polars", "DataFrame"):
+    if _is_polars(frame):
         frame = type(frame)([frame.get_column(name) for name in needed])
         types = {name: _polars_type(dtype) for name, dtype in frame.schema.items()}
         return frame if types == dict(frame.schema) else frame.cast(types)
@@ -90,14 +105,14 @@ def _select(frame: Any, names: Sequence[str]) -> Any:
     return pa.table(columns)
 
 
-def like(frame: Any, columns: Mapping[str, Any]) -> Any:
+def like(frame: Any, columns: Mapping[str, NDArray[np.float32]]) -> Any:
     """Returns a frame of the same kind as `frame`, with these arrays of one or two dimensions."""
-    if _is(frame, "pandas", "DataFrame"):
+    if _is_pandas(frame):
         data = {
             name: column if column.ndim == 1 else list(column) for name, column in columns.items()
         }
         return sys.modules["pandas"].DataFrame(data, index=frame.index)
-    if _is(frame, "polars", "DataFrame"):
+    if _is_polars(frame):
         polars = sys.modules["polars"]
         return polars.DataFrame([polars.Series(name, column) for name, column in columns.items()])
     if isinstance(frame, Mapping):
@@ -105,14 +120,14 @@ def like(frame: Any, columns: Mapping[str, Any]) -> Any:
     return type(frame).from_pydict({name: _from_numpy(column) for name, column in columns.items()})
 
 
-def parent(name: str, present: Sequence[Any]) -> str | None:
+def parent(name: str, present: Sequence[Hashable]) -> str | None:
     """Returns the column that is `name`, or that has it as a field."""
     while name not in present and "." in name:
         name = name.rpartition(".")[0]
     return name if name in present else None
 
 
-def _source(name: str, present: Sequence[Any]) -> str:
+def _source(name: str, present: Sequence[Hashable]) -> str:
     source = parent(name, present)
     if source is None:
         known = ", ".join(map(str, present[:60])) + (", ..." if len(present) > 60 else "")
@@ -122,7 +137,7 @@ def _source(name: str, present: Sequence[Any]) -> str:
     return source
 
 
-def _polars_type(dtype: Any) -> Any:
+def _polars_type(dtype: "polars.DataType") -> "polars.DataType":
     """Replaces the types that Polars exports in a form that is not valid Arrow (see findings/)."""
     polars = sys.modules["polars"]
     if str(dtype) in ("Int128", "UInt128", "Null"):
@@ -138,7 +153,7 @@ def _polars_type(dtype: Any) -> Any:
     return dtype
 
 
-def _typed(column: Any) -> Any:
+def _typed(column: Any) -> "pa.Array | pa.ChunkedArray | None":
     """Converts a column that has one type. Returns None for a column of Python objects."""
     if isinstance(column, pa.Array | pa.ChunkedArray):
         return column
@@ -161,18 +176,18 @@ def _typed(column: Any) -> Any:
     return None
 
 
-def _from_numpy(array: Any) -> Any:
+def _from_numpy(array: NDArray[np.generic]) -> pa.Array:
     if array.ndim == 2:
         return pa.FixedSizeListArray.from_arrays(pa.array(array.reshape(-1)), array.shape[1])
     return pa.array(array)
 
 
-def _fields(values: list[Any], path: str) -> list[Any]:
+def _fields(values: list[object], path: str) -> list[object]:
     """Returns the field at a dotted path of each dictionary, also inside lists."""
     found = False
     records = False
 
-    def field(value: Any, path: str) -> Any:
+    def field(value: object, path: str) -> object:
         nonlocal found, records
         if isinstance(value, _LISTS):
             return [field(item, path) for item in value]
@@ -199,7 +214,7 @@ def is_missing(value: object) -> bool:
     return value is None or type(value).__name__ in ("NAType", "NaTType")
 
 
-def _from_objects(values: list[Any]) -> Any:
+def _from_objects(values: list[object]) -> pa.Array:
     types = set(map(type, values))
     if not types <= {str, int, type(None)}:
         values = [None if is_missing(value) else value for value in values]
@@ -213,13 +228,13 @@ def _from_objects(values: list[Any]) -> Any:
     return pa.array([to_text(value) for value in values], pa.large_binary())
 
 
-def _from_collections(values: list[Any]) -> Any:
+def _from_collections(values: list[Any]) -> pa.Array:
     """Converts lists, maps or Spark vectors. A single value among lists is a list of one."""
     present = [value for value in values if value is not None]
     if all(isinstance(value, Mapping) and tuple(value) == _VECTOR_FIELDS for value in present):
         return pa.array(values)
 
-    def items(value: Any) -> Any:
+    def items(value: object) -> Collection[object]:
         if isinstance(value, Mapping):
             return value.items()
         return () if value is None else value if isinstance(value, _LISTS) else (value,)

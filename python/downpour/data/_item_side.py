@@ -50,8 +50,8 @@ class ItemSide:
         # A warm start must not take rows that mean something else.
         columns = [column for column, side in self.signature.sides.items() if side != "user"]
         spec = Schema(schema.native.select(columns)).spec
-        kinds = ("key", "bucket", "cross", "number")
-        sections = [section | {"dim": 0} for kind in kinds for section in spec.get(kind, ())]
+        kinds = (spec.get("key"), spec.get("bucket"), spec.get("cross"), spec.get("number"))
+        sections = [{**section, "dim": 0} for kind in kinds for section in kind or ()]
         text = json.dumps([sorted(self.names), sections], sort_keys=True)
         self.layout = hashlib.sha256(text.encode()).hexdigest()[:8]
 

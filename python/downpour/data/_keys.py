@@ -4,7 +4,8 @@ import datetime
 import decimal
 import numbers
 import uuid
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -16,7 +17,7 @@ from downpour._base import _check
 Keys = NDArray[np.int64]
 
 #: A tensor, an array or nested lists of integers or strings.
-Ids = Any
+Ids = ArrayLike | Sequence[object]
 
 _EXPECTED = "integers or strings"
 
@@ -41,7 +42,7 @@ def _hash(table: str, items: list[Any], argument: str) -> Keys:
         raise ValueError(f"{argument}: {error}") from None
 
 
-def _as_text(item: Any) -> Any:
+def _as_text(item: object) -> str | bytes | None:
     """Returns a typed value as a CSV file has it, which the native module makes canonical."""
     if item is None or isinstance(item, str | bytes):
         return item
@@ -70,7 +71,7 @@ def _is_integer(item: object) -> bool:
     return isinstance(item, numbers.Integral) and not isinstance(item, bool)
 
 
-def _array(ids: Ids, argument: str, kinds: str = "iuUSOT") -> NDArray[Any]:
+def _array(ids: Ids, argument: str, kinds: str = "iuUSOT") -> NDArray[np.generic]:
     if isinstance(ids, torch.Tensor):
         is_refused = ids.dtype == torch.bool and "b" not in kinds
         if ids.is_floating_point() or ids.is_complex() or is_refused:
@@ -200,6 +201,6 @@ class KeyKinds:
         )
 
 
-def is_nested(ids: Any) -> bool:
+def is_nested(ids: object) -> TypeGuard[Sequence[Sequence[object]]]:
     """Returns True for a list of lists, whose lengths may differ."""
     return isinstance(ids, list | tuple) and all(isinstance(bag, list | tuple) for bag in ids)

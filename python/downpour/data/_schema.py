@@ -4,7 +4,7 @@ import copy
 import json
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from downpour import _native
 from downpour._base import _check
@@ -29,6 +29,32 @@ class Feature(NamedTuple):
     weighted: bool
     #: The end of a list that `max_len` keeps: "first" or "last".
     keep: str = "first"
+
+
+class LabelSpec(TypedDict, total=False):
+    column: str
+    loss_weight: float
+    positive_weight: float
+    negative_weight: float
+    negative_sampling_rate: float
+
+
+class ColumnSpec(TypedDict, total=False):
+    name: str
+    aliases: list[str]
+
+
+class Spec(TypedDict, total=False):
+    """The settings of a schema, as far as the package reads them. The dictionary has all."""
+
+    weight: str
+    user: str
+    column: list[ColumnSpec]
+    key: list[dict[str, object]]
+    bucket: list[dict[str, object]]
+    cross: list[dict[str, object]]
+    number: list[dict[str, object]]
+    label: list[LabelSpec]
 
 
 class Schema:
@@ -69,15 +95,18 @@ class Schema:
         elif not isinstance(source, _native.Schema):
             source = _native.Schema.load(_check.path("schema", source))
         self.native: _native.Schema = source
-        described = json.loads(source.describe())
-        self.spec: dict[str, Any] = described["spec"]
+        self.spec: Spec = json.loads(source.to_json())
         self.storage = {
-            table: Storage(**settings) for table, settings in described["storage"].items()
+            table: Storage(**settings)  # type: ignore[arg-type]
+            for table, settings in source.storage().items()
         }
-        self.features = tuple(Feature(**feature) for feature in described["features"])
-        self.numbers: tuple[str, ...] = tuple(described["numbers"])
-        self.labels: tuple[str, ...] = tuple(described["labels"])
-        self.objectives: dict[str, str] = described["objectives"]
+        self.features = tuple(
+            Feature(*(getattr(feature, field) for field in Feature._fields))
+            for feature in source.features()
+        )
+        self.numbers = tuple(source.numbers())
+        self.labels = tuple(source.labels())
+        self.objectives = source.objectives()
 
     @classmethod
     def infer(
@@ -109,7 +138,7 @@ class Schema:
         native, notes = _native.Schema.infer(source.paths, None if label is None else labels)
         for note in notes:
             _log.warning("Schema.infer: %s", note)
-        return cls(cls(native).spec | settings)
+        return cls(cls(native).to_dict() | settings)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a copy of the settings, which can be changed and passed to `Schema`.
@@ -119,7 +148,7 @@ class Schema:
             >>> downpour.Schema(settings | {"dim": 32}).features[0].dim
             32
         """
-        return copy.deepcopy(self.spec)
+        return copy.deepcopy(dict(self.spec))
 
     def open(self, data: Data, *, trains: bool = False, has_labels: bool = True) -> Source:
         """Opens `data` for this schema. Only a training frame must have the sample weights."""
@@ -146,7 +175,7 @@ class Schema:
         index = [own.name for own in self.features].index(feature)
         return set(self.native.sharing_keys_with(index)) - {feature}
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[type["Schema"], tuple[Spec]]:
         return Schema, (self.spec,)
 
     def __repr__(self) -> str:
@@ -154,9 +183,9 @@ class Schema:
         return f"<downpour.Schema: {counts}, labels {list(self.labels)}>"
 
 
-def sampling_rate(spec: Mapping[str, Any]) -> float | None:
+def sampling_rate(spec: Spec) -> float | None:
     """Returns the `negative_sampling_rate`, which only a schema with one label can have."""
     return next((label.get("negative_sampling_rate") for label in spec.get("label", ())), None)
 
 
-SchemaSource = Schema | _native.Schema | Mapping[str, Any] | _check.Path
+SchemaSource = Schema | _native.Schema | Mapping[str, object] | _check.Path

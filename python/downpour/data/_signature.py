@@ -4,7 +4,7 @@ import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
 from downpour import _native
 from downpour._base import _check
@@ -93,22 +93,21 @@ class Signature:
                 f"item must name the feature with the item's ID and then its other inputs, got "
                 f"{item}; the schema has {sorted(inputs)}"
             )
-        return _parse(schema.native.retriever(sorted(inputs - set(item)), item))
+        return _from_native(schema.native.retriever(sorted(inputs - set(item)), item))
 
 
-def _parse(text: str) -> Signature:
-    fields = json.loads(text)
-    outputs = {name: Output(**output) for name, output in fields.pop("outputs").items()}
-    return Signature(outputs, **fields)
+def _from_native(native: _native.Signature) -> Signature:
+    outputs = {name: Output(*fields) for name, fields in native.outputs.items()}
+    return Signature(outputs, native.objectives, native.sides, native.ids)
 
 
 def read(job: _native.Job) -> Signature:
-    return _parse(job.signature())
+    return _from_native(job.signature())
 
 
 def store(job: _native.Job, given: Signature) -> Signature:
     """Adds to the job's signature, and returns the result. Inferred outputs only fill gaps."""
-    return _parse(job.store_signature(json.dumps(dataclasses.asdict(given))))
+    return _from_native(job.store_signature(json.dumps(dataclasses.asdict(given))))
 
 
 def declared_by(module: object) -> Signature:
@@ -136,8 +135,8 @@ def adopt(job: _native.Job, module: object) -> None:
     store(job, dataclasses.replace(declared, outputs=outputs))
 
 
-def adopt_sides(job: _native.Job, exported: Mapping[str, Any]) -> None:
+def adopt_sides(job: _native.Job, sides: Mapping[str, str], ids: Mapping[str, str]) -> None:
     """Stores the sides and IDs in the signature of an export, which has examined the network."""
     # Without a schema, the columns are the arguments of one export.
-    if exported["sides"] and job.schema() is not None:
-        store(job, Signature(sides=exported["sides"], ids=exported["ids"]))
+    if sides and job.schema() is not None:
+        store(job, Signature(sides=sides, ids=ids))

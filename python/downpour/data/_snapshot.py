@@ -3,8 +3,8 @@
 import hashlib
 import io
 import logging
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any
+from collections.abc import Collection, Hashable, Iterator, Sequence
+from typing import TypeAlias
 
 import numpy as np
 import pyarrow as pa
@@ -18,12 +18,13 @@ _log = logging.getLogger("downpour")
 
 #: The rows of a row group. They decide the splits, and so are part of a job's position.
 _GROUP_ROWS = 1 << 16
+_Buffer: TypeAlias = "bytes | memoryview | pa.Buffer"
 _TEXT_TYPES = {pa.string(), pa.large_string(), pa.string_view()}
 _TEXT_TYPES |= {pa.binary(), pa.large_binary(), pa.binary_view()}
 
 
 def take(
-    argument: str, frame: Any, names: Sequence[str] | None, optional: Collection[str | None]
+    argument: str, frame: object, names: Sequence[str] | None, optional: Collection[str | None]
 ) -> tuple[int, bytes]:
     """Returns a hash of the values of the columns `names`, or of all, and their Parquet file."""
     present = _frames.column_names(frame, argument)
@@ -42,13 +43,13 @@ def take(
         raise DataError(f"{argument}: the frame cannot be read ({error}); {fix}") from None
 
 
-def _table(argument: str, frame: Any, names: Sequence[str]) -> Any:
+def _table(argument: str, frame: object, names: Sequence[str]) -> pa.Table:
     selected = _frames.select(frame, names, argument)
     # Unlike its stream, the `to_arrow` of Polars avoids types that older Parquet writers lack.
     return selected.to_arrow() if hasattr(selected, "to_arrow") else pa.table(selected)
 
 
-def _all_columns(argument: str, frame: Any, present: Sequence[Any]) -> Any:
+def _all_columns(argument: str, frame: object, present: Sequence[Hashable]) -> pa.Table:
     columns = {}
     for name in present:
         if not isinstance(name, str):
@@ -61,7 +62,7 @@ def _all_columns(argument: str, frame: Any, present: Sequence[Any]) -> Any:
     return pa.table(columns)
 
 
-def _write(table: Any) -> tuple[int, bytes]:
+def _write(table: pa.Table) -> tuple[int, bytes]:
     digest = hashlib.sha256(repr(table.column_names).encode())
     file = io.BytesIO()
     schema = _decoded(table.slice(0, 1)).schema
@@ -76,7 +77,7 @@ def _write(table: Any) -> tuple[int, bytes]:
     return int.from_bytes(digest.digest()[:8], "big"), file.getvalue()
 
 
-def _decoded(table: Any) -> Any:
+def _decoded(table: pa.Table) -> pa.Table:
     """Expands categorical columns, whose whole dictionary Parquet would repeat in every group."""
     for index, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
         if pa.types.is_dictionary(field.type):
@@ -88,7 +89,7 @@ def _decoded(table: Any) -> Any:
     return table
 
 
-def _contents(array: Any) -> Iterator[Any]:
+def _contents(array: pa.Array) -> Iterator[_Buffer]:
     """Yields buffers that depend on the values of an array, but not on how they are stored."""
     if isinstance(array, pa.ExtensionArray):
         yield array.type.extension_name.encode()
@@ -98,37 +99,37 @@ def _contents(array: Any) -> Iterator[Any]:
     array = _plain(array)
     kind = array.type
     is_missing = array.is_null(nan_is_null=True)
-    yield is_missing.to_numpy(zero_copy_only=False)
+    yield is_missing.to_numpy(zero_copy_only=False).data
     if pa.types.is_struct(kind):
         for field, values in zip(kind, array.flatten(), strict=True):
             yield field.name.encode()
             yield from _contents(values)
     elif pa.types.is_nested(kind):
-        yield pc.list_value_length(array).drop_null().to_numpy().astype(np.int64)
+        yield pc.list_value_length(array).drop_null().to_numpy().astype(np.int64).data
         yield from _contents(array.flatten())
     elif len(values := array.filter(pc.invert(is_missing))):
         yield from _values(values)
 
 
-def _plain(array: Any) -> Any:
+def _plain(array: pa.Array) -> pa.Array:
     kind = array.type
     if pa.types.is_map(kind):
         return array.cast(pa.list_(pa.struct([("key", kind.key_type), ("value", kind.item_type)])))
     return array.cast(pa.large_binary()) if kind in _TEXT_TYPES else array
 
 
-def _values(array: Any) -> Iterator[Any]:
+def _values(array: pa.Array) -> Iterator[_Buffer]:
     """Like `_contents`, for a new, flat array without missing values."""
     if pa.types.is_boolean(array.type):
-        yield array.to_numpy(zero_copy_only=False)
+        yield array.to_numpy(zero_copy_only=False).data
     elif pa.types.is_integer(array.type):
         integers = array.to_numpy()
         yield b"signed" if integers.min() < 0 else b"unsigned"
-        yield integers.astype(np.int64)
+        yield integers.astype(np.int64).data
     elif pa.types.is_large_binary(array.type):
         _, offsets, text = array.buffers()
         offsets = np.frombuffer(offsets, np.int64, len(array) + 1, 8 * array.offset)
-        yield np.diff(offsets)
+        yield np.diff(offsets).data
         yield text[offsets[0] : offsets[-1]]
     else:
         width = array.type.byte_width

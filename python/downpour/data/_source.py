@@ -1,7 +1,7 @@
 """Turns a `data` argument, which holds paths or a frame, into paths for the native module."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from downpour import _native
 from downpour._base import _check
@@ -9,11 +9,15 @@ from downpour._base import _check
 
 class _Table(Protocol):
     @property
-    def columns(self) -> Any: ...
+    def columns(self) -> object: ...
 
 
 #: Paths, a pandas or Polars DataFrame, an Arrow table, or a dictionary of columns.
-Data = _check.Path | Iterable[_check.Path] | _Table | Mapping[str, Any]
+Data = _check.Path | Iterable[_check.Path] | _Table | Mapping[str, object]
+
+
+#: The paths of a `Source`, and the hash and the file of its frame.
+_State = tuple[tuple[str, ...], tuple[int, bytes] | None]
 
 
 def is_frame(data: Data) -> bool:
@@ -55,9 +59,9 @@ class Source:
     def is_frame(self) -> bool:
         return self._frame is not None
 
-    def __getstate__(self) -> tuple[Any, ...]:
+    def __getstate__(self) -> _State:
         return self.paths, self._copy
 
-    def __setstate__(self, state: tuple[Any, ...]) -> None:
+    def __setstate__(self, state: _State) -> None:
         self.paths, self._copy = state
         self._frame = None if self._copy is None else _native.Frame(*self._copy)

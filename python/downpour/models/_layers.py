@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -12,7 +11,7 @@ from downpour import Batch, Schema
 from downpour.init import Initializer
 from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
 
-SchemaSource = Schema | Mapping[str, Any] | str | os.PathLike[str]
+SchemaSource = Schema | Mapping[str, object] | str | os.PathLike[str]
 
 
 def pooled_tables(

@@ -138,7 +138,8 @@ def _with_item(schema: Schema) -> Schema:
     if [feature.pooling for feature in schema.features] != ["padded"]:
         return schema
     [history] = schema.features
-    [section] = schema.spec["key"]
+    settings = schema.to_dict()
+    [section] = settings["key"]
     if history.name == "item" or history.keep != "last":
         raise ValueError(
             f'feature {history.name!r} must have `keep = "last"`, and another name than the '
@@ -146,7 +147,7 @@ def _with_item(schema: Schema) -> Schema:
         )
     item = {name: section[name] for name in ("dim", "raw", "salt") if name in section}
     item |= {"column": "item", "table": history.table, "last_of": history.name}
-    return Schema(schema.spec | {"key": [item, section]})
+    return Schema(settings | {"key": [item, section]})
 
 
 def _is_last(history: Tensor) -> Tensor:

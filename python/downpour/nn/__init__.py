@@ -14,12 +14,14 @@ The modules work once the model has been passed to `Job.optimizer` or `Job.attac
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from numpy.typing import ArrayLike
 from torch import Tensor
+from torch.types import Device
 
 from downpour._base import _check
 from downpour.data._batch import SparseFeatures
@@ -30,7 +32,7 @@ from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
 from downpour.nn._interception import interceptable
 from downpour.nn._items import ItemSet
-from downpour.nn._jagged import Jagged, KeyedTensor, check_offsets, check_weights
+from downpour.nn._jagged import Jagged, JaggedFeatures, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
 
@@ -57,8 +59,8 @@ class _SingleTable(EmbeddingModule):
         padding_idx: int | str | None,
         max_norm: float | None,
         weight: Tensor | None,
-        device: Any,
-        dtype: Any,
+        device: Device,
+        dtype: torch.dtype | None,
     ) -> None:
         if max_norm is not None:
             raise ValueError("max_norm is not supported; normalize the module's output instead")
@@ -80,10 +82,10 @@ class _SingleTable(EmbeddingModule):
     def from_pretrained(
         cls: type[_Module],
         name: str,
-        embeddings: Any,
-        ids: Ids = None,
+        embeddings: ArrayLike,
+        ids: Ids | None = None,
         freeze: bool = True,
-        **options: Any,
+        **options: object,
     ) -> _Module:
         """Creates a module whose table starts with the given rows.
 
@@ -177,7 +179,7 @@ class Embedding(_SingleTable):
         sparse: bool = False,
         _weight: Tensor | None = None,
         _freeze: bool = False,
-        device: Any = None,
+        device: Device = None,
         dtype: torch.dtype | None = None,
         *,
         init: Initializer | None = None,
@@ -210,7 +212,7 @@ class Embedding(_SingleTable):
             output = F.embedding(positions, found.rows, scale_grad_by_freq=True)
         else:
             output = pool(found).view(*positions.shape, self.embedding_dim)
-        if not self.has_padding_row or not output.requires_grad:
+        if self.padding_idx is None or not self.has_padding_row or not output.requires_grad:
             return output
         padding = to_keys(self.padding_idx, self.name, "padding_idx")
         is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding)
@@ -255,7 +257,7 @@ class EmbeddingBag(_SingleTable):
         _weight: Tensor | None = None,
         include_last_offset: bool = False,
         padding_idx: int | str | None = None,
-        device: Any = None,
+        device: Device = None,
         dtype: torch.dtype | None = None,
         *,
         init: Initializer | None = None,
@@ -271,7 +273,7 @@ class EmbeddingBag(_SingleTable):
     @torch.compiler.disable
     @interceptable
     def forward(
-        self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
+        self, input: Ids, offsets: ArrayLike | None = None, per_sample_weights: Tensor | None = None
     ) -> Tensor:
         has_last = self.include_last_offset
         if offsets is None and is_nested(input) and len({len(bag) for bag in input}) != 1:
@@ -329,7 +331,13 @@ class EmbeddingBagConfig:
     storage: Storage | None = None
 
 
-def _from_torchrec(config: Any, is_weighted: bool) -> EmbeddingBagConfig:
+class _TorchRecConfig(Protocol):
+    name: str
+    embedding_dim: int
+    feature_names: list[str]
+
+
+def _from_torchrec(config: _TorchRecConfig, is_weighted: bool) -> EmbeddingBagConfig:
     if not all(hasattr(config, name) for name in ("name", "embedding_dim", "feature_names")):
         raise TypeError(f"tables must hold EmbeddingBagConfig objects, got {type(config).__name__}")
     pooling = str(getattr(config, "pooling", "sum")).rpartition(".")[2].lower()
@@ -380,9 +388,9 @@ class EmbeddingBagCollection(EmbeddingModule):
 
     def __init__(
         self,
-        tables: Iterable[Any],
+        tables: Iterable[EmbeddingBagConfig | _TorchRecConfig],
         is_weighted: bool = False,
-        device: Any = None,
+        device: Device = None,
         dtype: torch.dtype | None = None,
     ) -> None:
         self._configs = configs = [
@@ -470,7 +478,7 @@ class EmbeddingBagCollection(EmbeddingModule):
 
     @torch.compiler.disable
     @interceptable
-    def forward(self, features: Any) -> KeyedTensor:
+    def forward(self, features: JaggedFeatures) -> KeyedTensor:
         # A batch in which all maps are empty has no weights.
         is_optional = self.follows_input or (
             self._is_weighted and isinstance(features, SparseFeatures)

@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
-_handler: ContextVar[Callable[..., Any] | None] = ContextVar("handler", default=None)
+_handler: ContextVar[Callable[..., object] | None] = ContextVar("handler", default=None)
 
 
 def interceptable(forward: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
@@ -25,7 +25,7 @@ def interceptable(forward: Callable[_Arguments, _Result]) -> Callable[_Arguments
 
 
 @contextmanager
-def intercepting(handler: Callable[..., Any]) -> Iterator[None]:
+def intercepting(handler: Callable[..., object]) -> Iterator[None]:
     """Turns each lookup in the block into `handler(forward, module, *args, **kwargs)`."""
     token = _handler.set(handler)
     try:

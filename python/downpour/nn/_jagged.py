@@ -1,15 +1,28 @@
 """Validates bags of IDs, and holds the pooled results of several features."""
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from downpour.data._keys import Keys, to_keys
+from downpour.data._keys import Ids, Keys, to_keys
 from downpour.nn._rows import Found
+
+
+class JaggedFeatures(Protocol):
+    """An object like TorchRec's `KeyedJaggedTensor`. Each member is a value, or returns one."""
+
+    @property
+    def keys(self) -> Sequence[str] | Callable[[], Sequence[str]]: ...
+
+    @property
+    def values(self) -> Ids | Callable[[], Ids]: ...
+
+    @property
+    def lengths(self) -> ArrayLike | Callable[[], ArrayLike]: ...
 
 
 class KeyedTensor:
@@ -55,7 +68,7 @@ class KeyedTensor:
         return self._values.narrow(1, sum(self._lengths[:index]), self._lengths[index])
 
 
-def _integers(name: str, values: Any) -> NDArray[np.int64]:
+def _integers(name: str, values: ArrayLike) -> NDArray[np.int64]:
     if isinstance(values, Tensor):
         if values.is_meta:
             raise ValueError(f"{name} is on the meta device and has no values")
@@ -73,7 +86,7 @@ def _integers(name: str, values: Any) -> NDArray[np.int64]:
     return np.require(array, np.int64, ["A", "C", "W"])
 
 
-def check_offsets(offsets: Any, count: int, has_last: bool) -> NDArray[np.int64]:
+def check_offsets(offsets: ArrayLike, count: int, has_last: bool) -> NDArray[np.int64]:
     """Returns the length of each bag among `count` IDs."""
     starts = _integers("offsets", offsets)
     if has_last:
@@ -87,7 +100,7 @@ def check_offsets(offsets: Any, count: int, has_last: bool) -> NDArray[np.int64]
     return np.diff(starts, append=count)
 
 
-def check_weights(name: str, weights: Any, shape: Sequence[int]) -> None:
+def check_weights(name: str, weights: object, shape: Sequence[int]) -> None:
     if not isinstance(weights, Tensor) or not weights.is_floating_point():
         got = getattr(weights, "dtype", type(weights).__name__)
         raise TypeError(f"{name} must be a floating-point tensor, got {got}")
@@ -97,7 +110,7 @@ def check_weights(name: str, weights: Any, shape: Sequence[int]) -> None:
         raise ValueError(f"{name} is on the meta device and has no values")
 
 
-def _field(features: Any, name: str) -> Any:
+def _field(features: JaggedFeatures, name: str) -> Any:
     field = getattr(features, name, None)
     return field() if callable(field) else field
 
@@ -105,7 +118,7 @@ def _field(features: Any, name: str) -> Any:
 class Jagged:
     """A read-only view of a `KeyedJaggedTensor`, whose values are ordered by feature."""
 
-    def __init__(self, features: Any, is_weighted: bool | None) -> None:
+    def __init__(self, features: JaggedFeatures, is_weighted: bool | None) -> None:
         if not all(hasattr(features, name) for name in ("keys", "values", "lengths")):
             raise TypeError(
                 "features must have keys, values and lengths, as batch.sparse and a "

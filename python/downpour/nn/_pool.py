@@ -1,6 +1,7 @@
 """Arranges and pools the rows of a lookup."""
 
-from typing import Any
+from collections.abc import Callable
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -8,24 +9,29 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _native
+from downpour._base._device import Floats
 from downpour.nn._rows import Found
+
+
+class _Context(Protocol):
+    pooling: _native.Pooling
 
 
 class _Sum(torch.autograd.Function):
     """The engine's pooling, whose backward pass is much faster than PyTorch's on the CPU."""
 
     @staticmethod
-    def forward(ctx: Any, rows: Tensor, pooling: _native.Pooling) -> Tensor:
+    def forward(ctx: _Context, rows: Tensor, pooling: _native.Pooling) -> Tensor:
         ctx.pooling = pooling
         return _apply(pooling.forward, rows)
 
     @staticmethod
     @torch.autograd.function.once_differentiable
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+    def backward(ctx: _Context, gradient: Tensor) -> tuple[Tensor, None]:
         return _apply(ctx.pooling.backward, gradient), None
 
 
-def _apply(function: Any, matrix: Tensor) -> Tensor:
+def _apply(function: Callable[[Floats], Floats], matrix: Tensor) -> Tensor:
     result = function(matrix.detach().contiguous().numpy().ravel())
     return torch.from_numpy(result.reshape(-1, matrix.shape[1]))
 
@@ -38,13 +44,11 @@ def pool(
     weights = None if weights is None else weights.to(rows)
     is_fixed_sum = mode == "sum" and not (weights is not None and weights.requires_grad)
     if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:
-        arrays: Any = [
-            tensor if tensor is None else tensor.contiguous().numpy()
-            for tensor in (starts, weights)
-        ]
+        offsets = None if starts is None else starts.contiguous().numpy()
+        factors = None if weights is None else weights.contiguous().numpy()
         # NumPy transposes and narrows in one pass.
         flat = np.ascontiguousarray(found.positions.numpy(), np.uint32).ravel()
-        pooling = _native.Pooling((len(rows), rows.shape[1]), flat, *arrays)
+        pooling = _native.Pooling((len(rows), rows.shape[1]), flat, offsets, factors)
         sums: Tensor = _Sum.apply(rows, pooling)
         return sums
     positions = found.positions.flatten()

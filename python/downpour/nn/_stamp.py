@@ -5,8 +5,9 @@ It is JSON in a tensor of bytes, because safetensors and many trainers accept on
 
 import json
 import zlib
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,22 +36,18 @@ class Stamp:
     version: int | None = None
     checkpoint: Checkpoint | None = None
     #: The state of the training loaders, which trainers do not restore reliably (see findings/).
-    passes: dict[str, Any] | None = None
+    passes: Mapping[str, object] | None = None
     #: The `checksum` of each dense tensor, which ties the rest of the state dict to this state.
     checksums: list[int] = field(default_factory=list)
     #: The result of `AttachedModel.layout`, which tells whether the state fits another model.
     layout: dict[str, str] = field(default_factory=dict)
 
     @staticmethod
-    def from_json(text: str | bytes) -> "Stamp":
-        fields: dict[str, Any] = json.loads(text)
-        checkpoint = fields.pop("checkpoint")
-        return Stamp(**fields, checkpoint=checkpoint and Checkpoint(**checkpoint))
-
-    @staticmethod
     def from_tensor(key: str, tensor: Tensor) -> "Stamp":
         try:
-            return Stamp.from_json(bytes(map(int, tensor.tolist())))
+            fields = json.loads(bytes(map(int, tensor.tolist())))
+            checkpoint = fields.pop("checkpoint")
+            return Stamp(**fields, checkpoint=checkpoint and Checkpoint(**checkpoint))
         except (AttributeError, KeyError, TypeError, ValueError):
             raise UsageError(
                 f"the entry {key} of the state dict was changed. It names the job that has the "

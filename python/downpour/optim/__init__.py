@@ -16,12 +16,15 @@ Every rule also accepts a schedule, which all workers share and checkpoints incl
 An option that the servers do not apply raises a `TypeError` or a `ValueError` that names it.
 """
 
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from downpour import _native
 from downpour._base import _check
 
 __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule"]
+
+_Option = float | str | tuple[float, float] | None
 
 # Options of torch.optim that are accepted only with the value that turns them off.
 _OFF = {"amsgrad", "centered", "dampening", "differentiable", "lr_decay", "maximize"}
@@ -59,9 +62,9 @@ class Rule:
 
     is_for_tables_only: ClassVar[bool] = False
 
-    def __init__(self, extra: dict[str, Any], **options: Any) -> None:
+    def __init__(self, extra: Mapping[str, _Option], **options: _Option) -> None:
         kind = type(self).__name__
-        self.options = options
+        self.options: dict[str, Any] = options
         for name, value in extra.items():
             if name == "clip_row_norm" or name in SCHEDULE_OPTIONS:
                 if value is not None:
@@ -73,7 +76,7 @@ class Rule:
                 raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
         _native.check_optimizer(self.definition())
 
-    def with_options(self, options: dict[str, Any]) -> "Rule":
+    def with_options(self, options: Mapping[str, _Option]) -> "Rule":
         return type(self)(**{**self.options, **options})
 
     def definition(self) -> tuple[str, dict[str, float], dict[str, str | float]]:
@@ -117,7 +120,7 @@ class SGD(Rule):
         *,
         weight_decay: float = 0.0,
         nesterov: bool = False,
-        **extra: Any,
+        **extra: _Option,
     ) -> None:
         super().__init__(
             extra, lr=lr, momentum=momentum, weight_decay=weight_decay, nesterov=nesterov
@@ -139,7 +142,7 @@ class Adagrad(Rule):
         weight_decay: float = 0.0,
         initial_accumulator_value: float = 0.0,
         eps: float = 1e-10,
-        **extra: Any,
+        **extra: _Option,
     ) -> None:
         super().__init__(
             extra,
@@ -178,7 +181,7 @@ class RMSprop(Rule):
         eps: float = 1e-8,
         weight_decay: float = 0.0,
         momentum: float = 0.0,
-        **extra: Any,
+        **extra: _Option,
     ) -> None:
         super().__init__(
             extra, lr=lr, alpha=alpha, eps=eps, weight_decay=weight_decay, momentum=momentum
@@ -201,7 +204,7 @@ class Adam(Rule):
         betas: tuple[float, float] = (0.9, 0.999),
         eps: float = 1e-8,
         weight_decay: float = 0.0,
-        **extra: Any,
+        **extra: _Option,
     ) -> None:
         super().__init__(extra, lr=lr, betas=betas, eps=eps, weight_decay=weight_decay)
 
@@ -220,7 +223,7 @@ class AdamW(Rule):
         betas: tuple[float, float] = (0.9, 0.999),
         eps: float = 1e-8,
         weight_decay: float = 1e-2,
-        **extra: Any,
+        **extra: _Option,
     ) -> None:
         super().__init__(extra, lr=lr, betas=betas, eps=eps, weight_decay=weight_decay)
 
@@ -238,6 +241,12 @@ class Ftrl(Rule):
     """
 
     def __init__(
-        self, lr: float = 0.1, *, beta: float = 1.0, l1: float = 0.0, l2: float = 0.0, **extra: Any
+        self,
+        lr: float = 0.1,
+        *,
+        beta: float = 1.0,
+        l1: float = 0.0,
+        l2: float = 0.0,
+        **extra: _Option,
     ) -> None:
         super().__init__(extra, lr=lr, beta=beta, l1=l1, l2=l2)

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -171,7 +171,7 @@ class Retrieval:
         self._parts.append(rows)
         self._samples += size
 
-    def report(self, cutoffs: Sequence[int], warnings: Sequence[str]) -> dict[str, Any]:
+    def report(self, cutoffs: Sequence[int], warnings: Sequence[str]) -> dict[str, object]:
         """Returns the report, which starts with the `warnings` about the data."""
         rows = _Rows(*map(np.concatenate, zip(*self._parts, strict=True)))
         self._parts.clear()
@@ -193,12 +193,17 @@ class Retrieval:
                 baseline.add_ranks(popular, lengths)
             ranking.add_ranks(ranks, lengths)
         unit = "users" if is_per_user else "rows"
-        report: dict[str, Any] = {"samples": self._samples, "items": len(candidates.keys)}
-        report |= {"seen_targets": self._seen_targets, **metrics.ranking_report(ranking, unit)}
+        ranked = metrics.ranking_report(ranking, unit)
+        report: dict[str, object] = {
+            "samples": self._samples,
+            "items": len(candidates.keys),
+            "seen_targets": self._seen_targets,
+            **ranked.values,
+            "coverage": ranked.coverage,
+        }
         if self._trained is not None:
             report["unknown_users"] = int(rows.is_unknown[sources].sum())
-            report["popularity"] = metrics.ranking_report(baseline, unit)
-            del report["popularity"]["coverage"]
+            report["popularity"] = metrics.ranking_report(baseline, unit).values
         for message in (own := [*candidates.warnings, *self._warnings]):
             _log.warning("%s", message)
         if warnings or own:
