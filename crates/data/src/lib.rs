@@ -29,6 +29,7 @@
 mod batches;
 mod catalog;
 mod check;
+pub mod drift;
 pub mod encode;
 mod error;
 mod filter;

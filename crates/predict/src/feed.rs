@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use downpour_core::model::init::NormalSamples;
+use downpour_data::drift::Lookups;
 use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 use downpour_data::{Encoded, Pooling, Schema};
 
@@ -51,9 +52,6 @@ pub(crate) struct Feed {
     /// The features that are used without pooling, or that had one key per row in training.
     slots: Vec<Slots>,
 }
-
-/// The number of keys that were looked up for a feature, and how many of them were unseen.
-pub(crate) type Lookups = (u64, u64);
 
 /// Returns the names of the schema's features, followed by those that the model computes.
 pub(crate) fn feature_names<'a>(

@@ -42,8 +42,8 @@ use std::fmt::Display;
 
 pub use downpour_checkpoint::channel;
 pub use downpour_data::Encoded;
+pub use downpour_data::drift::{Drift, Report, Tally};
 pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
-pub use drift::{Drift, Report, Tally};
 pub use export::Interruptible;
 pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};

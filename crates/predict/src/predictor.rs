@@ -8,11 +8,12 @@ use std::sync::Arc;
 use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
+use downpour_data::drift::Profile;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_inputs};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
-use crate::drift::Profile;
+use crate::drift::empty_profile;
 use crate::export::PROFILE_FILE;
 use crate::feed::Feed;
 use crate::ids::IdNetwork;
@@ -110,7 +111,7 @@ impl Predictor {
         let graph = Graph { template, ..onnx.graph.clone() };
         let feed = Feed::new(&schema, &tables, &graph, network.inputs(), &features.single_valued);
         let feed = feed.map_err(|problem| invalid(&problem))?;
-        let mut profile = Profile::empty(&schema, &graph);
+        let mut profile = empty_profile(&schema, &graph);
         if features.files.contains_key(PROFILE_FILE) {
             let stored = serde_json::from_slice(&export.read(PROFILE_FILE)?).ok();
             profile = stored.filter(|stored| profile.fits(stored)).ok_or_else(|| {
@@ -347,7 +348,7 @@ impl Predictor {
             .map_err(|error| self.blame(error))?;
         let predictions = self.predictions(rows, &results)?;
         if let Some(tally) = tally {
-            self.profile.count(batches, &lookups, &predictions, tally);
+            self.profile.count(batches, &lookups, &predictions.values, tally);
         }
         Ok(predictions)
     }

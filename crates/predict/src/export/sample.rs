@@ -7,6 +7,7 @@ use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
+use downpour_data::drift::Profile;
 use downpour_data::{
     Chunk, Dataset, Encoded, Encoder, Files, Inventory, Listed, SamplingCheck, SamplingRate,
     Schema, Split, SplitReader, prefetching,
@@ -14,7 +15,7 @@ use downpour_data::{
 
 use super::Options;
 use super::parts::Counts;
-use crate::drift::{Profile, round_weights, with_novel_keys};
+use crate::drift::{round_weights, with_novel_keys};
 use crate::{Error, Predictions, Predictor, Result};
 
 /// The approximate size of the sample, in rows.
@@ -225,11 +226,12 @@ impl Data {
         for batch in &novel {
             scores.push(model.run_and_count(&[batch], &mut lookups)?);
         }
-        let profile = Profile::clone(&model.profile).with_bins(&self.sample, &scores);
+        let values = Vec::from_iter(scores.iter().map(|scores| &scores.values[..]));
+        let profile = Profile::clone(&model.profile).with_bins(&self.sample, &values);
         let count = |sample: &[Encoded], scores: &[Predictions]| {
             let mut tally = profile.tally();
             for (batch, scores) in sample.iter().zip(scores) {
-                profile.count(&[batch], &[], scores, &mut tally);
+                profile.count(&[batch], &[], &scores.values, &mut tally);
             }
             tally
         };

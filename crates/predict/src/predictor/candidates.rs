@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
+use downpour_data::drift::Lookups;
 use downpour_data::{Chunk, Encoded, Keys};
 use parking_lot::Mutex;
 
 use super::split::split;
 use super::{Predictions, Predictor, SOURCE};
-use crate::feed::Lookups;
 use crate::runtime::{Network, Port, Values};
 use crate::{Error, Result, Tally};
 
@@ -116,7 +116,7 @@ impl Predictor {
         let results = self.run_candidates(&candidates, &sides, &mut lookups);
         let predictions = self.predictions(rows, &results.map_err(|error| self.blame(error))?)?;
         if let Some(tally) = tally {
-            self.profile.count(&[&candidates.all], &lookups, &predictions, tally);
+            self.profile.count(&[&candidates.all], &lookups, &predictions.values, tally);
         }
         Ok(predictions)
     }
