@@ -1,5 +1,6 @@
 //! The coordinator's Prometheus metrics, served at `/metrics`.
 
+use downpour_core::id::SessionId;
 use downpour_core::protocol::quality::Finite;
 use downpour_core::protocol::task_queue::StreamState;
 use downpour_core::routing::ShardRoute;
@@ -110,6 +111,7 @@ pub struct ClusterMetrics {
     /// Start time of each job's newest complete checkpoint, in seconds since the Unix epoch.
     checkpoint_last_success: IntGaugeVec,
     checkpoint_failed: IntGaugeVec,
+    input_changes: IntGaugeVec,
     streams: [GaugeVec; STREAM_GAUGES.len()],
     /// Number of servers that this member marked dead as leader.
     pub server_failures: IntCounter,
@@ -153,6 +155,11 @@ impl ClusterMetrics {
                 "Start time of the job's last failed checkpoint; absent if none has failed",
                 &["job"],
             ),
+            input_changes: metrics.gauge_by(
+                "downpour_coordinator_input_changes",
+                "Most changes in inputs and labels that a worker reports; 0 except on the leader",
+                &["job"],
+            ),
             streams: STREAM_GAUGES.map(|(name, help, _)| {
                 let name = format!("downpour_coordinator_stream_{name}");
                 metrics.float_gauge_by(&name, help, &["job"])
@@ -176,6 +183,15 @@ impl ClusterMetrics {
         }
     }
 
+    /// Updates the gauge of changed inputs from what each session has `reported`.
+    pub fn observe_inputs(&self, cluster: &Cluster, reported: impl Fn(SessionId) -> u32) {
+        for job in cluster.jobs.values() {
+            let changes = job.sessions.keys().map(|&session| reported(session)).max();
+            let gauge = self.input_changes.with_label_values(&[job.view.spec.name.as_str()]);
+            gauge.set(changes.unwrap_or(0).into());
+        }
+    }
+
     /// Updates the gauges from the cluster state.
     pub fn observe(&self, cluster: &Cluster) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
@@ -194,6 +210,7 @@ impl ClusterMetrics {
         if self.jobs.get() != count(cluster.jobs.len()) {
             self.checkpoint_last_success.reset();
             self.checkpoint_failed.reset();
+            self.input_changes.reset();
             self.streams.iter().for_each(GaugeVec::reset);
         }
         self.jobs.set(count(cluster.jobs.len()));

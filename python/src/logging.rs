@@ -28,7 +28,6 @@ const ERROR: u8 = 40;
 struct Record {
     level: u8,
     message: String,
-    is_note: bool,
 }
 
 static QUEUE: OnceLock<Mutex<Receiver<Record>>> = OnceLock::new();
@@ -53,11 +52,10 @@ impl<S: Subscriber> Layer<S> for Queue {
         };
         message += &fields;
         let target = event.metadata().target();
-        let is_note = target == downpour_data::NOTE_TARGET;
-        let is_about_data = is_note || (level == WARNING && target.starts_with("downpour_data"));
+        let is_about_data = level == WARNING && target.starts_with("downpour_data");
         // After a fork, the lock may belong to a thread that no longer exists.
         if !is_about_data || self.1.try_lock().is_none_or(|mut seen| seen.insert(message.clone())) {
-            _ = self.0.try_send(Record { level, message, is_note });
+            _ = self.0.try_send(Record { level, message });
         }
     }
 }
@@ -74,20 +72,9 @@ pub(crate) fn flush(py: Python<'_>) -> PyResult<()> {
         Mutex::new(receiver)
     });
     let records = queue.try_lock().map(|queue| Vec::from_iter(queue.try_iter()));
-    for Record { level, message, is_note } in records.unwrap_or_default() {
+    for Record { level, message } in records.unwrap_or_default() {
         let logger = py.import("logging")?.call_method1("getLogger", ("downpour",))?;
         logger.call_method1("log", (level, &message))?;
-        if is_note && shows_only_warnings(&logger)? {
-            let stderr = py.import("sys")?.getattr("stderr")?;
-            // As in `logging`, a closed stream must not end the program.
-            _ = stderr.call_method1("write", (format!("note: {message}\n"),));
-        }
     }
     Ok(())
-}
-
-fn shows_only_warnings(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
-    let is_enabled = |level: u8| logger.call_method1("isEnabledFor", (level,))?.is_truthy();
-    let shows_info = is_enabled(INFO)? && logger.call_method0("hasHandlers")?.is_truthy()?;
-    Ok(is_enabled(WARNING)? && !shows_info)
 }

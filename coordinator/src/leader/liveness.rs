@@ -271,6 +271,13 @@ impl Liveness {
         self.sessions.get(&session)?.progress.clone()
     }
 
+    /// Returns the number of changes in its inputs that the session last reported.
+    #[must_use]
+    pub fn input_changes(&self, session: SessionId) -> u32 {
+        let progress = self.sessions.get(&session).and_then(|renewal| renewal.progress.as_ref());
+        progress.map_or(0, |progress| progress.input_changes)
+    }
+
     /// Returns the shard's latest report. Right after a primary change this is the previous
     /// primary's report, so that the shard does not appear idle.
     #[must_use]

@@ -130,6 +130,7 @@ pub async fn run(
         if observed.replace(cluster.version) != Some(cluster.version) {
             metrics.observe(&cluster);
         }
+        metrics.observe_inputs(&cluster, |session| liveness.lock().input_changes(session));
         let now = Instant::now();
         if detector.check(&status, &cluster, now).await.is_break() {
             continue;

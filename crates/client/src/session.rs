@@ -527,6 +527,11 @@ impl Session {
         self.0.progress.lock().get_or_insert_default().network_bound = is_bound;
     }
 
+    /// Sets how many changes in this worker's inputs the next renewal reports.
+    pub fn set_input_changes(&self, changes: u32) {
+        self.0.progress.lock().get_or_insert_default().input_changes = changes;
+    }
+
     /// Carries over the rolled-back pushes of an earlier session that this one continues. They are
     /// included in [`Session::rolled_back`] and reported to the coordinators.
     pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {

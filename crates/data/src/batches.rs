@@ -1,18 +1,7 @@
 use std::sync::Arc;
 
 use crate::split_reader::SplitReader;
-use crate::{Chunk, Dataset, Encoded, Encoder, Finished, Result, Split};
-
-/// Looks at the rows of [`Batches`] in their order, which a shuffle would hide.
-pub(crate) trait Watcher: Send {
-    /// Takes the next rows of the current split, which `batch` has from row `start` on.
-    fn add(&mut self, batch: &Encoded, start: usize);
-
-    fn end_split(&mut self);
-}
-
-/// Creates the watcher of each thread that reads a dataset.
-pub(crate) type NewWatcher = Arc<dyn Fn() -> Box<dyn Watcher> + Send + Sync>;
+use crate::{Chunk, Dataset, Encoded, Encoder, Finished, InputWatcher, Result, Split};
 
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.
 ///
@@ -25,7 +14,7 @@ pub struct Batches {
     batch_size: usize,
     reading: Option<OpenSplit>,
     building: Encoded,
-    watcher: Option<Box<dyn Watcher>>,
+    watcher: Option<InputWatcher>,
     failure: Option<crate::Error>,
     failed: bool,
 }
@@ -59,8 +48,8 @@ impl Batches {
         }
     }
 
-    pub(crate) fn watched_by(self, new_watcher: Option<NewWatcher>) -> Self {
-        Self { watcher: new_watcher.map(|create| create()), ..self }
+    pub(crate) fn watched_by(self, watcher: Option<InputWatcher>) -> Self {
+        Self { watcher, ..self }
     }
 
     /// Builds the next batch, which is short if the splits run out. Returns `None` if no rows
@@ -76,12 +65,15 @@ impl Batches {
             } else if let Some(split) = self.splits.next() {
                 let reader = SplitReader::open(self.dataset.clone(), &self.encoder, split)?;
                 self.reading = Some(OpenSplit { reader, chunk: None });
-            } else if self.building.slots() > 0 || !self.building.finished.is_empty() {
-                break;
             } else {
-                return Ok(None);
+                self.watcher.iter_mut().for_each(InputWatcher::end_period);
+                if self.building.slots() == 0 && self.building.finished.is_empty() {
+                    return Ok(None);
+                }
+                break;
             }
         }
+        self.enforce_limits()?;
         // Read ahead so that the end of a split is reported with this batch. There may be no next
         // batch.
         if self.reading.as_ref().is_some_and(|reading| reading.chunk.is_none()) {
@@ -103,8 +95,12 @@ impl Batches {
             reading.reader.append(&mut self.building, &chunk.slice(0, count))?;
             reading.chunk = Some(chunk.slice(count, rows - count));
         }
-        self.watcher.iter_mut().for_each(|watcher| watcher.add(&self.building, first));
-        Ok(())
+        let Some(watcher) = &mut self.watcher else { return Ok(()) };
+        watcher.add(&self.building, &Vec::from_iter(first..self.building.rows()))
+    }
+
+    fn enforce_limits(&mut self) -> Result<()> {
+        self.watcher.as_mut().map_or(Ok(()), InputWatcher::enforce_limits)
     }
 
     /// Reads the next chunk, or records that the current split is exhausted.
@@ -120,7 +116,7 @@ impl Batches {
                 rows: reading.reader.records,
             });
             self.reading = None;
-            self.watcher.iter_mut().for_each(|watcher| watcher.end_split());
+            self.enforce_limits()?;
         }
         Ok(())
     }

@@ -4,16 +4,17 @@
 //! that a label has two classes or that a feature has a value, but only all rows can show the
 //! opposite. Whatever the sample leaves open is therefore reported later, once the caller has
 //! passed the remaining splits to [`DataCheck::observe`] or [`DataCheck::read_rest`] has read them.
+//!
+//! During training, an [`InputWatcher`] enforces the limits that the schema declares.
 
 mod columns;
-mod files;
 mod findings;
 mod inputs;
-mod monitor;
-mod rules;
+mod limits;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod watcher;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -22,17 +23,16 @@ use downpour_core::setting::Setting;
 
 use crate::encode::column::{Column, Scratch, show};
 use crate::split_reader::SplitReader;
-use crate::tasks::read_watched;
 use crate::{
-    Chunk, Dataset, Encoded, Encoder, EpochBatches, EpochOptions, Error, LabelRule, Objective,
-    Result, Schema, Source, Spec, Split, TaskLayout, TaskReader,
+    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
+    Split,
 };
-use files::FileMonitor;
 use findings::Findings;
-pub use inputs::{Cardinality, NOTE_TARGET};
-pub use monitor::{InputMonitor, InputPatterns};
+pub(crate) use inputs::Input;
+use limits::MissingLimit;
 pub use tally::LargeValues;
 use tally::Tally;
+pub use watcher::InputWatcher;
 
 /// Number of splits whose first rows are always read.
 const SAMPLE_SPLITS: usize = 16;
@@ -92,8 +92,6 @@ pub struct DataCheck {
     weights_warning: Option<String>,
     row_bytes: u64,
     tally: Mutex<Tally>,
-    /// `None` unless the data is for training.
-    monitor: Option<Arc<FileMonitor>>,
 }
 
 impl DataCheck {
@@ -111,6 +109,7 @@ impl DataCheck {
     ) -> std::result::Result<Self, E> {
         if options.trains {
             schema.require_used_columns()?;
+            MissingLimit::all(schema)?;
         }
         let mut dataset = open(schema)?;
         let splits = dataset.splits()?;
@@ -140,20 +139,9 @@ impl DataCheck {
             }
         }
         let tally = Mutex::new(Tally::new(schema, &splits));
-        let monitor =
-            options.trains.then(|| Arc::new(FileMonitor::new(schema, &*dataset, &splits)));
         let schema = schema.clone();
-        let mut check = Self {
-            dataset,
-            schema,
-            options,
-            files,
-            name,
-            weights_warning,
-            row_bytes: 0,
-            tally,
-            monitor,
-        };
+        let mut check =
+            Self { dataset, schema, options, files, name, weights_warning, row_bytes: 0, tally };
 
         let splits = spread(splits);
         let encoder = check.encoder();
@@ -166,7 +154,6 @@ impl DataCheck {
             if sampled.insert(&split.file)
                 || check.is_open()
                 || check.schema.spec().condition.is_some()
-                || (options.trains && check.tally().inputs.needs_more_values())
                 || (index < LIST_SPLITS && has_lists())
             {
                 let mut reader = SplitReader::open(check.dataset.clone(), &encoder, split.clone())?;
@@ -213,36 +200,8 @@ impl DataCheck {
         self.row_bytes
     }
 
-    /// Like [`crate::read_epoch`] on this data, but also looks for inputs that change. `schema`
-    /// must have the inputs and labels of [`DataCheck::schema`].
-    ///
-    /// # Errors
-    /// Fails if the dataset cannot list its splits.
-    pub fn read_epoch(
-        &self,
-        schema: Schema,
-        splits: Vec<Split>,
-        options: EpochOptions,
-    ) -> Result<EpochBatches> {
-        read_watched(self.dataset.clone(), schema, splits, options, self.new_watcher())
-    }
-
-    /// Like [`TaskReader::new`], but looks for changes as [`DataCheck::read_epoch`] does.
-    #[must_use]
-    pub fn task_reader(
-        &self,
-        schema: Schema,
-        splits: Vec<Split>,
-        layout: TaskLayout,
-        epoch: u64,
-    ) -> TaskReader {
-        TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch)
-            .watched_by(self.new_watcher())
-    }
-
     /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if there may be new
-    /// [warnings](DataCheck::warnings), as when all splits have been seen for the first time, or if
-    /// an [input has changed](DataCheck::require_steady_inputs).
+    /// [warnings](DataCheck::warnings), as when all splits have been seen for the first time.
     pub fn observe(&self, batch: &Encoded) -> bool {
         let mut tally = self.tally();
         let was_complete = tally.is_complete();
@@ -253,7 +212,7 @@ impl DataCheck {
                 tracing::warn!("skipped a malformed record: {problem}");
             }
         }
-        self.judge_inputs() || (!was_complete && tally.is_complete())
+        !was_complete && tally.is_complete()
     }
 
     /// Says how many malformed records the observed batches have left out, if any.
@@ -298,7 +257,6 @@ impl DataCheck {
         }));
         if self.options.trains {
             problems.extend(tally.inputs.warnings(&self.schema));
-            problems.extend(self.possible_changes());
         }
         if tally.is_complete() && tally.rows > 0 && tally.rows_seen == 0 && self.options.trains {
             let reason =
@@ -430,9 +388,6 @@ impl DataCheck {
         let mut tally = self.tally();
         tally.add(&batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);
-        if let Some(monitor) = &self.monitor {
-            monitor.add_sample(encoder, chunk, &batch, &tally.inputs);
-        }
         let labels = self.schema.labels();
         let mut scratch = Scratch::default();
         for feature in self.schema.features() {

@@ -1,9 +1,12 @@
-//! Compares scored rows with a profile of the training data (docs/guides/drift.md).
+//! Compares rows with a profile of earlier data (docs/guides/drift.md). Scored rows are compared
+//! with the profile of an export, and training rows with the job's [`InputProfile`].
 //!
 //! The measure is the population stability index (PSI), `Σ (q - p) ln(q / p)` over the shares `p`
 //! and `q` of each bin. Without drift, it is distributed like `χ² (1/n + 1/m)` for samples of `n`
 //! and `m` rows (Yurdakul and Naranjo, 2020, "Statistical properties of the population stability
 //! index"), so the limit for an alert rises for small samples.
+
+mod monitor;
 
 use std::ops::Range;
 
@@ -12,6 +15,7 @@ use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{Encoded, Schema};
+pub use monitor::{DriftMonitor, InputProfile, Period};
 
 /// The customary PSI above which a shift is significant.
 const PSI_LIMIT: f64 = 0.2;
@@ -27,10 +31,11 @@ const FREQUENT_KEYS_MAX: usize = 16;
 const RARE_KEY_BINS: usize = 8;
 /// The lengths of lists are binned at powers of two: 0, 1, 2, up to 4, and so on.
 const LENGTH_BINS: usize = 12;
-/// A feature has drifted if fewer than this share of the expected known keys are known.
-const KNOWN_SHARE_MIN: f64 = 0.25;
-/// With this many expected known keys, chance gives that share less than once in a million samples.
-const KNOWN_KEYS_MIN: f64 = 50.0;
+/// An input has drifted if less than this share remains of its expected known keys, of its rows
+/// with a value, or of its values outside of one bin. The PSI misses that if they are rare.
+const REMAINING_SHARE_MIN: f64 = 0.25;
+/// With this many expected, chance gives that share less than once in a million samples.
+const EXPECTED_MIN: f64 = 50.0;
 
 /// The number of keys that were looked up for a feature, and how many of them were unseen.
 pub type Lookups = (u64, u64);
@@ -116,8 +121,58 @@ pub struct Drift {
     pub unseen: Option<f64>,
     /// The share of unseen keys above which this many rows count as drifted.
     pub unseen_limit: Option<f64>,
-    /// Whether there are at least 100 rows, and `psi` or `unseen` is above its limit.
+    /// Whether there are at least 100 rows, and `psi` or `unseen` is above its limit, or nearly all
+    /// values have vanished or become equal.
     pub drifted: bool,
+    /// What has changed if it has drifted, in words and with the most specific cause first.
+    #[serde(skip)]
+    causes: Vec<(Cause, String)>,
+}
+
+/// A way in which an input can drift.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Missing,
+    /// One key, or one range of numbers, has become much more common.
+    Values,
+    Unseen,
+    Distribution,
+}
+
+/// The share of something in a profile and in a tally.
+struct Shares {
+    before: f64,
+    now: f64,
+    /// The size of the smaller of the two samples.
+    count: f64,
+}
+
+impl Shares {
+    /// Returns true if this share alone has a significant PSI.
+    fn is_significant(&self) -> bool {
+        let before = [self.before, 1.0 - self.before].map(|share| share * self.count);
+        let now = [self.now, 1.0 - self.now].map(|share| (share * self.count).round() as u64);
+        psi(before.into_iter(), &now).0 > PSI_LIMIT
+    }
+
+    /// Returns true if it has displaced nearly everything else.
+    fn has_taken_over(&self) -> bool {
+        let expected = 1.0 - self.before;
+        expected * self.count >= EXPECTED_MIN && 1.0 - self.now < expected * REMAINING_SHARE_MIN
+    }
+
+    fn describe(&self, what: &str) -> String {
+        let now = 100.0 * self.now;
+        let before = 100.0 * self.before;
+        format!("{now:.1}% of its {what} ({before:.1}% in the profile)")
+    }
+}
+
+impl Drift {
+    fn describe(&self, kind: &str) -> String {
+        let causes = Vec::from_iter(self.causes.iter().map(|(_, words)| words.as_str()));
+        format!("{kind} {:?} has drifted: {}", self.name, causes.join("; "))
+    }
 }
 
 impl Tally {
@@ -158,29 +213,13 @@ impl Report {
     pub fn alerts(&self) -> Vec<String> {
         let features = self.features.iter().map(|feature| ("feature", feature));
         let all = features.chain(self.scores.iter().map(|score| ("output", score)));
-        let describe = |(kind, drift): (&str, &Drift)| {
-            let mut causes = Vec::new();
-            if let Some((psi, limit)) = exceeds(drift.psi, drift.psi_limit) {
-                causes.push(format!("its PSI is {psi:.2}, above the limit of {limit:.2}"));
-            }
-            if let Some((unseen, _)) = exceeds(drift.unseen, drift.unseen_limit) {
-                causes.push(format!("{:.1}% of its keys are unseen", 100.0 * unseen));
-            }
-            if let Some(was) =
-                drift.training_missing.filter(|was| (was - drift.missing).abs() > 0.02)
-            {
-                let now = 100.0 * drift.missing;
-                let was = 100.0 * was;
-                causes.push(format!("{now:.1}% of its values are missing ({was:.1}% in training)"));
-            }
-            format!("{kind} {:?} has drifted: {}", drift.name, causes.join("; "))
-        };
         let not_finite = self.scores.iter().filter(|score| score.missing > 0.0).map(|score| {
             let name = &score.name;
             let rows = (score.missing * self.rows as f64).round();
             format!("output {name:?} is not finite for {rows} rows; check them for huge numbers")
         });
-        all.filter(|(_, drift)| drift.drifted).map(describe).chain(not_finite).collect()
+        let drifted = all.filter(|(_, drift)| drift.drifted);
+        drifted.map(|(kind, drift)| drift.describe(kind)).chain(not_finite).collect()
     }
 }
 
@@ -216,8 +255,8 @@ fn unseen_limit(expected: f64, keys: u64) -> f64 {
     let limit = expected + UNSEEN_MARGIN + (7.0 / keys as f64).sqrt();
     // With a long tail of IDs, that limit is above 1, and would miss that no key is known.
     let known = 1.0 - expected;
-    let is_telling = known * keys as f64 >= KNOWN_KEYS_MIN;
-    limit.min(if is_telling { 1.0 - known * KNOWN_SHARE_MIN } else { 1.0 })
+    let is_telling = known * keys as f64 >= EXPECTED_MIN;
+    limit.min(if is_telling { 1.0 - known * REMAINING_SHARE_MIN } else { 1.0 })
 }
 
 /// Returns the PSI of two histograms, and the number of bins that either uses.
@@ -310,16 +349,20 @@ impl Profile {
         keys: &Tally,
         effective_rows: f64,
     ) -> Self {
-        self.effective_rows = effective_rows;
-        self.rows = sample.rows;
         for (feature, &(keys, unseen)) in self.features.iter_mut().zip(&keys.lookups) {
             feature.unseen = Some(share(unseen, keys));
         }
-        for (feature, lengths) in self.features.iter_mut().zip(sample.lengths) {
-            feature.lengths = lengths.into();
-        }
         for output in self.scores.iter_mut().rev() {
             output.novel_counts = novel.counts.pop().unwrap_or_default();
+        }
+        self.with_tally(sample, effective_rows)
+    }
+
+    fn with_tally(mut self, sample: Tally, effective_rows: f64) -> Self {
+        self.effective_rows = effective_rows;
+        self.rows = sample.rows;
+        for (feature, lengths) in self.features.iter_mut().zip(sample.lengths) {
+            feature.lengths = lengths.into();
         }
         let all = self.features.iter_mut().chain(&mut self.numbers).chain(&mut self.scores);
         all.zip(sample.counts).for_each(|(histogram, counts)| histogram.counts = counts);
@@ -461,10 +504,83 @@ impl Histogram {
                 .filter(|_| keys > 0)
                 .map(|unseen| unseen_limit(unseen, rows.min(keys).min(trained))),
             drifted: false,
+            causes: Vec::new(),
         };
-        let excess = exceeds(drift.psi, drift.psi_limit)
-            .or_else(|| exceeds(drift.unseen, drift.unseen_limit));
-        drift.drifted = rows >= ROWS_MIN && excess.is_some();
+        if has_both && rows >= ROWS_MIN {
+            let count = profile.effective_rows.min(rows as f64);
+            drift.causes = self.causes(&drift, counts, count);
+            drift.drifted = !drift.causes.is_empty();
+        }
         drift
     }
+
+    /// Returns what has changed in the bins `counts`, or nothing if `drift` is within its limits.
+    /// `rows` is the size of the smaller sample.
+    fn causes(&self, drift: &Drift, counts: &[u64], rows: f64) -> Vec<(Cause, String)> {
+        let psi = exceeds(drift.psi, drift.psi_limit);
+        let unseen = exceeds(drift.unseen, drift.unseen_limit);
+        let before = drift.training_missing.unwrap_or(0.0);
+        let missing = Shares { before, now: drift.missing, count: rows };
+        let present_rows = rows * (1.0 - missing.before.max(missing.now));
+        // Scores have a range of profiles, which only the PSI takes into account.
+        let grown = self.most_grown(counts, present_rows).filter(|_| self.novel_counts.is_empty());
+        let is_cause =
+            |shares: &Shares| shares.has_taken_over() || (psi.is_some() && shares.is_significant());
+        let mut causes = Vec::new();
+        if is_cause(&missing) {
+            causes.push((Cause::Missing, missing.describe("values are missing")));
+        }
+        if let Some((bin, shares)) = grown.filter(|(_, shares)| is_cause(shares)) {
+            causes.push((Cause::Values, shares.describe(&self.describe_bin(bin))));
+        }
+        if let Some(((now, _), before)) = unseen.zip(self.unseen) {
+            let shares = Shares { before, now, count: rows };
+            causes.push((Cause::Unseen, shares.describe("keys are unseen")));
+        }
+        if let Some((psi, limit)) = psi {
+            let words = format!("its PSI is {psi:.2}, above the limit of {limit:.2}");
+            causes.push((Cause::Distribution, words));
+        }
+        causes
+    }
+
+    /// Returns the bin whose share of the values that are not missing has grown most, if about
+    /// `rows` rows of each sample have such values.
+    fn most_grown(&self, counts: &[u64], rows: f64) -> Option<(usize, Shares)> {
+        let (_, before) = self.counts.split_last()?;
+        let (_, now) = counts.split_last()?;
+        let total_before = before.iter().sum();
+        let total_now = now.iter().sum();
+        let shares = before.iter().zip(now).map(|(&before, &now)| Shares {
+            before: share(before, total_before),
+            now: share(now, total_now),
+            count: rows,
+        });
+        let growth = |shares: &Shares| shares.now - shares.before;
+        let grown = shares.enumerate().max_by(|(_, a), (_, b)| growth(a).total_cmp(&growth(b)));
+        grown.filter(|_| rows >= EXPECTED_MIN)
+    }
+
+    /// Completes "50% of its ..." for the values in a bin.
+    fn describe_bin(&self, bin: usize) -> String {
+        let is_feature = !self.lengths.is_empty();
+        if is_feature && bin < self.keys.len() {
+            return "keys are the same key".into();
+        }
+        if is_feature {
+            return "keys fall into one bin, as copies of a key do".into();
+        }
+        let lower = bin.checked_sub(1).and_then(|below| self.edges.get(below)).copied();
+        match (lower.map(rounded), self.edges.get(bin).copied().map(rounded)) {
+            (Some(lower), Some(upper)) if lower == upper => format!("values are {upper}"),
+            (Some(lower), Some(upper)) => format!("values are between {lower} and {upper}"),
+            (Some(lower), None) => format!("values are above {lower}"),
+            (None, upper) => format!("values are below {}", upper.unwrap_or(f32::INFINITY)),
+        }
+    }
+}
+
+/// Rounds an edge to four digits, which removes its slack.
+fn rounded(edge: f32) -> f32 {
+    if edge.is_normal() { format!("{edge:.3e}").parse().unwrap_or(edge) } else { 0.0 }
 }

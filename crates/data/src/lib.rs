@@ -5,7 +5,7 @@
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
 //! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and
 //! yields fixed-size batches in file order. [`TaskReader`] reads the shuffled tasks that workers
-//! share, and [`read_epoch`] reads all of them.
+//! share, and [`read_epoch`] reads all of them. [`drift`] compares rows with earlier ones.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -48,10 +48,7 @@ mod vectors;
 pub use arrow_array::RecordBatch;
 pub use batches::Batches;
 pub use catalog::Catalog;
-pub use check::{
-    Cardinality, CheckOptions, DataCheck, InputMonitor, InputPatterns, LabelUse, LargeValues,
-    NOTE_TARGET,
-};
+pub use check::{CheckOptions, DataCheck, InputWatcher, LabelUse, LargeValues};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
@@ -74,7 +71,9 @@ pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
 pub use source::split::{BatchReader, Chunk, Dataset, Part, Split, prefetching};
 pub use split_reader::SplitReader;
-pub use tasks::{EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch};
+pub use tasks::{
+    EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch, read_watched,
+};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.

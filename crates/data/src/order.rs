@@ -22,11 +22,6 @@ impl RowOrder {
     pub fn position(part: u64, row: u64) -> u64 {
         part << u32::BITS | row.min(u32::MAX.into())
     }
-
-    /// Returns the part that a [position](Self::position) is in.
-    pub(crate) fn part(position: u64) -> u64 {
-        position >> u32::BITS
-    }
 }
 
 /// The splits of a dataset, in the order in which it is read without shuffling.
@@ -48,7 +43,7 @@ impl SplitOrder {
     }
 
     /// Returns the first argument of [`RowOrder::position`] for the rows of `split`.
-    pub(crate) fn index(&self, split: &Split) -> u64 {
+    fn index(&self, split: &Split) -> u64 {
         self.indices.get(&undivided(split)).copied().unwrap_or(0)
     }
 

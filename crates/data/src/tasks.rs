@@ -22,8 +22,9 @@ use std::sync::Arc;
 pub use layout::{TaskLayout, permutation};
 use window::Window;
 
-use crate::batches::NewWatcher;
-use crate::{Batches, Dataset, Encoded, Encoder, Finished, Result, Schema, Split, prefetching};
+use crate::{
+    Batches, Dataset, Encoded, Encoder, Finished, InputWatcher, Result, Schema, Split, prefetching,
+};
 
 /// Reads the tasks of one epoch, in any order. It keeps at most two windows in memory.
 pub struct TaskReader {
@@ -43,7 +44,7 @@ pub struct TaskReader {
     unread: Range<usize>,
     /// The number of the task's rows that must still be skipped.
     skip_rows: u64,
-    new_watcher: Option<NewWatcher>,
+    watcher: Option<InputWatcher>,
 }
 
 impl TaskReader {
@@ -68,12 +69,14 @@ impl TaskReader {
             position: 0,
             unread: 0..0,
             skip_rows: 0,
-            new_watcher: None,
+            watcher: None,
         }
     }
 
-    pub(crate) fn watched_by(self, new_watcher: Option<NewWatcher>) -> Self {
-        Self { new_watcher, ..self }
+    /// Shows the rows of each window to a clone of `watcher`, before they are shuffled.
+    #[must_use]
+    pub fn watched_by(self, watcher: Option<InputWatcher>) -> Self {
+        Self { watcher, ..self }
     }
 
     /// Returns true if this is a reader of `epoch` with `layout`.
@@ -213,23 +216,25 @@ pub fn read_epoch(
     read_watched(dataset, schema, splits, options, None)
 }
 
-/// Like [`read_epoch`], and shows all rows to watchers.
-pub(crate) fn read_watched(
+/// Like [`read_epoch`], and shows the rows to `watcher` before they are shuffled.
+///
+/// # Errors
+/// Fails if the dataset cannot list its splits.
+pub fn read_watched(
     dataset: Arc<dyn Dataset>,
     schema: Schema,
     splits: Vec<Split>,
     options: EpochOptions,
-    new_watcher: Option<NewWatcher>,
+    watcher: Option<InputWatcher>,
 ) -> Result<EpochBatches> {
     let EpochOptions { batch_size, seed, epoch, row_bytes } = options;
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
         let batches = Batches::new(dataset, Encoder::new(schema), splits, batch_size);
-        return Ok(Box::new(batches.watched_by(new_watcher)));
+        return Ok(Box::new(batches.watched_by(watcher)));
     }
     let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
-    let mut reader =
-        TaskReader::new(dataset, schema, splits, layout, epoch).watched_by(new_watcher);
+    let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch).watched_by(watcher);
     reader.seek(0, 0)?;
     Ok(Box::new(AllTasks { reader, decoded: Vec::new(), has_ended: false }))
 }

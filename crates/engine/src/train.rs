@@ -304,7 +304,7 @@ impl TrainBuilder {
         // After a stop signal, the loop has no steps and nothing to wait for.
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
-            self.job.store_inputs(&data, &layout, start_position.is_stream)?;
+            KnownInputs::store_forms(&self.job, &data, &layout, start_position.is_stream)?;
             self.job.store_objectives(&data)?;
             self.job.finish_warm_start()?;
             self.job.require_whole_model()?;

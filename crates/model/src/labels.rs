@@ -13,7 +13,8 @@ use std::str::FromStr;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_data::{Cardinality, InputPatterns, Inventory};
+use downpour_data::Inventory;
+use downpour_data::drift::InputProfile;
 use downpour_proto::v1;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,12 +44,12 @@ pub static GRAPH_WITHDRAWN: Label<bool> = Label::plain("graph-withdrawn");
 pub static TRAINING_DATA: Label<Vec<String>> = Label::json("training-data");
 /// For each feature, whether any training data had lists for it.
 pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
-/// For each input, how many of a thousand rows of the job's first files had it.
-pub static INPUT_PRESENCE: Label<Vec<u16>> = Label::json("input-presence");
-/// For each input, the highest cardinality that it has had in the job's files.
-pub static INPUT_CARDINALITIES: Label<Vec<Cardinality>> = Label::json("input-cardinalities");
-/// How the inputs vary in the job's stream, and which change has stopped a worker.
-pub static INPUT_PATTERNS: Label<InputPatterns> = Label::json("input-patterns");
+/// How the inputs and labels of recent training data were distributed.
+pub static INPUT_PROFILE: Attached<InputProfile> = Attached {
+    key: "input-profile",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |profile| serde_json::to_vec(profile).expect("a profile serializes to JSON"),
+};
 /// The latest datasets that the model was trained on, oldest first.
 pub static PHASES: Label<Vec<Phase>> = Label::json("phases");
 /// How far the source of the job's warm start had read its streams.

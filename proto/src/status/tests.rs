@@ -102,6 +102,7 @@ fn response() -> v1::GetClusterResponse {
         sent_bytes_per_step: 1000,
         network_bound: true,
         waits: Vec::new(),
+        input_changes: 0,
     };
     let session = v1::SessionView {
         session: 4,

@@ -106,7 +106,7 @@ impl Tally {
             rows: 0,
             has_all_texts: true,
             printed_lists: BTreeMap::new(),
-            inputs: InputTally::new(schema),
+            inputs: InputTally::default(),
             malformed: BTreeSet::new(),
             pieces: BTreeMap::new(),
             unseen: splits.iter().cloned().collect(),

@@ -298,10 +298,15 @@ impl Encoded {
     #[must_use]
     pub fn select(&self, schema: &Schema, rows: &[usize]) -> Self {
         let mut selected = Self::empty(schema);
-        for run in rows.chunk_by(|row, next| row + 1 == *next) {
-            selected.extend(self, run[0]..run[0] + run.len());
-        }
+        selected.extend_selected(self, rows);
         selected
+    }
+
+    /// Like [`Encoded::extend`], for the rows with these indices.
+    pub(crate) fn extend_selected(&mut self, source: &Encoded, rows: &[usize]) {
+        for run in rows.chunk_by(|row, next| row + 1 == *next) {
+            self.extend(source, run[0]..run[0] + run.len());
+        }
     }
 
     /// Returns some rows of one of this batch's row-major matrices.

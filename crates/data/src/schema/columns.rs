@@ -20,6 +20,19 @@ pub(super) fn aliases(spec: &Spec) -> Result<BTreeMap<String, Vec<String>>> {
     Ok(renamed.map(|column| (column.name.clone(), column.aliases.clone())).collect())
 }
 
+/// Fails if a limit is no share.
+pub(super) fn check_limits(spec: &Spec) -> Result<()> {
+    for column in &spec.columns {
+        if let Some(limit) = column.max_missing.filter(|limit| !(0.0..=1.0).contains(limit)) {
+            return Err(Error::schema(format!(
+                "[[column]] {:?}: `max_missing` is {limit}, but must be a share from 0 to 1",
+                column.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl Schema {
     /// Returns the missing-value words of the columns that have their own.
     #[must_use]

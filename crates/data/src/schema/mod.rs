@@ -229,6 +229,7 @@ impl Schema {
         let storage = storage(&spec, &features, budget)?;
         let target = Target::find(&spec, &features)?;
         spec.file.aliases = columns::aliases(&spec)?;
+        columns::check_limits(&spec)?;
         let condition = spec.condition.as_deref().map(Filter::parse).transpose();
         let condition =
             condition.map_err(|problem| Error::schema(format!("`where`: {problem}")))?;

@@ -57,7 +57,11 @@ pub struct ColumnSpec {
     /// Replaces [`Spec::missing`] for this column.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<Vec<String>>,
-    /// Whether training stops if the column vanishes, collapses or changes its form. Default: true.
+    /// The share of consecutive training rows, from 0 to 1, that may lack a value before the run
+    /// stops. Default: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_missing: Option<f64>,
+    /// Whether training warns if the column drifts, and stops if it changes its form. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<bool>,
 }

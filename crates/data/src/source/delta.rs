@@ -50,9 +50,9 @@ pub(crate) struct LiveFile {
 }
 
 impl LiveFile {
-    /// Creates a file without deleted rows.
-    pub(crate) fn new(object: Object, partitions: Partitions, written_ms: u64) -> Self {
-        Self { object, partitions, written_ms, deleted: DvInfo::default() }
+    /// Creates a file without deleted rows or a time.
+    pub(crate) fn new(object: Object, partitions: Partitions) -> Self {
+        Self { object, partitions, written_ms: 0, deleted: DvInfo::default() }
     }
 }
 

@@ -22,14 +22,12 @@ pub(crate) struct Found {
     pub(crate) deleted: Vec<u64>,
     /// True if a path or pattern names the file, and false if it names only its folder.
     pub(crate) named: bool,
-    /// See [`Dataset::added_ms`](crate::Dataset::added_ms).
-    pub(crate) added_ms: u64,
 }
 
 impl Found {
     /// Returns a file of a folder that is not a table.
     pub(crate) fn plain(object: Object, partitions: Partitions) -> Self {
-        Self { object, partitions, table: None, deleted: Vec::new(), named: false, added_ms: 0 }
+        Self { object, partitions, table: None, deleted: Vec::new(), named: false }
     }
 }
 
@@ -110,7 +108,6 @@ impl Finder {
                 object: Object::of_frame(text, frame::find(text)?),
                 partitions: Partitions::default(),
                 table: None,
-                added_ms: 0,
                 deleted: Vec::new(),
                 named: true,
             });
@@ -458,7 +455,6 @@ impl Finder {
             object: file.object.clone(),
             partitions: file.partitions.clone(),
             table: Some(table.schema.clone()),
-            added_ms: file.written_ms,
             deleted,
             named: true,
         }));

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, StringArray};
 use arrow_schema::{DataType, Field};
-use downpour_core::hash::{mix64, salt};
+use downpour_core::hash::mix64;
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -560,19 +560,6 @@ impl Dataset for Files {
 
     fn fingerprint(&self) -> Result<u64> {
         Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
-    }
-
-    /// Unlike `Listed::revision`, this hash survives the mount point and owner of a new pod.
-    fn revision(&self) -> Option<u64> {
-        let add = |sum, file: &DataFile| {
-            let object = &file.found.object;
-            mix64(sum ^ file.hash ^ salt(&format!("{:?}", (object.modified, &object.e_tag))))
-        };
-        Some(self.listing.files.iter().fold(0, add))
-    }
-
-    fn added_ms(&self, file: &str) -> u64 {
-        self.listing.index(file).map_or(0, |index| self.listing.files[index].found.added_ms)
     }
 
     fn prefetch(&self, split: &Split) {

@@ -53,22 +53,13 @@ pub(crate) fn open(
             format!("the Iceberg table has no manifest list for snapshot {version}; {fix}");
         return Err(Error::file(path, reason));
     };
-    let time = |snapshot: &Value| {
-        Some((snapshot["snapshot-id"].to_string(), snapshot["timestamp-ms"].as_u64()?))
-    };
-    let times: HashMap<_, _> = items(&metadata["snapshots"]).iter().filter_map(time).collect();
-    let manifests =
-        read_avro(storage, list, &["manifest_path", "partition_spec_id", "added_snapshot_id"])?;
+    let manifests = read_avro(storage, list, &["manifest_path", "partition_spec_id"])?;
     let files = in_parallel(&manifests, |manifest| {
-        let [Some(uri), Some(spec), added_by] = &manifest[..] else { return Err(incomplete(list)) };
+        let [Some(uri), Some(spec)] = &manifest[..] else { return Err(incomplete(list)) };
         let spec = spec.parse().unwrap_or_default();
         let spec = find(&metadata["partition-specs"], "spec-id", &spec);
         let fields = spec.get("fields").unwrap_or_else(|| &metadata["partition-spec"]);
-        // An entry can inherit its snapshot, and one that has expired is older than all others.
-        let snapshot_ms = |own: Option<&String>| {
-            own.or(added_by.as_ref()).and_then(|id| times.get(id)).copied().unwrap_or(0)
-        };
-        live_files(storage, uri, items(fields), &schema, snapshot_ms)
+        live_files(storage, uri, items(fields), &schema)
     })?;
     Ok(Table::without_log(path, version, schema, files.into_iter().flatten().collect()))
 }
@@ -217,11 +208,9 @@ fn live_files(
     manifest: &str,
     spec: &[Value],
     schema: &TableSchema,
-    snapshot_ms: impl Fn(Option<&String>) -> u64,
 ) -> Result<Vec<LiveFile>> {
-    const COLUMNS: [&str; 6] = [
+    const COLUMNS: [&str; 5] = [
         "status",
-        "snapshot_id",
         "data_file.content",
         "data_file.file_path",
         "data_file.file_format",
@@ -229,15 +218,8 @@ fn live_files(
     ];
     let mut files = Vec::new();
     for entry in read_avro(storage, manifest, &COLUMNS)? {
-        let [
-            Some(status),
-            snapshot,
-            content,
-            Some(location),
-            Some(format),
-            Some(size),
-            values @ ..,
-        ] = &entry[..]
+        let [Some(status), content, Some(location), Some(format), Some(size), values @ ..] =
+            &entry[..]
         else {
             return Err(incomplete(manifest));
         };
@@ -258,11 +240,7 @@ fn live_files(
         let size = size.parse().ok().filter(|&size| size > 0 && values.len() == spec.len());
         let size = size.ok_or_else(|| incomplete(manifest))?;
         let object = Object { path, size, ..Object::default() };
-        files.push(LiveFile::new(
-            object,
-            partitions(spec, values, schema),
-            snapshot_ms(snapshot.as_ref()),
-        ));
+        files.push(LiveFile::new(object, partitions(spec, values, schema)));
     }
     Ok(files)
 }

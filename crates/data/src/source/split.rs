@@ -39,18 +39,6 @@ pub trait Dataset: Send + Sync {
         Ok(0)
     }
 
-    /// Returns a hash that changes whenever the data is rewritten, unlike the fingerprint. Default:
-    /// `None`, for unknown.
-    fn revision(&self) -> Option<u64> {
-        None
-    }
-
-    /// Returns when a file was added to its table, in milliseconds since the Unix epoch, because
-    /// the names of a table's files are random. Default: 0.
-    fn added_ms(&self, _file: &str) -> u64 {
-        0
-    }
-
     /// Announces that `split` will probably be opened soon, so that its download can start. It must
     /// not block. The default implementation does nothing.
     fn prefetch(&self, _split: &Split) {}

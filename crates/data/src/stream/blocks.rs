@@ -146,16 +146,14 @@ pub(super) fn blocks(reader: RecordReader, schema: &Schema, block_rows: usize) -
     }))
 }
 
-/// Fails if no record of `sample` has one of the schema's columns, and the schema may mean another
-/// field. `fields` returns the names of all fields of those records.
+/// Fails if no record of `sample` has one of the schema's columns, and another field has a similar
+/// name. `fields` returns the names of all fields of those records.
 pub(super) fn check_columns(
     path: &str,
     sample: &[Records],
     schema: &Schema,
     fields: impl FnOnce() -> Result<BTreeSet<String>>,
 ) -> Result<()> {
-    /// Fewer records may well lack an optional field, so only a similar name shows a mistake.
-    const RECORDS_MIN: usize = 1000;
     let chunks = sample.iter().flat_map(|records| &records.chunks);
     let used = schema.columns();
     let mut absent = used.clone();
@@ -177,14 +175,12 @@ pub(super) fn check_columns(
     unused
         .retain(|field| !used.iter().any(|name| is_within(field, name) || is_within(name, field)));
     for name in absent {
-        let fix = match did_you_mean(name, &unused) {
-            Some(similar) => format!("did you mean {similar:?}?"),
-            None if records < RECORDS_MIN || unused.is_empty() => continue,
-            None => format!("did you mean one of {:?}?", &unused[..unused.len().min(20)]),
-        };
+        // Any number of records may lack an optional field, as those of a night do.
+        let Some(similar) = did_you_mean(name, &unused) else { continue };
         let reason = format!(
-            "none of {records} recent records has this field; {fix} If it was renamed, give its \
-             [[column]] `aliases` in the schema. If it is only rare, list it in `columns` under [file]"
+            "none of {records} recent records has this field; did you mean {similar:?}? If it was \
+             renamed, give its [[column]] `aliases` in the schema. If it is only rare, list it in \
+             `columns` under [file]"
         );
         return Err(Error::Column { file: path.into(), column: name.into(), reason });
     }

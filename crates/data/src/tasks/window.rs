@@ -33,8 +33,8 @@ impl Window {
             .take_while(move |_| interest.strong_count() > 0);
         let encoder = Encoder::new(reader.schema.clone());
         let block_rows = reader.layout.block_rows();
-        let blocks = Batches::new(dataset, encoder, splits, block_rows)
-            .watched_by(reader.new_watcher.clone());
+        let blocks =
+            Batches::new(dataset, encoder, splits, block_rows).watched_by(reader.watcher.clone());
         // The epoch's own seed deals the splits.
         let seed = reader.layout.seed_of(reader.epoch).map(|seed| seed ^ (u64::from(number) + 1));
         let (sender, receiver) = sync_channel(0);

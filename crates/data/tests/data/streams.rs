@@ -196,7 +196,7 @@ fn a_misspelled_json_column_is_an_error_and_a_rare_one_is_not() {
     let rare = schema("dim = 2\nkey = [{column = 'id'}]\n[file]\ncolumns = ['id']");
     for (fields, records, expected) in [
         (r#", "ID": 7"#, 1, Some(r#"did you mean "ID"?"#)),
-        (r#", "item": 7"#, 1000, Some(r#"did you mean one of ["item"]?"#)),
+        (r#", "item": 7"#, 1000, None),
         (r#", "item": 7"#, 10, None),
         (r#", "ID": 7, "id": null"#, 1000, None),
         ("", 1000, None),

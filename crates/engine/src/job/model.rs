@@ -5,9 +5,7 @@ use downpour_core::id::VariableId;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
-use downpour_model::labels::{
-    DESCRIPTION, GRAPH, GRAPH_WITHDRAWN, INPUT_CARDINALITIES, INPUT_PRESENCE, LIST_FEATURES,
-};
+use downpour_model::labels::{DESCRIPTION, GRAPH, GRAPH_WITHDRAWN};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 
@@ -185,40 +183,6 @@ impl Job {
         merged.merge(&seen);
         if merged != known {
             self.store_signature(&seen)?;
-        }
-        Ok(())
-    }
-
-    /// Records the forms and the shares of the inputs, and fails if they are no longer the job's.
-    /// Exports refuse a list for a feature that had none.
-    pub(crate) fn store_inputs(
-        &self,
-        data: &DataCheck,
-        layout: &Layout,
-        is_stream: bool,
-    ) -> Result<()> {
-        self.labels().update(LIST_FEATURES, |features| {
-            if layout.checked {
-                return Ok(data.update_forms(features.get_or_insert_default(), is_stream)?);
-            }
-            for (name, is_list) in data.list_features() {
-                *features.get_or_insert_default().entry(name.into()).or_default() |= is_list;
-            }
-            Ok(())
-        })?;
-        if layout.checked && !is_stream {
-            self.labels().update(INPUT_PRESENCE, |usual| {
-                *usual = usual.take().or_else(|| data.presence());
-                Ok(data.require_presence(usual.as_deref().unwrap_or_default())?)
-            })?;
-            // The check may read splits, which a retry of the update should not repeat.
-            data.require_cardinalities(
-                &self.labels().get(INPUT_CARDINALITIES)?.unwrap_or_default(),
-            )?;
-            self.labels().update(INPUT_CARDINALITIES, |known| {
-                data.update_cardinalities(known.get_or_insert_default());
-                Ok(())
-            })?;
         }
         Ok(())
     }

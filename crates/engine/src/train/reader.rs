@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader};
+use downpour_data::{
+    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_watched,
+};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
@@ -70,14 +72,13 @@ pub(crate) fn start(
     let read = move || {
         downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
-            Assignment::Splits(range) => reader.read_splits(&range, &reader.layout.schema),
-            Assignment::All(known) => known
-                .watch_files(&reader.check, || reader.read_splits(&(0..usize::MAX), &known.schema)),
-            Assignment::Shared(tasks, marks, known) => {
-                known.watch_files(&reader.check, || reader.read_shared(&tasks, marks, &known))
+            Assignment::Splits(range) => reader.read_splits(&range, None),
+            Assignment::All(mut known) => reader.read_splits(&(0..usize::MAX), Some(&mut known)),
+            Assignment::Shared(tasks, marks, mut known) => {
+                reader.read_shared(&tasks, marks, &mut known)
             }
-            Assignment::Stream(tasks, marks, source, known) => {
-                StreamReader::new(&reader, &tasks, marks, &source, &known).run()
+            Assignment::Stream(tasks, marks, source, mut known) => {
+                StreamReader::new(&reader, &tasks, marks, &source, &mut known).run()
             }
         });
         if let Err(ReaderExit::Failed(error)) = ended {
@@ -136,11 +137,11 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads the same splits in every epoch.
+    /// Reads the same splits in every epoch. An evaluation has no `known` inputs.
     fn read_splits(
         &self,
         range: &Range<usize>,
-        schema: &Schema,
+        mut known: Option<&mut KnownInputs>,
     ) -> std::result::Result<(), ReaderExit> {
         let batch_size = self.read_options.batch_size;
         for epoch in 0..self.read_options.epochs {
@@ -150,19 +151,23 @@ impl Reader {
                 epoch,
                 row_bytes: self.check.row_bytes(),
             };
-            let schema = schema.clone();
+            let schema = known.as_ref().map_or(&self.layout.schema, |known| &known.schema);
+            let schema = Schema::clone(schema);
+            let watcher = known.as_ref().map(|known| known.watcher.clone());
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
             let splits = splits.into_iter().take(range.end).skip(range.start).collect();
-            for encoded in self.check.read_epoch(schema, splits, options)? {
+            for encoded in read_watched(self.dataset.clone(), schema, splits, options, watcher)? {
                 let mut encoded = encoded?;
                 encoded.is_leftover = encoded.slots() < batch_size;
                 if self.check.observe(&encoded) {
-                    self.report_check()?;
+                    self.warnings.report(&self.check)?;
                 }
+                known.iter_mut().for_each(|known| known.report_drift());
                 self.batch(epoch, encoded, &order, None, None)?;
             }
         }
+        known.into_iter().for_each(KnownInputs::report_drift);
         Ok(())
     }
 
@@ -171,7 +176,7 @@ impl Reader {
         &self,
         shared: &Tasks,
         mut marks: KnownMarks,
-        known: &KnownInputs,
+        known: &mut KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
         let mut next = shared.next();
         while let Some(first @ NextTask { layout, .. }) = next {
@@ -179,12 +184,10 @@ impl Reader {
             let schema = Schema::clone(&known.schema);
             let splits = self.dataset.splits()?;
             let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
-            let mut reader = self.check.task_reader(schema, splits, layout, epoch);
+            let mut reader = TaskReader::new(self.dataset.clone(), schema, splits, layout, epoch)
+                .watched_by(Some(known.watcher.clone()));
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
-                if shared.may_be_abandoned(task) {
-                    self.check.recall_change(&known.fetch_patterns()?)?;
-                }
-                self.read_task(&mut reader, &order, task, &mut marks, shared)?;
+                self.read_task(&mut reader, &order, task, &mut marks, shared, known)?;
                 next = self.next_task(shared)?;
             }
         }
@@ -225,6 +228,7 @@ impl Reader {
         task: NextTask,
         marks: &mut KnownMarks,
         shared: &Tasks,
+        known: &mut KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
         let NextTask { epoch, position, mut offset, .. } = task;
         reader.seek(task.origin().1, offset)?;
@@ -249,8 +253,9 @@ impl Reader {
             let has_more = reader.fill(&mut encoded, size, observe)?;
             encoded.is_leftover = is_regular && encoded.slots() < batch_size;
             if has_news {
-                self.report_check()?;
+                self.warnings.report(&self.check)?;
             }
+            known.report_drift();
             if encoded.rows() == 0 {
                 shared.skip_empty(task);
                 return Ok(());
@@ -275,12 +280,6 @@ impl Reader {
                 return Ok(());
             }
         }
-    }
-
-    /// Reports what the checks of the data have found so far.
-    fn report_check(&self) -> std::result::Result<(), ReaderExit> {
-        self.check.require_steady_inputs()?;
-        self.warnings.report(&self.check).map_err(ReaderExit::Failed)
     }
 
     fn batch(

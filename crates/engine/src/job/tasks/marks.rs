@@ -55,7 +55,7 @@ impl KnownMarks {
 
 impl Tasks {
     /// Returns false if no worker of this queue has begun `task` and given it up.
-    pub(crate) fn may_be_abandoned(&self, task: NextTask) -> bool {
+    fn may_be_abandoned(&self, task: NextTask) -> bool {
         task_number(task.layout.tasks(), task.epoch, task.position) < self.state().abandoned
     }
 }

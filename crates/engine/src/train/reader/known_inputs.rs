@@ -1,86 +1,157 @@
-//! What the reader of a training loop checks its records against.
+//! Owns what a job stores about its inputs, and checks the rows of a training loop against it.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::{Instant, SystemTime};
 
-use downpour_core::id::JobId;
-use downpour_data::{Cardinality, DataCheck, InputMonitor, InputPatterns, Schema};
-use downpour_model::labels::{INPUT_CARDINALITIES, INPUT_PATTERNS, LIST_FEATURES};
+use downpour_client::Session;
+use downpour_core::cluster::attachment::AttachmentName;
+use downpour_data::drift::{DriftMonitor, InputProfile, Period};
+use downpour_data::{DataCheck, InputWatcher, Schema};
+use downpour_model::labels::{INPUT_PROFILE, LIST_FEATURES};
 
-use super::ReaderExit;
-use crate::Result;
-use crate::job::{Cluster, Job, labels};
+use crate::job::{Cluster, Job, Warnings};
 use crate::spec::Layout;
+use crate::{Error, Result};
 
-/// The forms and patterns of the inputs that a job has stored.
+/// The forms and the profile of a job's inputs, as the reader of one loop uses them.
 pub(crate) struct KnownInputs {
     /// The loop's schema, in which features that have had only single values accept no others.
     pub(super) schema: Arc<Schema>,
-    patterns: InputPatterns,
-    cardinalities: Vec<Cardinality>,
-    /// Where the patterns are stored, if the schema is the job's.
-    owner: Option<(Cluster, JobId, String)>,
+    pub(super) watcher: InputWatcher,
+    periods: Receiver<Period>,
+    monitor: DriftMonitor,
+    /// What the periods are compared with, and since when.
+    profile: Option<(InputProfile, Instant)>,
+    /// `None` unless the schema is the job's.
+    store: Option<ProfileStore>,
+    session: Session,
+    warnings: Warnings,
+    /// The number of warnings so far.
+    warned: usize,
 }
 
 impl KnownInputs {
+    /// Records which features have lists, and fails if one has changed its form. Exports refuse a
+    /// list for a feature that had none.
+    pub(crate) fn store_forms(
+        job: &Job,
+        data: &DataCheck,
+        layout: &Layout,
+        is_stream: bool,
+    ) -> Result<()> {
+        job.labels().update(LIST_FEATURES, |features| {
+            if layout.checked {
+                return Ok(data.update_forms(features.get_or_insert_default(), is_stream)?);
+            }
+            for (name, is_list) in data.list_features() {
+                *features.get_or_insert_default().entry(name.into()).or_default() |= is_list;
+            }
+            Ok(())
+        })?;
+        Ok(())
+    }
+
     pub(crate) fn read(job: &Job, layout: &Layout) -> Result<Box<Self>> {
         let is_checked = layout.checked && !job.stopping();
-        let labels = if is_checked { job.status()?.labels } else { HashMap::new() };
-        let features = LIST_FEATURES.get(&labels)?.into_iter().flatten();
-        let single = features.filter_map(|(name, has_lists)| (!has_lists).then_some(name));
+        let mut single_valued = BTreeSet::new();
+        if is_checked {
+            let features = LIST_FEATURES.get(&job.status()?.labels)?.into_iter().flatten();
+            single_valued.extend(features.filter_map(|(name, is_list)| (!is_list).then_some(name)));
+        }
+        let schema = Arc::new(layout.schema.for_training(single_valued));
+        let (watcher, periods) = InputWatcher::new(&schema)?;
         Ok(Box::new(Self {
-            schema: layout.schema.for_training(single.collect()).into(),
-            patterns: INPUT_PATTERNS.get(&labels)?.unwrap_or_default(),
-            cardinalities: INPUT_CARDINALITIES.get(&labels)?.unwrap_or_default(),
-            owner: is_checked.then(|| (job.cluster().clone(), job.session().job(), job.job_name())),
+            monitor: DriftMonitor::new(schema.clone()),
+            schema,
+            watcher,
+            periods,
+            profile: None,
+            store: is_checked.then(|| ProfileStore {
+                cluster: job.cluster().clone(),
+                session: job.session().clone(),
+                job_name: job.job_name(),
+            }),
+            session: job.session().clone(),
+            warnings: job.warning_log().clone(),
+            warned: 0,
         }))
     }
 
-    /// Runs `read`, unless a changed input of these files has stopped a worker. Each restart would
-    /// otherwise train some more of the changed rows, until it has seen enough of them.
-    pub(super) fn watch_files(
-        &self,
-        files: &DataCheck,
-        read: impl FnOnce() -> std::result::Result<(), ReaderExit>,
-    ) -> std::result::Result<(), ReaderExit> {
-        files.recall_change(&self.patterns)?;
-        read().inspect_err(|_| {
-            if files.require_steady_inputs().is_err() {
-                self.update(|stored| files.record_change(stored));
+    /// Compares the periods that the watcher has drawn since the last call, and reports changes.
+    pub(super) fn report_drift(&mut self) {
+        while let Ok(period) = self.periods.try_recv() {
+            let current = self.profile.take();
+            let current = current.filter(|(_, since)| since.elapsed() < InputProfile::LIFETIME);
+            let (profile, since) =
+                current.unwrap_or_else(|| (self.update_profile(&period), Instant::now()));
+            for warning in self.monitor.compare(&profile, &period) {
+                self.warned += 1;
+                // A later change can have the same words.
+                self.warnings.warn(&format!("{} {warning}", self.warned), &warning);
             }
-        })
+            self.session.set_input_changes(self.monitor.changes() as u32);
+            self.profile = Some((profile, since));
+        }
     }
 
-    /// Returns a monitor for a stream, with the job's current patterns.
-    pub(super) fn new_monitor(&self) -> Result<InputMonitor<'_>> {
-        Ok(InputMonitor::new(&self.schema, self.fetch_patterns()?).after_files(&self.cardinalities))
-    }
-
-    /// Returns the job's current patterns, with what other workers have found meanwhile.
-    pub(super) fn fetch_patterns(&self) -> Result<InputPatterns> {
-        let Some((cluster, _, name)) = &self.owner else { return Ok(InputPatterns::default()) };
-        let labels = cluster.block_on_interruptible(fetch_labels(cluster, name))?;
-        Ok(INPUT_PATTERNS.get(&labels)?.unwrap_or_default())
-    }
-
-    /// Changes the patterns for later workers. A failure is only logged, because this one has them.
-    pub(super) fn update(&self, change: impl Fn(&mut InputPatterns)) {
-        let Some((cluster, job, name)) = &self.owner else { return };
-        let request = async {
-            let mut known = fetch_labels(cluster, name).await?;
-            let change = |stored: &mut Option<InputPatterns>| {
-                change(stored.get_or_insert_default());
-                Ok(())
-            };
-            labels::update(cluster.coordinators(), *job, &mut known, INPUT_PATTERNS, change).await
-        };
-        if let Err(error) = cluster.block_on_interruptible(request) {
-            tracing::warn!("cannot store how the inputs vary: {error}");
+    /// Returns the job's profile, and stores that of `period` if it has none or an expired one. The
+    /// expired one is still returned, or else a daily run would only compare its data with itself.
+    ///
+    /// Any worker's profile will do, so the last one to store it wins.
+    fn update_profile(&self, period: &Period) -> InputProfile {
+        let now = SystemTime::now();
+        let own = || InputProfile::new(&self.schema, period, now);
+        let Some(store) = &self.store else { return own() };
+        let stored = store.load().unwrap_or_else(|error| {
+            log_failure("read", &error);
+            None
+        });
+        match stored.filter(|stored| stored.fits(&self.schema)) {
+            Some(stored) if !stored.has_expired(now) => stored,
+            expired => {
+                let own = own();
+                store.save(&own).unwrap_or_else(|error| log_failure("store", &error));
+                expired.unwrap_or(own)
+            }
         }
     }
 }
 
-async fn fetch_labels(cluster: &Cluster, job: &str) -> Result<HashMap<String, String>> {
-    let status = cluster.coordinators().brief_status(job, false).await?;
-    Ok(status.unwrap_or_default().labels)
+/// A profile only leads to warnings, so training goes on without the job's.
+fn log_failure(verb: &str, error: &Error) {
+    if !matches!(error, Error::Stopped) {
+        tracing::warn!("cannot {verb} the profile of the job's inputs: {error}");
+    }
+}
+
+/// Reads and writes [`INPUT_PROFILE`]. It holds no [`Job`], which the reader must not keep open.
+struct ProfileStore {
+    cluster: Cluster,
+    session: Session,
+    job_name: String,
+}
+
+impl ProfileStore {
+    fn load(&self) -> Result<Option<InputProfile>> {
+        let status = self.cluster.coordinators().brief_status(&self.job_name, false);
+        let labels = self.cluster.block_on_interruptible(status)?.unwrap_or_default().labels;
+        let name = INPUT_PROFILE.label().text(&labels).and_then(AttachmentName::parse);
+        let Some(name) = name else { return Ok(None) };
+        match self
+            .cluster
+            .block_on_interruptible(async { Ok::<_, Error>(self.session.attachment(name).await) })?
+        {
+            // Another worker has just stored its own first profile.
+            Err(downpour_client::Error::NotFound { .. }) => Ok(None),
+            content => Ok(Some(INPUT_PROFILE.decode(&content?)?)),
+        }
+    }
+
+    fn save(&self, profile: &InputProfile) -> Result<()> {
+        let content = INPUT_PROFILE.encode(profile).into();
+        let request = self.session.attach(INPUT_PROFILE.label().key(), content);
+        self.cluster.block_on_interruptible(request).map(drop)
+    }
 }

@@ -5,12 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
 use downpour_data::stream::{Block, Content, Record};
-use downpour_data::{
-    Encoded, InputMonitor, LabelUse, Objective, Origin, RowOrder, Schema, permutation,
-};
+use downpour_data::{Encoded, LabelUse, Objective, Origin, RowOrder, Schema, permutation};
 
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
@@ -94,10 +91,7 @@ pub(super) struct StreamReader<'a> {
     source: &'a Arc<StreamSource>,
     prefetched: Option<Fetch>,
     malformed: MalformedShare,
-    known: &'a KnownInputs,
-    /// Starts at the first records. They may be changed ones, so it needs the patterns that other
-    /// workers have learned by then.
-    monitor: Option<InputMonitor<'a>>,
+    known: &'a mut KnownInputs,
 }
 
 impl<'a> StreamReader<'a> {
@@ -106,7 +100,7 @@ impl<'a> StreamReader<'a> {
         tasks: &'a Arc<Tasks>,
         marks: KnownMarks,
         source: &'a Arc<StreamSource>,
-        known: &'a KnownInputs,
+        known: &'a mut KnownInputs,
     ) -> Self {
         Self {
             reader,
@@ -114,7 +108,6 @@ impl<'a> StreamReader<'a> {
             marks,
             source,
             known,
-            monitor: None,
             prefetched: None,
             malformed: MalformedShare::default(),
         }
@@ -142,6 +135,8 @@ impl<'a> StreamReader<'a> {
         while let Some(task) = self.reader.next_task(self.tasks)? {
             self.read_task(task)?;
         }
+        self.known.watcher.end_period();
+        self.known.report_drift();
         Ok(())
     }
 
@@ -154,11 +149,6 @@ impl<'a> StreamReader<'a> {
         let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
         let batch_size = self.reader.read_options.batch_size;
         let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
-        if let Some(monitor) = &mut self.monitor
-            && self.tasks.may_be_abandoned(task)
-        {
-            monitor.recall_stops(self.known.fetch_patterns()?);
-        }
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
         while let Some((Shuffled { block, slots, indices, slots_before }, kept)) = next {
@@ -211,7 +201,7 @@ impl<'a> StreamReader<'a> {
     }
 
     /// Returns the next block that has rows to train, and those rows in ascending order. Fails if
-    /// the input seems to be broken.
+    /// it breaks a limit.
     fn next_rows(&mut self, fetch: &Fetch) -> Result<Option<(Shuffled, Vec<usize>)>> {
         while let Some(shuffled) =
             self.tasks.watch_read(|| fetch.blocks.recv()).map_err(|_| super::panicked())??
@@ -235,11 +225,9 @@ impl<'a> StreamReader<'a> {
                 }
             }
             self.check_malformed(by_arrival.len(), &malformed)?;
-            self.check_inputs(
-                salt(&fetch.task.records) ^ shuffled.slots_before,
-                rows,
-                &by_arrival,
-            )?;
+            self.known.watcher.add(rows, &by_arrival)?;
+            self.known.watcher.enforce_limits()?;
+            self.known.report_drift();
             let written_ms = records.iter().map(|record| record.written_ms).max().unwrap_or(0);
             self.tasks.report_block(
                 fetch.task.position,
@@ -277,25 +265,6 @@ impl<'a> StreamReader<'a> {
             tracing::warn!("skipped {} more malformed records", malformed.len() - LOGGED_MAX);
         }
         Ok(())
-    }
-
-    fn check_inputs(&mut self, id: u64, block: &Encoded, by_arrival: &[usize]) -> Result<()> {
-        if by_arrival.is_empty() {
-            return Ok(());
-        }
-        let monitor = match &mut self.monitor {
-            Some(monitor) => monitor,
-            empty => empty.insert(self.known.new_monitor()?),
-        };
-        let checked = monitor.check(&self.source.path, id, block, by_arrival);
-        if let Some(patterns) = monitor.news() {
-            self.known.update(|stored| stored.update(patterns));
-        }
-        for warning in monitor.take_warnings() {
-            // A later incident can have the same words.
-            self.reader.warnings.warn(&format!("{id} {warning}"), &warning);
-        }
-        Ok(checked?)
     }
 
     /// Starts to read the task at `position`, if this worker has started it.
