@@ -19,7 +19,7 @@ use crate::credentials::{Contents, Credentials};
 use crate::server::{PROGRAM, Served, Server};
 use crate::{follow, listener};
 
-/// Time between updates of the drift window, the model's age and the credentials.
+/// Time between updates of the drift period, the model's age and the credentials.
 const REFRESH: Duration = Duration::from_secs(1);
 
 /// Runs a server until it is told to stop. `args` starts with the program name.

@@ -107,7 +107,7 @@ pub(crate) struct Config {
     pub(crate) drain_ms: u64,
     /// Period over which drift is measured, in milliseconds
     #[arg(long, value_name = "MS")]
-    pub(crate) drift_window_ms: u64,
+    pub(crate) drift_period_ms: u64,
     /// PEM file with the certificate chain. Turns on TLS for --listen
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_cert: Option<PathBuf>,
@@ -165,7 +165,7 @@ impl Default for Config {
             read_timeout_ms: 10_000,
             idle_timeout_ms: 120_000,
             drain_ms: 0,
-            drift_window_ms: 600_000,
+            drift_period_ms: 600_000,
             tls_cert: None,
             tls_key: None,
             tls_client_ca: None,
@@ -225,7 +225,7 @@ impl Options for Config {
             ("read_timeout_ms", self.read_timeout_ms, 1, YEAR_MS),
             ("idle_timeout_ms", self.idle_timeout_ms, 1, YEAR_MS),
             ("drain_ms", self.drain_ms, 0, YEAR_MS),
-            ("drift_window_ms", self.drift_window_ms, 1, YEAR_MS),
+            ("drift_period_ms", self.drift_period_ms, 1, YEAR_MS),
         ] {
             if !(min..=max).contains(&value) {
                 problems.push(Problem::new(field, format!("must be from {min} to {max}")));

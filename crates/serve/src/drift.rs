@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use crate::metrics::ModelMetrics;
 use crate::model::Model;
 
-/// The window moves in this many steps per length.
+/// The period moves in this many steps per length.
 const SLICES: u32 = 10;
 
-pub(crate) struct Window {
+pub(crate) struct Period {
     length: Duration,
     state: Mutex<State>,
 }
@@ -40,7 +40,7 @@ struct State {
     slices: VecDeque<(Instant, Tally)>,
 }
 
-impl Window {
+impl Period {
     pub(crate) fn new(length: Duration) -> Self {
         Self { length, state: Mutex::default() }
     }
@@ -52,7 +52,7 @@ impl Window {
         tally
     }
 
-    /// Moves the window to `now`, updates the metrics and returns the report. Blocks until the
+    /// Moves the period to `now`, updates the metrics and returns the report. Blocks until the
     /// running batches are done.
     pub(crate) fn report(&self, model: &Model, metrics: &ModelMetrics, now: Instant) -> Report {
         let predictor = &model.predictor;

@@ -144,10 +144,10 @@ impl ModelMetrics {
                 "downpour_serve_follow_errors_total",
                 "Checkpoints that were refused, and failed attempts to read the location",
             ),
-            drift_rows: gauge("downpour_serve_drift_rows", "Rows in the drift window"),
+            drift_rows: gauge("downpour_serve_drift_rows", "Rows in the drift period"),
             psi: drift(
                 "downpour_serve_drift_psi",
-                "Population stability index of a feature or score in the drift window",
+                "Population stability index of a feature or score in the drift period",
             ),
             psi_limit: drift(
                 "downpour_serve_drift_psi_limit",

@@ -14,7 +14,7 @@ use tracing::info;
 use crate::backlog::Backlog;
 use crate::config::Config;
 use crate::credentials::Credentials;
-use crate::drift::Window;
+use crate::drift::Period;
 use crate::error::{Error, Result, quote};
 use crate::metrics::{Metrics, ModelMetrics};
 use crate::model::Model;
@@ -44,7 +44,7 @@ pub(crate) struct Served {
     /// The name of the model in requests.
     pub(crate) name: String,
     pub(crate) metrics: ModelMetrics,
-    pub(crate) drift: Window,
+    pub(crate) drift: Period,
     /// Empty until a followed job has a checkpoint. A request keeps the version that it started on.
     model: ArcSwapOption<Model>,
 }
@@ -65,7 +65,7 @@ impl Server {
         let served = |name: &String| Served {
             name: name.clone(),
             metrics: ModelMetrics::new(&node.registry, (names.len() > 1).then_some(name)),
-            drift: Window::new(Duration::from_millis(config.drift_window_ms)),
+            drift: Period::new(Duration::from_millis(config.drift_period_ms)),
             model: ArcSwapOption::empty(),
         };
         let metrics = Metrics::new(&node.registry);

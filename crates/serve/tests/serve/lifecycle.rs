@@ -129,7 +129,7 @@ fn startup_errors_name_the_option() {
 }
 
 #[test]
-fn drift_window_counts_rows_and_then_forgets_them() {
+fn drift_period_counts_rows_and_then_forgets_them() {
     let server = Server::start("");
     server.infer(&request(4, [input("user", "BYTES", json!(["ada", "new", "", ""]))]));
     let report = server.get("/v2/models/tiny/drift").json();
@@ -137,7 +137,7 @@ fn drift_window_counts_rows_and_then_forgets_them() {
     for series in ["drift_missing_ratio", "drift_unseen_ratio"] {
         assert_eq!(server.metric(&format!(r#"{series}{{kind="feature",name="user"}}"#)), Some(0.5));
     }
-    let server = Server::start("--drift-window-ms=1");
+    let server = Server::start("--drift-period-ms=1");
     server.infer(&user("ada")).assert_logits(&[1.]);
     server.wait_for("drift_rows", 0.0);
 }
