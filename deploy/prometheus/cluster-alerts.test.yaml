@@ -195,6 +195,8 @@ tests:
       - {series: 'downpour_coordinator_stream_trained_timestamp_seconds{job="good"}', values: 0+60x80}
       - {series: 'downpour_coordinator_stream_auc{job="bad"}', values: 0.8x60 0.7x20}
       - {series: 'downpour_coordinator_stream_auc{job="good"}', values: 0.8x60 0.79x20}
+      - {series: 'downpour_coordinator_input_changes{job="bad"}', values: 0 1x59 2x20}
+      - {series: 'downpour_coordinator_input_changes{job="good"}', values: 0 1x79}
       - {series: 'downpour_coordinator_stream_withheld{job="bad"}', values: 0x60 1x20}
       - {series: 'downpour_coordinator_stream_withheld{job="good"}', values: 0x80}
     alert_rule_test:
@@ -208,6 +210,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: bad, severity: warning}
             exp_annotations: {summary: A job's AUC is more than 0.03 below its median of the last day.}
+      - eval_time: 80m
+        alertname: DownpourInputDrifted
+        exp_alerts:
+          - exp_labels: {job: bad, severity: warning}
+            exp_annotations: {summary: An input or a label of a job's training data has changed.}
       - eval_time: 80m
         alertname: DownpourCheckpointsWithheld
         exp_alerts:

@@ -148,6 +148,15 @@ groups:
           severity: warning
         annotations:
           summary: A job's AUC is more than 0.03 below its median of the last day.
+      # Fires for an hour after a rise, because some inputs, such as a date, never recover.
+      - alert: DownpourInputDrifted
+        expr: >
+          max by (namespace, job, exported_job)
+          (downpour_coordinator_input_changes - min_over_time(downpour_coordinator_input_changes[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: An input or a label of a job's training data has changed.
       - alert: DownpourCheckpointsWithheld
         expr: max by (namespace, job, exported_job) (downpour_coordinator_stream_withheld) > 0
         labels:

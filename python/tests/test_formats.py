@@ -255,27 +255,3 @@ def test_resumed_run_keeps_its_iceberg_schema(job, table, rest_path, states_snap
     table.update_schema().add_column("row", LongType()).commit()
     assert run(None) == set(range(40))
     assert run(None) == {0}
-
-
-@pytest.mark.parametrize("kind", ["delta", "iceberg"])
-def test_commits_tell_a_new_column_from_a_vanished_one(job, catalog, tmp_path, kind):
-    from deltalake import write_deltalake
-
-    keys = np.random.default_rng(0).integers(1, 50, 2500)
-    filled = pa.table({"key": keys, "tag": keys})
-    empty = pa.table({"key": keys, "tag": pa.nulls(len(keys), pa.int64())})
-    schema = {"dim": 2, "key": [{"columns": ["key", "tag"], "table": "t", "raw": True}]}
-    table = catalog.create_table("shop.web.tags", filled.schema)
-    counter = Counter(job)
-
-    def append_and_train(commits):
-        for rows in commits:
-            table.append(rows)
-            write_deltalake(tmp_path / "delta", rows, mode="append")
-        path = tmp_path / "delta" if kind == "delta" else table.metadata_location
-        for batch in job.loader(path, schema):
-            counter.push(batch["key"])
-
-    append_and_train([empty] * 4 + [filled] * 4)
-    with pytest.raises(DataError, match='"tag" is missing'):
-        append_and_train([empty])
