@@ -9,15 +9,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs, unquote
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from clusters import Counter
 from support import SCHEMA, Net, samples, train
 
 import downpour
-from downpour.errors import DataError
 
 pytestmark = pytest.mark.full
 

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use downpour_core::setting::Setting;
 use downpour_data::stream::{Block, Content, Record};
-use downpour_data::{Encoded, LabelUse, Objective, Origin, RowOrder, Schema, permutation};
+use downpour_data::{LabelUse, Objective, Origin, RowOrder, Schema, permutation};
 
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
