@@ -91,6 +91,7 @@ def fit(
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
     loader = new_loader(data, schema, train=True, validation=validation, **options)
+    loader.look_ahead = 0
     loader.on_validated = run.record_validation
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:

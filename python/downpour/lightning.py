@@ -1,5 +1,6 @@
 """Trains a `LightningModule` on a job (docs/guides/trainers.md)."""
 
+import inspect
 import os
 from typing import Any
 
@@ -7,7 +8,7 @@ import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
 from lightning.pytorch.utilities import rank_zero_only
 
-from downpour import Job
+from downpour import Job, Loader
 
 __all__ = ["Strategy"]
 
@@ -69,6 +70,10 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
 
     def process_dataloader(self, dataloader: object) -> object:
         self._support.check_data(dataloader)
+        # Lightning looks for the end of data without a length, unless the module fetches by itself.
+        parameters = inspect.signature(self.lightning_module.training_step).parameters
+        if isinstance(dataloader, Loader) and "dataloader_iter" not in parameters:
+            dataloader.look_ahead = 1
         return dataloader
 
     def barrier(self, name: str | None = None) -> None:

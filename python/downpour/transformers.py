@@ -83,6 +83,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def get_train_dataloader(self) -> Any:
         if isinstance(self.train_dataset, Loader):
+            # The Trainer fetches all batches of a step at once, but none of the next step.
+            self.train_dataset.look_ahead = 0
             return _Inputs(self.train_dataset, is_resumed=self._resumes_loader)
         return super().get_train_dataloader()
 

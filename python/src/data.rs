@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
-use pyo3::types::PyDict;
 use serde_json::json;
 
 use crate::arrays::{Array, array, key_array};
@@ -302,21 +301,75 @@ impl Columns {
         }
     }
 
-    pub(crate) fn into_dict(self, py: Python<'_>) -> PyResult<Bound<'_, PyDict>> {
-        let dict = PyDict::new(py);
-        dict.set_item("size", self.size)?;
-        dict.set_item("is_leftover", self.is_leftover)?;
-        dict.set_item("epoch", self.epoch)?;
-        dict.set_item("values", key_array(py, self.values))?;
-        dict.set_item("lengths", array(py, self.lengths))?;
-        dict.set_item("value_weights", array(py, self.value_weights))?;
-        dict.set_item("weighted", self.weighted)?;
-        dict.set_item("numbers", array(py, self.numbers))?;
-        dict.set_item("labels", array(py, self.labels))?;
-        dict.set_item("weights", array(py, self.weights))?;
-        dict.set_item("users", key_array(py, self.users))?;
-        dict.set_item("order", (self.order.data, array(py, self.order.positions)))?;
-        Ok(dict)
+    pub(crate) fn into_arrays(self, py: Python<'_>) -> ColumnArrays {
+        ColumnArrays {
+            size: self.size,
+            is_leftover: self.is_leftover,
+            epoch: self.epoch,
+            values: key_array(py, self.values).into_any().unbind(),
+            lengths: array(py, self.lengths).into_any().unbind(),
+            value_weights: array(py, self.value_weights).into_any().unbind(),
+            weighted: self.weighted,
+            numbers: array(py, self.numbers).into_any().unbind(),
+            labels: array(py, self.labels).into_any().unbind(),
+            weights: array(py, self.weights).into_any().unbind(),
+            users: key_array(py, self.users).into_any().unbind(),
+            order: Some((self.order.data, array(py, self.order.positions).into_any().unbind())),
+        }
+    }
+}
+
+/// [`Columns`] as NumPy arrays.
+#[pyclass(frozen, get_all, name = "Columns", module = "downpour._native")]
+pub(crate) struct ColumnArrays {
+    size: usize,
+    is_leftover: bool,
+    epoch: u64,
+    values: Py<PyAny>,
+    lengths: Py<PyAny>,
+    value_weights: Py<PyAny>,
+    weighted: Vec<bool>,
+    numbers: Py<PyAny>,
+    labels: Py<PyAny>,
+    weights: Py<PyAny>,
+    users: Py<PyAny>,
+    /// The data's ID and the position of each row. `None` for rows that Python has assembled.
+    order: Option<(u64, Py<PyAny>)>,
+}
+
+#[pymethods]
+impl ColumnArrays {
+    #[new]
+    #[pyo3(signature = (
+        *, size, epoch, values, lengths, value_weights, weighted, numbers, labels, weights, users
+    ))]
+    #[allow(clippy::too_many_arguments, reason = "Python passes them by name")]
+    fn new(
+        size: usize,
+        epoch: u64,
+        values: Py<PyAny>,
+        lengths: Py<PyAny>,
+        value_weights: Py<PyAny>,
+        weighted: Vec<bool>,
+        numbers: Py<PyAny>,
+        labels: Py<PyAny>,
+        weights: Py<PyAny>,
+        users: Py<PyAny>,
+    ) -> Self {
+        Self {
+            size,
+            is_leftover: false,
+            epoch,
+            values,
+            lengths,
+            value_weights,
+            weighted,
+            numbers,
+            labels,
+            weights,
+            users,
+            order: None,
+        }
     }
 }
 
@@ -375,7 +428,7 @@ impl Reader {
         })
     }
 
-    fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+    fn next(&self, py: Python<'_>) -> PyResult<Option<ColumnArrays>> {
         let epoch = self.epoch;
         let batch = self.batches.wait(py, move |(batches, check, order)| {
             for batch in batches.lock().by_ref() {
@@ -389,6 +442,6 @@ impl Reader {
             }
             Ok(None)
         })?;
-        batch.map(|batch| batch.into_dict(py)).transpose()
+        Ok(batch.map(|batch| batch.into_arrays(py)))
     }
 }

@@ -190,7 +190,8 @@ impl Job {
         Ok(found.into_iter().map(arrays).collect())
     }
 
-    /// Ends the step. Returns the new dense values, unless a loader's next batch brings them.
+    /// Ends the step. Returns the new dense values, unless a loader's next batch brings them. See
+    /// [`StepState::push`].
     fn push<'py>(
         &self,
         py: Python<'py>,
@@ -198,6 +199,7 @@ impl Job {
         dense: Vec<(usize, FloatsIn<'py>)>,
         samples: u64,
         loss: Option<f64>,
+        has_computed: bool,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
         let tables = tables
             .into_iter()
@@ -216,16 +218,25 @@ impl Job {
             let table = |(name, keys, gradient): (String, _, _)| {
                 Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
             };
-            state.push(samples, loss, tables.into_iter().map(table).collect::<Result<_>>()?, dense)
+            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
+            state.push(has_computed, samples, loss, tables, dense)
         })?;
         Ok(dense_arrays(py, values))
     }
 
-    /// Records that the model trains on the keys of the loader's latest batch.
-    fn train_latest_batch(&self, py: Python<'_>) -> PyResult<()> {
+    /// See [`StepState::repeat_batch`]. Returns true if the next step is void.
+    fn repeat_batch(&self, py: Python<'_>) -> PyResult<bool> {
         self.with_state(py, |_, state| {
-            state.train_latest_batch();
-            Ok(())
+            state.repeat_batch();
+            Ok(state.is_step_void())
+        })
+    }
+
+    /// Ends a void step. Returns true if the next step is void too.
+    fn drop_step(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with_state(py, |_, state| {
+            state.drop_step();
+            Ok(state.is_step_void())
         })
     }
 

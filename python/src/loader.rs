@@ -7,18 +7,18 @@ use std::sync::mpsc::{Receiver, channel};
 
 use downpour_engine::options::{TrainOptions, ValidationOptions};
 use downpour_engine::{
-    BatchRows, CheckOptions, DenseValues, Error, Evaluation, Event, Features, Feed, Paths, Result,
-    Sharing, Step, StepState, Steps, Validation,
+    CheckOptions, Error, Evaluation, Features, Feed, Paths, Received, Result, Sharing, Step, Steps,
+    Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 use serde_json::json;
 
-use crate::arrays::{FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
-use crate::data::{Columns, Schema};
+use crate::arrays::{FloatsIn, KeysIn, to_keys, to_vec};
+use crate::data::Schema;
 use crate::error::usage;
-use crate::job::{Job, Shared, dense_arrays};
+use crate::events::{Event, Loaded, LoopEnd, ValidationDue};
+use crate::job::{Job, Shared};
 use crate::spec::Json;
 use crate::wait::{Local, wait};
 
@@ -56,42 +56,7 @@ enum Running {
     Evaluating(Box<(Option<Step>, Evaluation)>),
     /// The job has moved on from this data.
     Skipped,
-    /// The other workers have taken the tasks of this loop.
-    Stalled,
     Closed,
-}
-
-/// What Python must do next.
-enum Next {
-    Batch(Box<Loaded>),
-    Validate,
-    End,
-}
-
-/// A step, as Python gets it.
-struct Loaded {
-    /// `None` if the program has read the batch itself.
-    columns: Option<Columns>,
-    number: u64,
-    rows: BatchRows,
-    dense: Option<DenseValues>,
-    /// The job's samples so far and in all, if the loop trains.
-    samples: Option<(u64, Option<u64>)>,
-    depth: Option<usize>,
-    is_new: bool,
-}
-
-fn load(step: &mut Step, state: &mut StepState, steps: Option<&Steps>) -> Next {
-    let order = std::mem::take(&mut step.order);
-    Next::Batch(Box::new(Loaded {
-        columns: (step.batch().rows() > 0).then(|| Columns::new(step.batch(), step.epoch(), order)),
-        number: step.number(),
-        rows: BatchRows::new(step),
-        dense: state.load(step),
-        samples: steps.map(Steps::job_samples),
-        depth: steps.map(Steps::depth),
-        is_new: step.is_new(),
-    }))
 }
 
 impl Running {
@@ -100,6 +65,7 @@ impl Running {
         paths: Paths,
         schema: &downpour_data::Schema,
         options: Options,
+        look_ahead: Option<usize>,
     ) -> Result<Self> {
         let job = &shared.job;
         let mut state = shared.state.lock();
@@ -150,49 +116,48 @@ impl Running {
         else {
             return Ok(Self::Skipped);
         };
-        state.begin_loader(&steps);
+        state.begin_loader(&steps, look_ahead);
         Ok(Self::Training(Box::new(steps)))
     }
 
-    fn next(&mut self, shared: &Shared) -> Result<Next> {
+    fn receive(&mut self, shared: &Shared, has_computed: bool) -> Result<Event> {
         let mut state = shared.state.lock();
-        state.forget_rows();
         let is_pass = matches!(self, Self::Training(_));
         match self {
-            Self::Training(steps) | Self::Fed(steps, _) => {
-                state.check_accumulation()?;
-                state.set_step(None);
-                let event = steps.next_event();
-                if let Err(Error::Stalled(_)) = event {
-                    state.end_loader();
-                    *self = Self::Stalled;
-                    return Ok(Next::End);
+            Self::Training(steps) | Self::Fed(steps, _) => match state.receive(steps, has_computed) {
+                Ok(Received::Step { step, parameters, is_next }) => {
+                    Ok(Event::Step(Loaded::new(step, parameters).in_training(steps, is_next).into()))
                 }
-                Ok(match event? {
-                    Some(Event::Step(mut step)) => {
-                        let next = load(&mut step, &mut state, Some(steps));
-                        state.set_step(Some(step));
-                        next
+                Ok(Received::Validate { held }) => {
+                    Ok(Event::Validate(ValidationDue::new(steps.sharing(), held)))
+                }
+                Ok(Received::End) => {
+                    if is_pass {
+                        shared.passes.lock().complete();
                     }
-                    Some(Event::Validate) => Next::Validate,
-                    None if shared.job.stopping() => return Err(Error::Stopped),
-                    None => {
-                        steps.finish()?;
-                        state.complete_loader();
-                        if is_pass {
-                            shared.passes.lock().complete();
-                        }
-                        Next::End
-                    }
-                })
-            }
+                    Ok(Event::End(LoopEnd::of_training(steps, state.is_step_void()).into()))
+                }
+                Err(Error::Stalled(_)) => {
+                    state.end_loader();
+                    *self = Self::Closed;
+                    Ok(Event::End(LoopEnd::stalled().into()))
+                }
+                Err(error) => Err(error),
+            },
             Self::Evaluating(evaluating) => {
                 let (step, evaluation) = &mut **evaluating;
+                state.forget_rows();
                 *step = None;
                 *step = evaluation.next()?;
-                Ok(step.as_mut().map_or(Next::End, |step| load(step, &mut state, None)))
+                Ok(match step {
+                    Some(step) => {
+                        let parameters = state.load(step);
+                        Event::Step(Loaded::new(step, parameters).into())
+                    }
+                    None => Event::End(LoopEnd::of_evaluation(&evaluation.report()?).into()),
+                })
             }
-            Self::Skipped | Self::Stalled => Ok(Next::End),
+            Self::Skipped => Ok(Event::End(LoopEnd::skipped(state.is_step_void()).into())),
             Self::Closed => Err(usage(
                 "this training loop was closed, because a restore or another loader has \
                  started; validate with job.evaluate, or on batches without job.prefetch",
@@ -216,7 +181,7 @@ impl Running {
                     state.end_loader();
                 }
                 drop(running);
-                if trains && state.is_midway() {
+                if trains && state.is_left_midway() {
                     if state.has_finished_the_data() {
                         shared.passes.lock().interrupt();
                     }
@@ -263,12 +228,14 @@ impl Loop {
         paths: &crate::data::Paths,
         schema: &Schema,
         options: Options,
+        look_ahead: Option<usize>,
     ) -> PyResult<Self> {
         let shared = job.0.get(py)?.clone();
         let paths = paths.get(py)?;
         let schema = schema.0.clone();
         wait(py, move || {
-            let running = shared.explain(Running::start(&shared, paths, &schema, options))?.into();
+            let started = Running::start(&shared, paths, &schema, options, look_ahead);
+            let running = shared.explain(started)?.into();
             Ok(Self(Local::new(Owned { shared, running })))
         })
     }
@@ -302,7 +269,8 @@ impl Loop {
                 .end_manual()
                 .and_then(|()| shared.job.fed_loop(&tables, depth, state.on_nonfinite()));
             let (feed, steps) = shared.explain(started)?;
-            state.begin_loader(&steps);
+            // The feed reads ahead, but each batch reaches the program only with its own step.
+            state.begin_loader(&steps, Some(0));
             drop(state);
             let running = Running::Fed(Box::new(steps), Some(feed)).into();
             Ok(Self(Local::new(Owned { shared, running })))
@@ -322,28 +290,10 @@ impl Loop {
         })
     }
 
-    /// Returns a batch, an empty dictionary if a validation is due, or `None` at the end.
-    fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
-        Ok(match self.with(py, Running::next)? {
-            Next::Batch(loaded) => {
-                let Loaded { columns, number, rows, dense, samples, depth, is_new } = *loaded;
-                let batch =
-                    columns.map_or_else(|| Ok(PyDict::new(py)), |columns| columns.into_dict(py))?;
-                batch.set_item("number", number)?;
-                batch.set_item("depth", depth)?;
-                batch.set_item("is_new", is_new)?;
-                batch.set_item("tables", rows.tables)?;
-                batch.set_item("keys", key_array(py, rows.selection.keys))?;
-                batch.set_item("rows", array(py, rows.selection.values))?;
-                batch.set_item("ids", key_array(py, rows.ids))?;
-                batch.set_item("positions", array(py, rows.positions))?;
-                batch.set_item("dense", dense_arrays(py, dense))?;
-                batch.set_item("samples", samples)?;
-                Some(batch)
-            }
-            Next::Validate => Some(PyDict::new(py)),
-            Next::End => None,
-        })
+    /// Returns a step, a validation that is due, or the end. See
+    /// [`StepState::receive`](downpour_engine::StepState::receive).
+    fn receive<'py>(&self, py: Python<'py>, has_computed: bool) -> PyResult<Bound<'py, PyAny>> {
+        self.with(py, move |running, shared| running.receive(shared, has_computed))?.into_object(py)
     }
 
     /// Returns true if this training loop continues one that was left before its end.
@@ -359,30 +309,9 @@ impl Loop {
         })
     }
 
-    /// See [`StepState::reject_batch`].
+    /// See [`StepState::reject_batch`](downpour_engine::StepState::reject_batch).
     fn reject_batch(&self, py: Python<'_>) -> PyResult<String> {
         self.with(py, |_, shared| Ok(shared.state.lock().reject_batch()))
-    }
-
-    /// Returns the number of batches that the program fetches beyond the one that it trains.
-    fn look_ahead(&self, py: Python<'_>) -> PyResult<usize> {
-        self.with(py, |_, shared| Ok(shared.state.lock().look_ahead()))
-    }
-
-    /// See [`StepState::postpone_validation`].
-    fn postpone_validation(&self, py: Python<'_>, held: usize) -> PyResult<bool> {
-        self.with(py, move |running, shared| {
-            let Running::Training(steps) = running else { return Ok(false) };
-            shared.state.lock().postpone_validation(steps, held)
-        })
-    }
-
-    /// Returns, as JSON, this worker's role in the validation that is due.
-    fn sharing(&self, py: Python<'_>) -> PyResult<String> {
-        self.with(py, |running, _| {
-            let Running::Training(steps) = running else { return Ok("null".into()) };
-            Ok(json!(steps.sharing()).to_string())
-        })
     }
 
     /// Reports the metrics of a validation, as a JSON object.
@@ -390,8 +319,7 @@ impl Loop {
         self.with(py, move |running, shared| {
             let metrics: serde_json::Value = serde_json::from_str(&metrics).map_err(usage)?;
             let Running::Training(steps) = running else { return Ok(()) };
-            shared.state.lock().resume_loader()?;
-            steps.validated(&metrics)
+            shared.state.lock().validated(steps, &metrics)
         })
     }
 
@@ -421,44 +349,6 @@ impl Loop {
                 steps.score(&logits, &labels, &weights);
             }
             Ok(())
-        })
-    }
-
-    /// Returns, as JSON, the metrics of an evaluation or the state of a training loop.
-    fn report(&self, py: Python<'_>) -> PyResult<String> {
-        self.with(py, |running, _| {
-            let report = match running {
-                Running::Training(steps) => {
-                    let start = steps.start_position();
-                    let summary = steps.validation_summary();
-                    let report = steps.report();
-                    let [received, sent] = report.traffic.bytes_per_step();
-                    let [reading, waiting, computing] = report.timing.shares();
-                    let (bottleneck, remedy) = report.bottleneck();
-                    json!({
-                        "timing": {
-                            "reading": reading,
-                            "waiting": waiting,
-                            "computing": computing,
-                            "bottleneck": bottleneck,
-                            "remedy": remedy,
-                            "received_bytes_per_step": received,
-                            "sent_bytes_per_step": sent,
-                            "pipeline_depth": steps.staleness().depth,
-                        },
-                        "timing_text": report.to_string(),
-                        "already_done": start.done, "epochs": start.epochs,
-                        "finished_the_job": steps.finished_the_job(),
-                        "best": summary.best, "stopped_early": summary.stopped_early,
-                        "has_best_model": steps.ends_on_best_model(),
-                    })
-                }
-                Running::Evaluating(evaluating) => json!(evaluating.1.report()?),
-                Running::Skipped => json!({"skipped": true}),
-                Running::Stalled => json!({"stalled": true}),
-                Running::Fed(..) | Running::Closed => json!({}),
-            };
-            Ok(report.to_string())
         })
     }
 

@@ -14,10 +14,11 @@ SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
 STEPS = 5
 
 
-def ahead(batches, count=1):
+def ahead(loader, count=1, prepare=lambda batch: batch):
+    loader.look_ahead = count
     waiting = deque()
-    for batch in batches:
-        waiting.append(batch)
+    for batch in loader:
+        waiting.append(prepare(batch))
         if len(waiting) > count:
             yield waiting.popleft()
     yield from waiting
@@ -83,6 +84,7 @@ def test_no_batch_is_repeated_without_a_best_model(job):
 @pytest.mark.parametrize(("size", "best"), [(3, 9), (STEPS, 2 * STEPS)])
 def test_fetching_whole_groups_ends_on_the_best_model(job, size, best):
     run = Run(job)
+    run.loader.look_ahead = 0
     batches = iter(run.loader)
     while group := list(itertools.islice(batches, size)):
         for batch in group:
@@ -102,7 +104,7 @@ def test_no_leftover_step_follows_an_early_stop(job, every, caplog):
 
 
 def test_a_batch_that_is_read_early_starts_the_validation(job):
-    run = Run(job).train(lambda loader: ahead(batch.to("cpu") for batch in loader))
+    run = Run(job).train(partial(ahead, prepare=lambda batch: batch.to("cpu")))
     assert run.steps() == run.loader.best["value"] == 2 * STEPS - 1
 
 

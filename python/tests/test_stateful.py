@@ -197,6 +197,7 @@ class Lifecycle(RuleBasedStateMachine):
         validation = downpour.Validation(lambda: {"auc": 0.5})
         options = {"epochs": 2, "seed": next(self.numbers), "validation": validation}
         loader = self.job.loader({"key": keys * 2}, SCHEMA, len(keys), **options)
+        loader.look_ahead = 1
         for batch, _ in itertools.pairwise(itertools.chain(loader, [None])):
             self.counter.push(batch["key"])
         if not self.is_frozen:

@@ -9,6 +9,8 @@ import pytest
 from clusters import JOB, Cluster
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
+import downpour
+
 ROWS = list(range(400))
 BATCH = 40
 
@@ -22,9 +24,21 @@ def rows_of(batch):
     return [int(row) for row in batch.numbers[:, 0]]
 
 
-def one_ahead(batches):
-    """Fetches batch n + 1 before it yields batch n, as Lightning and Accelerate do."""
+def undeclared_one_ahead(batches):
+    """Fetches batch n + 1 before it yields batch n, as Lightning does."""
     return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
+
+
+def one_ahead(loader):
+    loader.look_ahead = 1
+    return undeclared_one_ahead(loader)
+
+
+def in_groups(loader):
+    """Fetches four batches at once, as the Transformers Trainer does for one step."""
+    batches = iter(loader)
+    while group := list(itertools.islice(batches, 4)):
+        yield from group
 
 
 def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1, batch_size=BATCH):
@@ -77,6 +91,46 @@ def test_batches_without_a_step_count_when_the_loop_ends(cluster, job, clicks):
 def test_fetching_ahead_loses_no_batch(cluster, job, clicks, fail_at):
     rows = run(cluster, job, clicks, fail_at=fail_at, wrap=one_ahead)
     assert sorted(rows + run(cluster, job, clicks, wrap=one_ahead)) == ROWS
+
+
+@pytest.mark.parametrize("accumulate", [1, 4])
+@pytest.mark.parametrize("batch_size", [BATCH, len(ROWS)])
+def test_undeclared_look_ahead_fails_and_loses_no_batch(
+    cluster, job, clicks, accumulate, batch_size
+):
+    # With the larger size, the first epoch has to end before the program gets its second batch.
+    options = {"epochs": 3, "batch_size": batch_size}
+    with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
+        run(cluster, job, clicks, wrap=undeclared_one_ahead, accumulate=accumulate, **options)
+    assert sorted(run(cluster, job, clicks, **options)) == sorted(3 * ROWS)
+
+
+@pytest.mark.parametrize("fail_at", [5, 9])
+def test_fetching_groups_loses_and_repeats_no_batch(cluster, job, clicks, fail_at):
+    rows = run(cluster, job, clicks, fail_at=fail_at, wrap=in_groups, accumulate=4)
+    assert sorted(rows + run(cluster, job, clicks)) == ROWS
+
+
+def test_collecting_all_batches_first_loses_none(cluster, job, clicks):
+    with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
+        run(cluster, job, clicks, wrap=list)
+    assert sorted(run(cluster, job, clicks)) == ROWS
+
+
+def test_skipping_with_other_keys_needs_a_declaration(job, clicks):
+    table = downpour.nn.Embedding("t", DIM, init=INIT)
+    optimizer = job.optimizer(table)
+    loader = job.loader(clicks, SCHEMA, BATCH)
+
+    def train_every_other():
+        for _ in itertools.islice(loader, 1, None, 2):
+            table([[1, 2, 3]]).sum().backward()
+            optimizer.step()
+
+    with pytest.raises(downpour.UsageError, match="or to 0 if it only skips"):
+        train_every_other()
+    loader.look_ahead = 0
+    train_every_other()
 
 
 @pytest.mark.parametrize(("fail_at", "loop"), [(11, {"accumulate": 4}), (9, {"wrap": one_ahead})])

@@ -88,8 +88,8 @@ pub use spec::{
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
-    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Passes, Plateau,
-    Position, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
+    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Parameters, Passes, Plateau,
+    Position, Received, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
     ValidationSummary,
 };
 

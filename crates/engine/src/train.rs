@@ -4,6 +4,7 @@
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 //! [`ManualLoop`] is for callers that read their own data.
 
+mod backlog;
 mod checks;
 mod early_stopping;
 mod epoch_progress;
@@ -67,7 +68,7 @@ use report::Reporter;
 pub use sharing::Sharing;
 use step::Context;
 pub use step::{DenseWeights, Step};
-pub use step_state::{BatchRows, DenseValues, Found, Lookup, StepState};
+pub use step_state::{BatchRows, DenseValues, Found, Lookup, Parameters, Received, StepState};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
 

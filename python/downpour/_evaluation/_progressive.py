@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from downpour import _native
 from downpour._base._device import Floats
 from downpour._evaluation import _outputs, _probe
 from downpour._training._model import AttachedModel
@@ -48,10 +49,8 @@ class ProgressiveValidation:
         #: The item vectors of a retriever's latest samples.
         self._rivals: Tensor | None = None
         self._random = np.random.default_rng(0)
-        self._latest: Batch | None = None
-        self._fetched = 0
-        #: Whether the program fetches a batch before it has trained the previous one.
-        self._fetches_ahead: bool | None = None
+        #: The batch of the next forward pass, if the engine knows it.
+        self._next: Batch | None = None
         self._reading: _outputs.Reading | None = None
         self._kind = "values"
         self._passes = 0
@@ -76,16 +75,15 @@ class ProgressiveValidation:
     def stop_watching(self) -> None:
         self._hooks.close()
 
-    def expect(self, batch: Batch, arrays: dict[str, Any]) -> None:
-        self._latest = batch
-        self._fetched += 1
+    def expect(self, batch: Batch, columns: _native.Columns, step: _native.LoopStep) -> None:
+        self._next = batch if step.is_next else None
         for label in sorted(self._seem_binary):
             values = batch.host_labels[label]
             if ((values != 0) & (values != 1) & ~np.isnan(values)).any():
                 self._note_regression(label)
-        if arrays["is_new"]:
-            labels = arrays["labels"][:: len(self._schema.labels) or 1]
-            self._waiting[batch.number] = (labels.copy(), arrays["weights"].copy())
+        if step.is_new:
+            labels = columns.labels[:: len(self._schema.labels) or 1]
+            self._waiting[batch.number] = (labels.copy(), columns.weights.copy())
         if len(self._waiting) > _WAITING_MAX:
             del self._waiting[next(iter(self._waiting))]
 
@@ -117,10 +115,7 @@ class ProgressiveValidation:
 
     def _waiting_batch(self, args: _Args) -> Batch | None:
         """Returns the batch of a forward pass, unless it has been scored."""
-        if self._fetches_ahead is None:
-            self._fetches_ahead = self._fetched > 1
-        latest = None if self._fetches_ahead else self._latest
-        batch = next((arg for arg in args if isinstance(arg, Batch)), latest)
+        batch = next((arg for arg in args if isinstance(arg, Batch)), self._next)
         return batch if batch is not None and batch.number in self._waiting else None
 
     @torch.no_grad()

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol, TypedDict
 
 import torch
 from tqdm.auto import tqdm
@@ -68,7 +68,7 @@ class Validation:
         'auc'
     """
 
-    evaluate: Data | Callable[[], Mapping[str, Any]]
+    evaluate: Data | Callable[[], Mapping[str, object]]
     every: str = "1epoch"
     monitor: str | None = None
     min_delta: float = 0.0
@@ -77,7 +77,7 @@ class Validation:
     plateau_factor: float | None = None
     plateau_patience: int | None = None
     plateau_floor: float | None = None
-    predict: Callable[[Batch], Any] | None = None
+    predict: Callable[[Batch], object] | None = None
 
 
 #: A worker's role in an evaluation that several divide, with the evaluation's ID.
@@ -144,7 +144,55 @@ class LoaderOptions:
     sharing: Sharing | None = None
 
 
-def _plain(value: Any) -> Any:
+class BestScore(TypedDict):
+    """See `Loader.best`."""
+
+    metric: str
+    maximize: bool
+    value: float
+    epoch: int
+    clock: int
+    saved: bool
+
+
+class Timing(TypedDict):
+    """See `Loader.timing`."""
+
+    reading: float
+    waiting: float
+    computing: float
+    bottleneck: str
+    remedy: str
+    pipeline_depth: float
+    received_bytes_per_step: int
+    sent_bytes_per_step: int
+
+
+def _best_score(best: _native.BestScore) -> BestScore:
+    return BestScore(
+        metric=best.metric,
+        maximize=best.maximize,
+        value=best.value,
+        epoch=best.epoch,
+        clock=best.clock,
+        saved=best.saved,
+    )
+
+
+def _timing(timing: _native.LoopTiming) -> Timing:
+    return Timing(
+        reading=timing.reading,
+        waiting=timing.waiting,
+        computing=timing.computing,
+        bottleneck=timing.bottleneck,
+        remedy=timing.remedy,
+        pipeline_depth=timing.pipeline_depth,
+        received_bytes_per_step=timing.received_bytes_per_step,
+        sent_bytes_per_step=timing.sent_bytes_per_step,
+    )
+
+
+def _plain(value: object) -> object:
     """Converts metrics to what JSON can hold. A number that is not finite becomes undefined."""
     if isinstance(value, Mapping):
         return {str(name): _plain(item) for name, item in value.items()}
@@ -156,7 +204,7 @@ def _plain(value: Any) -> Any:
 class StreamScorer(Protocol):
     """Takes the scores of a stream's batches during one iteration."""
 
-    def expect(self, batch: Batch, arrays: dict[str, Any]) -> None: ...
+    def expect(self, batch: Batch, columns: _native.Columns, step: _native.LoopStep) -> None: ...
 
     def score(self, batch: Batch, logits: torch.Tensor) -> None: ...
 
@@ -191,7 +239,7 @@ class Loader:
         source: Source | Stream,
         schema: Schema,
         options: LoaderOptions,
-        evaluate: Callable[[Sharing | None], Mapping[str, Any]] | None = None,
+        evaluate: Callable[[Sharing | None], Mapping[str, object]] | None = None,
         new_scorer: Callable[[AttachedModel, Schema, Loop], StreamScorer] | None = None,
     ) -> None:
         self._worker = worker
@@ -199,7 +247,7 @@ class Loader:
         self._evaluate = evaluate
         self._new_scorer = new_scorer
         #: Receives the metrics of each validation of which this worker was in charge.
-        self.on_validated: Callable[[Mapping[str, Any]], None] = lambda metrics: None
+        self.on_validated: Callable[[Mapping[str, object]], None] = lambda metrics: None
         self.source = source
         self.options = options
         self.train = options.train
@@ -209,13 +257,42 @@ class Loader:
         self._versions: list[int] = []
         self._loop: Loop | None = None
         self._progressive: StreamScorer | None = None
-        self._report: dict[str, Any] = {}
+        self._end: _native.LoopEnd | None = None
+        self._look_ahead: int | None = None
         #: Whether the job has gone on to other data, so that this one was not opened.
         self.is_left_behind = False
         self.schema = schema
-        self.best: dict[str, Any] | None = None
+        self.best: BestScore | None = None
         self.stopped_early = False
-        self.timing: dict[str, Any] | None = None
+        self.timing: Timing | None = None
+
+    @property
+    def look_ahead(self) -> int | None:
+        """The number of batches that the program fetches beyond the one that it trains.
+
+        Set it before the loop if the program has fetched, but not trained, that many batches at
+        each `optimizer.step()`. Those batches return to the job if the worker stops. Too high a
+        value then trains some batches twice, and too low a value skips some. `Job.fit` and the
+        adapters for Lightning and Transformers set it themselves.
+
+        The default of `None` counts as 0, but a step raises `UsageError` if the program may have
+        fetched ahead (docs/reference/python.md#fetching-ahead).
+
+        Examples:
+            >>> import itertools
+            >>> job, model = cluster.job("ahead"), Net()
+            >>> optimizer = job.optimizer(model)
+            >>> loader = job.loader("clicks.csv", schema, batch_size=2)
+            >>> loader.look_ahead = 1
+            >>> for batch, upcoming in itertools.pairwise(itertools.chain(loader, [None])):
+            ...     model(batch).sum().backward()
+            ...     optimizer.step()
+        """
+        return self._look_ahead
+
+    @look_ahead.setter
+    def look_ahead(self, batches: int | None) -> None:
+        self._look_ahead = _check.optional_integer("look_ahead", batches)
 
     def set_epoch(self, epoch: int) -> None:
         """Makes the next iteration begin at this epoch of the data, counted from 0.
@@ -232,7 +309,7 @@ class Loader:
         """
         return self._session.passes() if self.train else {}
 
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state_dict: Mapping[str, object]) -> None:
         """Makes the next iteration the one that was due at `state_dict()`.
 
         Raises:
@@ -275,7 +352,7 @@ class Loader:
         self._worker.require_model().step.abandon()
         return self._loop.native.reject_batch()
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
     def _start(self, model: AttachedModel) -> Loop:
@@ -319,7 +396,7 @@ class Loader:
                 paths = self._worker.validation_data.setdefault(source.paths, paths)
             job.open_paths(paths, self.schema.native)
         self.schema = Schema(self.schema.native.with_list_lengths(paths))
-        loop = _native.Loop(job, paths, self.schema.native, asdict(self.options))
+        loop = _native.Loop(job, paths, self.schema.native, asdict(self.options), self._look_ahead)
         self._versions = paths.versions()
         return loop
 
@@ -354,25 +431,19 @@ class Loader:
         try:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()
-            while True:
-                arrays = step.wait_for_batch(loop)
-                if arrays is None:
-                    break
-                if not arrays:
-                    sharing = json.loads(loop.native.sharing())
-                    if sharing and "assistant" in sharing:
-                        self._run_evaluation(model, sharing)
-                        continue
-                    held = step.count_held_batches(loop)
-                    if held and loop.native.postpone_validation(held):
-                        yield Postponed(step, held)
-                    self._report_validation(loop, self._run_evaluation(model, sharing))
+            while not isinstance(event := step.receive(loop), _native.LoopEnd):
+                if isinstance(event, _native.ValidationDue):
+                    if event.held:
+                        yield Postponed(step, event.held)
+                    self._validate(model, loop, event)
                     continue
+                columns = event.columns
+                assert columns is not None, "this loop reads its own data"
+                size = columns.size
                 if not bar.disable:
-                    _advance(bar, arrays, step.last_loss if trains else None)
-                is_leftover = arrays["is_leftover"]
-                if arrays["size"] < smallest or (is_leftover and self.options.drop_last):
-                    _log.info("skipped a batch of %d samples", arrays["size"])
+                    _advance(bar, size, event.job_samples, step.last_loss if trains else None)
+                if size < smallest or (columns.is_leftover and self.options.drop_last):
+                    _log.info("skipped a batch of %d samples", size)
                     if warns_of_skip:
                         warns_of_skip = False
                         _log.warning(
@@ -382,19 +453,19 @@ class Loader:
                     loop.native.withhold_batch()
                     continue
                 starts_over = False
-                batch = Batch(self.schema, arrays)
+                batch = Batch(self.schema, columns, event.number)
                 if self._progressive is not None:
-                    self._progressive.expect(batch, arrays)
-                if trains and arrays["size"] > longest:
+                    self._progressive.expect(batch, columns, event)
+                if trains and size > longest:
                     # The training loop may replace the attributes of the batch that it gets.
-                    model.batch = example_batch(self.schema, arrays)
-                    longest = arrays["size"]
+                    model.batch = example_batch(self.schema, columns)
+                    longest = size
                 device = self.options.device
                 move = None if device is None else partial(move_floats, batch, device)
-                step.start_batch(arrays, trains, move)
+                step.load(event, trains, move)
                 yield batch
-            self._report = json.loads(loop.native.report())
-            bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
+            end = self._end = event
+            bar.update(max((bar.total or 0) - bar.n, 0) * (not end.has_stopped_early))
         except GeneratorExit:
             step.leave_loop(loop)
             raise
@@ -402,45 +473,45 @@ class Loader:
             bar.close()
             self._progressive = None
             loop.close()
-        if self._report.get("stalled") or (starts_over and not self._report.get("skipped")):
+        if end.is_stalled or (starts_over and not end.is_skipped):
             yield from self._events()
         elif trains:
-            self._finish(loop, model)
-            if self.timing:
-                summary = f"job {self._session.name!r}: {self._report['timing_text']}"
+            self._finish(end, model)
+            if end.timing is not None:
+                summary = f"job {self._session.name!r}: {end.timing.text}"
                 _log.info("%s", summary)
                 if has_bar:
                     tqdm.write(summary, sys.stderr)
 
-    def _run_evaluation(self, model: AttachedModel, sharing: Sharing | None) -> Mapping[str, Any]:
+    def _validate(self, model: AttachedModel, loop: Loop, due: _native.ValidationDue) -> None:
         assert self._evaluate is not None
+        role = "assistant" if due.is_assistant else "validator"
         model.step.refresh()
         self._worker.validation_data = self._validation_data
         try:
-            return self._evaluate(sharing)
+            metrics = self._evaluate(None if due.id is None else {role: due.id})
         finally:
             self._worker.validation_data = None
-
-    def _report_validation(self, loop: Loop, metrics: Mapping[str, Any]) -> None:
+        if due.is_assistant:
+            return
         name = "the result of evaluate"
         expected = "a dictionary of metrics"
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
         self.on_validated(metrics)
         loop.native.validated(json.dumps(_plain(metrics)))
 
-    def _finish(self, loop: Loop, model: AttachedModel) -> None:
-        report = self._report
-        self.best = report.get("best")
-        self.timing = None if report.get("already_done") else report.get("timing")
-        self.stopped_early = report.get("stopped_early", False)
+    def _finish(self, end: _native.LoopEnd, model: AttachedModel) -> None:
+        self.best = None if end.best is None else _best_score(end.best)
+        self.timing = None if end.timing is None else _timing(end.timing)
+        self.stopped_early = end.has_stopped_early
         if self.is_left_behind:
             _log.warning(
                 "job %r has moved on from this data, so it is skipped; only if the path now has "
                 "other rows that must be trained, pass another `seed`",
                 self._session.name,
             )
-        elif report.get("skipped") or report["already_done"]:
-            if report.get("skipped"):
+        elif end.is_skipped or end.is_already_done:
+            if end.is_skipped:
                 state = "has moved on from this data"
                 is_stream = isinstance(self.source, Stream)
                 fix = "finish the job's current data first" if is_stream else "pass another `seed`"
@@ -448,7 +519,7 @@ class Loader:
                 state = "has already stopped early on this data"
                 fix = "pass another `seed`"
             else:
-                state = f"has already done {report['epochs']} epochs on this data"
+                state = f"has already done {end.epochs} epochs on this data"
                 fix = "raise `epochs`"
             _log.warning(
                 "job %r %s, so the loader yields nothing; to train on it again, %s",
@@ -457,8 +528,8 @@ class Loader:
                 fix,
             )
         else:
-            self._session.saves.note_end_of_data(is_finisher=report["finished_the_job"])
-        model.step.end_loop(loop, has_best_model=report.get("has_best_model", False))
+            self._session.saves.note_end_of_data(is_finisher=end.has_finished_the_job)
+        model.step.end_loop(end)
 
 
 class ScoredLoader(Loader):
@@ -467,19 +538,23 @@ class ScoredLoader(Loader):
     @property
     def report(self) -> dict[str, Any]:
         """The metrics of the last complete iteration."""
-        return self._report
+        assert self._end is not None and self._end.metrics is not None
+        report: dict[str, Any] = json.loads(self._end.metrics)
+        return report
 
     def add_results(self, results: torch.Tensor, kinds: list[str]) -> None:
         assert self._loop is not None
         self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds)
 
 
-def _advance(bar: Any, arrays: dict[str, Any], loss: float | None) -> None:
+def _advance(
+    bar: "tqdm[NoReturn]", size: int, job_samples: tuple[int, int | None], loss: float | None
+) -> None:
     # The job's count covers all workers, but lags behind this worker's own.
-    done, bar.total = arrays["samples"] or (0, None)
+    done, bar.total = job_samples
     if bar.n == 0:
         bar.n = bar.initial = bar.last_print_n = done
     if loss is not None:
         bar.set_postfix_str(f"loss={loss:.4f}", refresh=False)
-    position = min(max(done, bar.n + arrays["size"]), bar.total or math.inf)
+    position = min(max(done, bar.n + size), bar.total or math.inf)
     bar.update(position - bar.n)

@@ -1,15 +1,15 @@
 """Lets a program that fetches batches ahead train those of an epoch before it is validated.
 
 Such a program trains a batch only once it has the next one, which the job hands out only after the
-validation. So the program gets placeholders. If no batch follows, they repeat the last one, and
-their steps are dropped.
+validation. So the program gets one placeholder for each batch of its `Loader.look_ahead`. If no
+batch follows, they repeat the last one, and the engine drops their steps.
 """
 
 import copy
 from collections.abc import Callable, Generator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any
+from typing import SupportsIndex
 
 from downpour._training._step import Step
 from downpour.data._batch import Batch
@@ -37,11 +37,11 @@ class _Placeholder(Batch):
         self.__dict__ = vars(batch)
         self.__class__ = Batch  # type: ignore[assignment]
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         self._fill_all()
         return object.__getattribute__(self, name)
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
         self._fill_all()
         return object.__reduce_ex__(self, protocol)
 
@@ -66,7 +66,7 @@ def _placeholders(
             batch = next((event for event in events if isinstance(event, Batch)), None)
             if batch is None:
                 # Training has ended, or other workers have taken the rest of the data.
-                postponed.step.add_void_batch()
+                postponed.step.repeat_batch()
                 batch = copy.copy(spare)
             empty.pop(0).become(batch)
 

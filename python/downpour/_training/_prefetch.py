@@ -73,7 +73,7 @@ class Prefetched(Generic[OwnBatch]):
 
     model: AttachedModel
     batches: Iterable[OwnBatch]
-    ids: Callable[[OwnBatch], Any]
+    ids: Callable[[OwnBatch], object]
     depth: int | None
     unfinished: Unfinished
 
@@ -96,29 +96,30 @@ class Prefetched(Generic[OwnBatch]):
                     loop.native.feed(_keys(model, self.ids(later)))
                 if ahead.has_ended:
                     loop.native.feed(None)
-                arrays = step.wait_for_batch(loop)
-                if arrays is None:
+                event = step.receive(loop)
+                if isinstance(event, _native.LoopEnd):
                     break
+                assert isinstance(event, _native.LoopStep), "this loop has no validation"
                 # A synchronous round may want the last batch again.
-                if number != arrays["number"]:
+                if number != event.number:
                     batch = ahead.batches.popleft()
                 announced = len(ahead.batches)
-                number = arrays["number"]
-                depth = arrays["depth"]
-                step.start_batch(arrays, trains=True)
+                number = event.number
+                depth = event.depth
+                step.load(event, trains=True)
                 yield batch
         except GeneratorExit:
             step.leave_loop(loop)
             raise
         finally:
             loop.close()
-        step.end_loop(loop)
+        step.end_loop(event)
         self.unfinished.finish(ahead)
         if ahead.error is not None:
             raise ahead.error
 
 
-def _keys(model: AttachedModel, ids: Any) -> list[Keys]:
+def _keys(model: AttachedModel, ids: object) -> list[Keys]:
     """Returns the keys of each of the model's tables, in the order in which modules ask."""
     keys = dict.fromkeys(model.tables, np.empty(0, np.int64))
     collections = [one for one in model.embeddings if isinstance(one, EmbeddingBagCollection)]

@@ -17,6 +17,8 @@ from downpour.data._schema import Schema
 from downpour.errors import ClosedError, DownpourError
 from downpour.nn._stamp import Checkpoint, Stamp
 
+Event = _native.LoopStep | _native.ValidationDue | _native.LoopEnd
+
 
 class Loop:
     """A training or evaluation loop of the engine.
@@ -36,12 +38,12 @@ class Loop:
             raise ClosedError("the loop was interrupted by a signal; iterate over its data again")
         return self._handle
 
-    def next(self) -> dict[str, Any] | None:
-        """Returns a batch, an empty dictionary if a validation is due, or `None` at the end."""
+    def receive(self, has_computed: bool) -> Event:
+        """Waits for the next event. `has_computed` tells of a forward pass since the last one."""
         _signals.exit_if_terminated()
         try:
             with record_function("downpour::wait"):
-                return self.native.next()
+                return self.native.receive(has_computed)
         except DownpourError:
             raise
         except BaseException:
@@ -146,7 +148,7 @@ class Session:
         passes: dict[str, Any] = json.loads(self.native.passes())
         return passes
 
-    def set_passes(self, passes: Mapping[str, Any]) -> None:
+    def set_passes(self, passes: Mapping[str, object]) -> None:
         if passes != self.passes():
             self.close_loop()
             self.native.set_passes(json.dumps(dict(passes)))
@@ -157,12 +159,13 @@ class Session:
         dense: Sequence[tuple[int, Floats]],
         samples: int,
         loss: float | None,
+        has_computed: bool,
     ) -> list[Floats] | None:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
         self._note_update()
         with record_function("downpour::push"):
-            return self.native.push(tables, dense, samples, loss)
+            return self.native.push(tables, dense, samples, loss, has_computed)
 
     def write_rows(self, table: str, keys: Keys, rows: Floats) -> None:
         self._note_update()

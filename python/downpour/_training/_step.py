@@ -1,11 +1,14 @@
-"""The training step of a model: its state, and every event that changes it."""
+"""The tensors of a model's training step, and every event that changes them.
 
-import logging
+A step has three calls into the engine: `Step.receive` brings a batch with its rows, `Step.lookup`
+serves the model while it computes, and `Step.push` returns the gradients. Only the engine knows
+which batches those belong to.
+"""
+
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any
 
 import numpy as np
 import torch
@@ -17,12 +20,10 @@ from downpour import _native
 from downpour._base._device import Download, Floats, Upload, download
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror, Variable
-from downpour._training._session import Loop, Session
+from downpour._training._session import Event, Loop, Session
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows
-
-_log = logging.getLogger("downpour")
 
 #: The interval in steps of the comparisons that are too slow for every step.
 _COMPARE_ALL_STEPS = 100
@@ -40,60 +41,6 @@ class State(Enum):
     PUSHED = auto()
     #: A training lookup has followed that push. Unless it leaves gradients, it was for a metric.
     PUSHED_AND_OPEN = auto()
-
-
-class _Backlog:
-    """The batches that a training loop has handed out and the program has yet to train.
-
-    A void batch must not change the model, because the job has its final one.
-    """
-
-    def __init__(self) -> None:
-        self.held = 0
-        #: How many of the latest held batches are void.
-        self._void = 0
-        #: Whether any void batch is more than the repetition of a trained one.
-        self.loses_data = False
-        self._has_trained = False
-        self._awaits_backward = False
-        #: Whether the current step has gradients of a void batch.
-        self.is_step_void = False
-
-    def add(self) -> None:
-        self.held += 1
-
-    def add_void(self, has_gradients: bool) -> None:
-        self.held += 1
-        self._void += 1
-        self.loses_data |= has_gradients
-
-    def limit(self, look_ahead: int) -> None:
-        """Forgets the batches that the program must have skipped, once it has shown its pace."""
-        if self._has_trained:
-            self.held = min(self.held, look_ahead)
-
-    def make_void(self, has_gradients: bool) -> None:
-        self._void = self.held
-        self.is_step_void = has_gradients
-        self.loses_data = has_gradients or self.held > 0
-
-    def note_forward(self) -> None:
-        self._awaits_backward = True
-
-    def note_backward(self) -> None:
-        if self._awaits_backward:
-            self.take()
-
-    def take(self) -> None:
-        """Counts the oldest batch as a part of the current step."""
-        self._has_trained = True
-        self._awaits_backward = False
-        if self.held:
-            self.is_step_void |= self.held <= self._void
-            self.held -= 1
-
-    def end_step(self) -> None:
-        self.is_step_void = False
 
 
 class Step:
@@ -116,7 +63,6 @@ class Step:
         self._tables = tables
         self._items = items
         self._state = State.DETACHED
-        self._backlog = _Backlog()
         self.pushes = 0
         self._last_loss: float | None = None
         #: The samples of this step, by the `id` of the module that has counted them.
@@ -125,8 +71,10 @@ class Step:
         self._batch_rows: BatchRows | None = None
         #: Whether changes of the buffers may come from a forward pass of the current step.
         self._has_forward_begun = False
-        #: Whether the current training loop has yet to push. It learns from the lookups until then.
-        self._is_first_of_loop = False
+        #: Whether the model has run a forward pass of which the engine has not been told.
+        self._has_computed = False
+        #: The engine's last word on whether the next step must be dropped.
+        self._is_void = False
         #: The variables that a step has reported as frozen since the last loop started.
         self._reported_frozen: set[str] = set()
         #: For how many steps in a row each variable has been frozen.
@@ -182,7 +130,7 @@ class Step:
 
     def attach(self, values: Sequence[Floats]) -> None:
         self._state = State.READY
-        self._backlog = _Backlog()
+        self._is_void = False
         self._reported_frozen.clear()
         self._forget_items()
         self.overwrite(values)
@@ -222,62 +170,64 @@ class Step:
         native = self.require_job()
         if trains:
             self._session.close_loop()
-            self._backlog = _Backlog()
-            self._is_first_of_loop = True
             self._last_loss = None
             self._reported_frozen.clear()
             self._forget_items()
             # The servers keep the rows of frozen tables.
             native.declare_frozen(self.frozen())
             loop = self._session.train_with(start(native))
+            self._is_void = False
         else:
             loop = Loop(self._session, start(native))
         loop.cleanup.callback(self.drop_batch_rows)
         return loop
 
-    def wait_for_batch(self, loop: Loop) -> dict[str, Any] | None:
-        """Drops the rows of the last batch, and returns the loop's next result."""
+    def receive(self, loop: Loop) -> Event:
+        """Drops the rows of the last batch, and waits for the loop's next event."""
         self.drop_batch_rows()
-        return loop.next()
+        # An evaluation may run in the middle of a training step.
+        return loop.receive(self._session.is_training_with(loop) and self._take_has_computed())
 
-    def start_batch(
-        self, arrays: Mapping[str, Any], trains: bool, move: Callable[[Upload], None] | None = None
+    def _take_has_computed(self) -> bool:
+        has_computed = self._has_computed
+        self._has_computed = False
+        return has_computed
+
+    def load(
+        self,
+        received: _native.LoopStep,
+        trains: bool,
+        move: Callable[[Upload], None] | None = None,
     ) -> None:
-        """Loads the rows and dense weights of a loop's step. `move` adds to the same transfer."""
+        """Gives the model the rows and dense weights of a step. `move` adds to the transfer."""
         with record_function("downpour::upload"):
             upload = Upload()
-            rows = BatchRows(arrays, {name: own.table.dim for name, own in self._tables.items()})
+            columns = received.columns
+            size = 1 if columns is None else columns.size
+            dims = {name: own.table.dim for name, own in self._tables.items()}
+            rows = BatchRows(received.rows, size, dims)
             if self._embeddings and (device := self._embeddings[0].rows_device).type != "cpu":
-                lengths = arrays.get("lengths", np.empty(0)).reshape(-1, arrays.get("size", 1))
-                rows.move(device, lengths, upload)
+                lengths = np.empty(0, np.int64) if columns is None else columns.lengths
+                rows.move(device, lengths.reshape(-1, size), upload)
             if move is not None:
                 move(upload)
             # Gradients that accumulate over several batches refer to the same dense weights.
             if not trains or self._state is not State.OPEN:
-                self._load(arrays["dense"], upload, is_of_step=trains)
+                self._load_dense(received.dense, upload, is_of_step=trains)
             upload.send()
             self._batch_rows = rows
             self._is_batch_inexact = trains and self._session.native.steps_differ_from_model()
-        if trains:
-            self._backlog.add()
 
-    def count_held_batches(self, loop: Loop) -> int:
-        """Returns the number of batches that the program has fetched ahead and not trained yet."""
-        look_ahead = loop.native.look_ahead()
-        self._backlog.limit(look_ahead)
-        return min(self._backlog.held, look_ahead)
+    def repeat_batch(self) -> None:
+        """Tells the engine that the program gets an earlier batch again, after a loop's end."""
+        self._is_void = self.require_job().repeat_batch()
 
-    def add_void_batch(self) -> None:
-        """Notes that the program has got a batch whose step must be dropped."""
-        self._backlog.add_void(self.has_gradients)
-
-    def end_loop(self, loop: Loop, has_best_model: bool = False) -> None:
-        """Loads the final dense weights of a training loop."""
+    def end_loop(self, end: _native.LoopEnd | None) -> None:
+        """Loads the final dense weights of a training loop. `end` is `None` after a `break`."""
         self._step_values = {}
         self._forget_items()
-        if has_best_model:
-            self._backlog.limit(loop.native.look_ahead())
-            self._backlog.make_void(self.has_gradients)
+        self._is_void = end is not None and end.is_step_void
+        has_best_model = end is not None and end.has_best_model
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
         self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
@@ -286,16 +236,18 @@ class Step:
         """Ends a loop after a `break`. No further batch will bring the last step's weights."""
         if self.is_live and self._session.is_training_with(loop) and self._state is State.PUSHED:
             loop.close()
-            self.end_loop(loop)
+            self.end_loop(None)
 
     # The events of a forward and a backward pass.
 
     def begin_forward(self, is_root: bool) -> None:
         """Stores assignments, which a step would push as a change once for each worker."""
-        if is_root or (torch.is_grad_enabled() and not self._has_forward_begun):
+        records = torch.is_grad_enabled()
+        self._has_computed |= records
+        if is_root or (records and not self._has_forward_begun):
             if not self.is_open:
                 self._mirror.before_forward()
-            self._has_forward_begun = torch.is_grad_enabled()
+            self._has_forward_begun = records
 
     def lookup(
         self,
@@ -318,15 +270,10 @@ class Step:
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
                 selections = _pull(native, groups, trains, exact, module.rows_device)
-            elif trains and self._is_first_of_loop:
-                native.train_latest_batch()
         if trains:
             self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
-            self._backlog.note_forward()
+        self._has_computed |= trains or torch.is_grad_enabled()
         return selections
-
-    def note_backward(self) -> None:
-        self._backlog.note_backward()
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the batch."""
@@ -340,23 +287,14 @@ class Step:
     def push(self, loss: Tensor | float | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
-        if not self.has_gradients:
-            # Frozen tables see no backward pass.
-            self._backlog.take()
-        if self._backlog.is_step_void:
+        if self._is_void:
             self._drop(native)
         else:
             self._send(native, loss)
 
     def _drop(self, native: _native.Job) -> None:
-        _log.log(
-            logging.WARNING if self._backlog.loses_data else logging.INFO,
-            "job %r has finished training with its validation, so the step for a batch that was "
-            "fetched or accumulated before then is dropped",
-            self._session.name,
-        )
+        self._is_void = native.drop_step()
         self._end(State.READY)
-        self.forget_rows()
         if (values := native.refresh()) is not None:
             self.overwrite(values)
 
@@ -386,11 +324,11 @@ class Step:
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
         # The step is over even if its push fails.
         self._end(State.PUSHED if self._is_behind else State.READY)
-        weights = self._session.push(tables, updates, samples, self._last_loss)
+        has_computed = self._take_has_computed()
+        weights = self._session.push(tables, updates, samples, self._last_loss, has_computed)
         self._state = State.PUSHED
         self.pushes += 1
-        self._is_first_of_loop = False
-        self._load(weights, Upload(), is_of_step=True)
+        self._load_dense(weights, Upload(), is_of_step=True)
 
     def abandon(self) -> None:
         """Ends the step without a push."""
@@ -405,7 +343,6 @@ class Step:
         self._batch_rows = None
         self._has_forward_begun = False
         self._samples.clear()
-        self._backlog.end_step()
         if self._items is not None:
             self._items.end_step()
         self._mirror.mark_buffers_as_shared()
@@ -486,7 +423,7 @@ class Step:
         if not self.is_open:
             mirror.store_assigned_buffers()
         values = native.refresh()
-        self._load(values, Upload(), keep_buffers)
+        self._load_dense(values, Upload(), keep_buffers)
         mirror.store_exact_buffers()
         if values is not None:
             mirror.load_exact_buffers(native.read_dense)
@@ -497,7 +434,7 @@ class Step:
         for rows in self._tables.values():
             rows.warn_if_changed()
 
-    def _load(
+    def _load_dense(
         self,
         values: Sequence[Floats] | None,
         upload: Upload,

@@ -27,9 +27,9 @@ _log = logging.getLogger("downpour")
 class TrainerSupport:
     """The calls with which an adapter runs a job under a trainer. It is `Job.trainer_support`.
 
-    The adapters of Lightning, Accelerate and Transformers use nothing else
-    (docs/guides/trainers.md). Each checkpoint of the trainer gets a folder with a full checkpoint
-    of the job, so that the two are moved and deleted together.
+    The adapters of Lightning, Accelerate and Transformers use only these and
+    `Loader.look_ahead` (docs/guides/trainers.md). Each checkpoint of the trainer gets a folder with
+    a full checkpoint of the job, so that the two are moved and deleted together.
 
     Examples:
         >>> job, model = cluster.job("adapted"), Net()

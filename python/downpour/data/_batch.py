@@ -74,39 +74,36 @@ class Batch:
         (torch.Size([4]), torch.Size([4, 2]), torch.Size([4, 1]))
     """
 
-    def __init__(self, schema: Schema, arrays: dict[str, Any]) -> None:
-        def optional(name: str) -> Tensor | None:
-            return torch.from_numpy(arrays[name]) if arrays[name].size else None
+    def __init__(self, schema: Schema, columns: _native.Columns, number: int | None = None) -> None:
+        def optional(array: NDArray[np.generic]) -> Tensor | None:
+            return torch.from_numpy(array) if array.size else None
 
-        size = arrays["size"]
+        size = columns.size
         self.features = schema.features
         self.number_names = schema.numbers
         self.spec = schema.spec
-        values = torch.from_numpy(arrays["values"])
-        weights = optional("value_weights")
-        pairs = zip(schema.features, arrays["weighted"], strict=True)
+        values = torch.from_numpy(columns.values)
+        weights = optional(columns.value_weights)
+        pairs = zip(schema.features, columns.weighted, strict=True)
         self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
         if weights is None and any(self._weighted):
             weights = torch.ones(len(values))
         names = [feature.name for feature in schema.features]
-        self.sparse = SparseFeatures(names, values, torch.from_numpy(arrays["lengths"]), weights)
-        self.numbers = torch.from_numpy(arrays["numbers"].reshape(size, len(schema.numbers)))
-        matrix = arrays["labels"].reshape(size, len(schema.labels))
+        self.sparse = SparseFeatures(names, values, torch.from_numpy(columns.lengths), weights)
+        self.numbers = torch.from_numpy(columns.numbers.reshape(size, len(schema.numbers)))
+        matrix = columns.labels.reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
         self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
         labels = torch.from_numpy(matrix)
         self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
-        self.weights = optional("weights")
-        self.users = optional("users")
-        self.epoch: int = arrays["epoch"]
+        self.weights = optional(columns.weights)
+        self.users = optional(columns.users)
+        self.epoch = columns.epoch
         #: The loader's number for the batch, which copies on other devices keep.
-        self.number: int | None = arrays.get("number")
+        self.number = number
         #: A number that identifies the data, and each sample's position in it before the shuffle.
-        self.order: tuple[int, NDArray[np.integer]] = arrays.get("order") or (
-            0,
-            np.zeros(size, np.uint64),
-        )
-        lengths = arrays["lengths"].reshape(len(names), size)
+        self.order: tuple[int, NDArray[np.integer]] = columns.order or (0, np.zeros(size, np.uint64))
+        lengths = columns.lengths.reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self.longest: list[int] = lengths.max(1).tolist()
 
@@ -212,14 +209,23 @@ def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
                 upload.add(value, device, partial(setattr, owner, name))
 
 
-def example_batch(schema: Schema, arrays: dict[str, Any]) -> Batch:
+def example_batch(schema: Schema, columns: _native.Columns) -> Batch:
     """Repeats a single sample, because an export would take a batch size of 1 for a constant."""
-    if arrays["size"] > 1:
-        return Batch(schema, arrays)
-    doubled = arrays | {"size": 2, "lengths": arrays["lengths"].repeat(2), "order": None}
-    for name in ("numbers", "labels", "weights", "users"):
-        doubled[name] = np.tile(arrays[name], 2)
-    for name in ("values", "value_weights"):
-        bags = np.split(arrays[name], arrays["lengths"].cumsum())
-        doubled[name] = np.concatenate([np.tile(bag, 2) for bag in bags])
+    if columns.size > 1:
+        return Batch(schema, columns)
+    ends = columns.lengths.cumsum()
+    doubled = _native.Columns(
+        size=2,
+        epoch=columns.epoch,
+        values=np.concatenate([np.tile(bag, 2) for bag in np.split(columns.values, ends)]),
+        lengths=columns.lengths.repeat(2),
+        value_weights=np.concatenate(
+            [np.tile(bag, 2) for bag in np.split(columns.value_weights, ends)]
+        ),
+        weighted=columns.weighted,
+        numbers=np.tile(columns.numbers, 2),
+        labels=np.tile(columns.labels, 2),
+        weights=np.tile(columns.weights, 2),
+        users=np.tile(columns.users, 2),
+    )
     return Batch(schema, doubled)

@@ -105,5 +105,5 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         reader = _native.Reader(paths, schema.native, options, (index, count), self._skip_malformed)
         if child is None or child.id == 0:
             self._has_warned.fill_(True)
-        while arrays := reader.next():
-            yield Batch(schema, arrays)
+        while columns := reader.next():
+            yield Batch(schema, columns)

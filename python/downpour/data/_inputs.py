@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from downpour._base._device import Floats
-from downpour._native import PADDING
+from downpour._native import PADDING, Columns
 from downpour.data._batch import Batch
 from downpour.data._keys import Keys
 from downpour.data._schema import Schema
@@ -145,19 +145,19 @@ class Inputs:
         for name, values in self.numbers.items():
             numbers[:, np.array(schema.numbers) == name] = values
         absent = np.empty(0, np.float32)
-        arrays = {
-            "size": size,
-            "epoch": 0,
-            "values": joined.keys,
-            "lengths": joined.lengths,
-            "value_weights": absent if joined.weights is None else joined.weights,
-            "weighted": [lists.weights is not None for lists in features],
-            "numbers": numbers,
-            "labels": np.zeros(size * len(schema.labels), np.float32),
-            "weights": absent,
-            "users": np.zeros(size if "user" in schema.spec else 0, np.int64),
-        }
-        return Batch(schema, arrays)
+        columns = Columns(
+            size=size,
+            epoch=0,
+            values=joined.keys,
+            lengths=joined.lengths,
+            value_weights=absent if joined.weights is None else joined.weights,
+            weighted=[lists.weights is not None for lists in features],
+            numbers=numbers,
+            labels=np.zeros(size * len(schema.labels), np.float32),
+            weights=absent,
+            users=np.zeros(size if "user" in schema.spec else 0, np.int64),
+        )
+        return Batch(schema, columns)
 
 
 def chosen_rows(batch: Batch) -> Mask:

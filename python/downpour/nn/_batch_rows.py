@@ -6,7 +6,7 @@ needs neither a search nor a transfer.
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._base._device import Upload
-from downpour._native import PADDING
+from downpour._native import PADDING, StepRows
 from downpour.data._keys import Keys
 
 
@@ -45,18 +45,18 @@ class _Offsets(NamedTuple):
 
 
 class BatchRows:
-    def __init__(self, arrays: Mapping[str, Any], dims: Mapping[str, int]) -> None:
+    def __init__(self, pulled: StepRows, size: int, dims: Mapping[str, int]) -> None:
         self._dims = dims
-        self._size: int = arrays.get("size", 1)
-        self._keys: Keys = arrays["keys"]
-        self._ids: Keys = arrays["ids"]
-        self._values = torch.from_numpy(arrays["rows"])
-        self._positions = torch.from_numpy(arrays["positions"])
+        self._size = size
+        self._keys = pulled.keys
+        self._ids = pulled.ids
+        self._values = torch.from_numpy(pulled.values)
+        self._positions = torch.from_numpy(pulled.positions)
         #: The lengths of each feature's bags on an accelerator, by their bytes.
         self._lengths: dict[bytes, Tensor] = {}
         self._ranges: dict[str, tuple[_Offsets, _Offsets]] = {}
         start = _Offsets(0, 0, 0)
-        for name, rows, ids in arrays["tables"]:
+        for name, rows, ids in pulled.tables:
             end = _Offsets(start.row + rows, start.value + rows * dims[name], start.id + ids)
             self._ranges[name] = (start, end)
             start = end

@@ -349,18 +349,11 @@ class EmbeddingModule(nn.Module):
         )
 
 
-def track(
-    rows: Tensor,
-    tables: list[TableRows],
-    keys: Keys,
-    counts: list[int],
-    on_backward: Callable[[], None],
-) -> None:
+def track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int]) -> None:
     """Makes `rows` a leaf whose gradient goes to the parameters of its tables."""
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
-        on_backward()
         sizes = [*counts, len(leaf) - len(keys)]
         parts = zip(
             tables, leaf.detach().split(sizes), leaf.grad.detach().split(sizes), strict=False

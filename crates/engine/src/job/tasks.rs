@@ -404,10 +404,9 @@ impl Tasks {
         }
     }
 
-    /// Declares that a push covers all earlier batches, except the latest `batches`. Without this
-    /// call, a step that the caller skips counts at once.
-    pub(crate) fn set_look_ahead(&self, batches: usize) {
-        self.state().ledger.set_look_ahead(batches);
+    /// Makes the batch of a skipped step wait for a later push. Otherwise it counts at once.
+    pub(crate) fn defer_skipped_steps(&self) {
+        self.state().ledger.defer_skipped_steps();
     }
 
     /// Records a push between two epochs, which covers all batches but the latest `held`.

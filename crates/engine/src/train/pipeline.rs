@@ -140,6 +140,8 @@ pub(crate) struct Push {
     pub(crate) compresses: bool,
     pub(crate) missed_steps: u32,
     pub(crate) step: Option<TaskStep>,
+    /// See [`StepEnd::Pushed`].
+    pub(crate) held: usize,
     pub(crate) lr_scales: LrScales,
     /// Progress through the data before the step, in epochs.
     pub(crate) epoch: f32,
@@ -365,12 +367,12 @@ impl TrainPipeline {
                             // A pull that has begun may be waiting for this very slot.
                             spare_slot = slot.filter(|_| pulls.is_empty());
                             clocks.finish_step(round.map(|one| one.round.number), true);
-                            let batch = Batch { end: StepEnd::Skipped, ..batch };
                             self.progress.complete(number, batch, since.elapsed());
                         }
                     }
                     Some(Command::Push(push, in_flight)) => {
-                        let Some(step) = scheduler.on_push(push.clock) else { continue };
+                        let Some(mut step) = scheduler.on_push(push.clock) else { continue };
+                        step.batch.end = StepEnd::Pushed { held: push.held };
                         // Submit pushes one at a time to keep them in step order.
                         let round = step.round.as_ref().map_or((None, false), |contribution| {
                             (Some(&contribution.round), contribution.retry)
@@ -546,7 +548,7 @@ async fn load(
         span.int("downpour.samples", samples).int("downpour.epoch", prepared.epoch);
         span.past_child("wait", prepared.read.end..SystemTime::now());
     }
-    let batch = Batch { samples, end: StepEnd::Pushed };
+    let batch = Batch { samples, end: StepEnd::Skipped };
     let tables = prepared.tables();
     let traceparent = span.traceparent();
     let state = basis.as_mut().map(|basis| &mut basis.state);

@@ -120,7 +120,7 @@ mod tests {
         let (sender, position_tx) = watch::channel(Position::default());
         let mut progress = Progress::new(5, sender, None);
         let mut complete = |clock, samples| {
-            let batch = Batch { samples, end: StepEnd::Pushed };
+            let batch = Batch { samples, end: StepEnd::Pushed { held: 0 } };
             progress.complete(clock, batch, Duration::ZERO);
             let Position { batches, samples } = *position_tx.borrow();
             (batches, samples)

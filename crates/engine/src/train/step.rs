@@ -52,6 +52,8 @@ pub struct Step {
     progress: f32,
     /// See [`PushBatch::step`](downpour_client::PushBatch::step).
     pub(super) task_step: Option<TaskStep>,
+    /// The number of batches, up to this one, that the step's push does not cover.
+    pub(super) held: usize,
     is_scored: bool,
     guard: StepGuard,
 }
@@ -299,6 +301,7 @@ impl Step {
             epoch,
             progress,
             task_step,
+            held: 0,
             is_scored,
             order,
             guard,
@@ -425,7 +428,7 @@ impl Step {
         }
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
         match self.guard.span.check(push)? {
-            Some(push) => self.guard.push(Push { step: self.task_step, ..push }),
+            Some(push) => self.guard.push(Push { step: self.task_step, held: self.held, ..push }),
             None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())

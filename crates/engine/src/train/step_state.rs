@@ -1,12 +1,18 @@
-//! The current step of a binding whose model looks up its rows during the forward pass.
+//! The steps of a binding whose model looks up its rows during the forward pass.
+//!
+//! A step has three calls: [`StepState::receive`] brings a batch with its rows,
+//! [`StepState::lookup`] serves the model while it computes, and [`StepState::push`] returns the
+//! gradients. [`Backlog`] decides which batches they belong to.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use downpour_core::hash::{mix64, salt};
 use downpour_core::id::VariableId;
 
+use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::metrics_log::MetricsLogger;
-use super::{ManualLoop, OnNonFinite, Step, Steps};
+use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::{Job, Tasks};
 use crate::spec::TableHandle;
@@ -52,8 +58,7 @@ pub struct BatchRows {
 
 impl BatchRows {
     /// Copies the rows of a step. A table is left out if padding is among its keys.
-    #[must_use]
-    pub fn new(step: &Step) -> Self {
+    fn new(step: &Step) -> Self {
         let mut all = Self::default();
         let count = step.gathers.iter().map(|gather| gather.bags.positions.len()).sum();
         all.ids.reserve(count);
@@ -82,36 +87,62 @@ impl BatchRows {
     }
 }
 
-/// How the program consumes the batches of a training loader.
-struct Consumer {
-    tasks: Arc<Tasks>,
-    fetched: usize,
-    /// The value of `fetched` at the latest push.
-    fetched_at_push: usize,
-    /// The value of `fetched` at the first forward pass.
-    fetched_at_start: Option<usize>,
-    /// The number of batches that the program fetches beyond the one that it trains, as its first
-    /// training step has shown.
-    look_ahead: Option<usize>,
-    /// Whether the loader has reached the end of its data.
-    is_complete: bool,
-    /// While a validation is postponed, the most batches that the program has yet to train.
-    held: Option<usize>,
+/// The values that a loader's step brings to the model.
+pub struct Parameters {
+    /// The rows of the batch's keys. [`StepState::lookup`] has those that are left out.
+    pub rows: BatchRows,
+    /// `None` if the model keeps its values.
+    pub dense: Option<DenseValues>,
 }
 
-impl Consumer {
-    /// Sets the look-ahead from a lookup of the first forward pass, whose keys may be known to be
-    /// those of the latest batch. Too high a value repeats batches after a stop, but loses none.
-    fn infer_look_ahead(&mut self, is_latest: bool) {
-        if *self.fetched_at_start.get_or_insert(self.fetched) == self.fetched {
-            let batches = if is_latest {
-                self.look_ahead.unwrap_or(0)
-            } else {
-                self.fetched.saturating_sub(1)
-            };
-            self.look_ahead = Some(batches);
-            self.tasks.set_look_ahead(batches);
-        }
+/// The result of [`StepState::receive`].
+pub enum Received<'a> {
+    /// A batch to compute.
+    Step {
+        /// The step, whose rows and weights have moved to `parameters`.
+        step: &'a mut Step,
+        /// The values to compute with.
+        parameters: Parameters,
+        /// Whether the program's next forward pass is known to be for this batch.
+        is_next: bool,
+    },
+    /// A validation is due. Answer with [`StepState::validated`].
+    Validate {
+        /// The number of batches, fetched ahead, that the program should push first.
+        held: usize,
+    },
+    /// The data has ended.
+    End,
+}
+
+/// Hashes keys of a table, regardless of their order and of padding.
+fn fingerprint<'a>(table: &str, keys: impl IntoIterator<Item = &'a u64>) -> u64 {
+    let table = salt(table);
+    let keys = keys.into_iter().filter(|key| **key != PADDING_KEY);
+    keys.fold(0, |sum, key| sum.wrapping_add(mix64(key ^ table)))
+}
+
+/// Returns the fingerprint of each feature of a step's batch, and of each table as a whole.
+fn fingerprints(step: &Step) -> Fingerprints {
+    let layout = step.layout();
+    let mut all = vec![0_u64; layout.tables.len()];
+    for (feature, keys) in layout.features.iter().zip(&step.batch().features) {
+        let own = fingerprint(layout.tables[feature.table].name(), &keys.keys);
+        all[feature.table] = all[feature.table].wrapping_add(own);
+        all.push(own);
+    }
+    // A lookup without keys could be for any batch.
+    all.retain(|fingerprint| *fingerprint != 0);
+    all
+}
+
+impl From<Undeclared> for Error {
+    fn from(_: Undeclared) -> Self {
+        Self::usage(
+            "the program has fetched a batch before it had trained the previous one, so the loader \
+             cannot tell which batches this step trains; before the loop, set `loader.look_ahead` \
+             to the number of batches that the program fetches ahead, or to 0 if it only skips some",
+        )
     }
 }
 
@@ -126,10 +157,9 @@ pub struct StepState {
     on_nonfinite: OnNonFinite,
     /// The loader's current step, until it is pushed.
     step: Option<Step>,
-    /// True while a loader drives training.
-    loading: bool,
-    /// Set while the program may have batches of the latest loader that it has yet to train.
-    consumer: Option<Consumer>,
+    backlog: Backlog,
+    /// The tasks of the latest training loader, until its untrained batches are returned.
+    tasks: Option<Arc<Tasks>>,
     /// The loop for steps outside a loader, once there has been one.
     manual: Option<ManualLoop>,
     job: Job,
@@ -145,8 +175,8 @@ impl StepState {
             dense,
             on_nonfinite,
             step: None,
-            loading: false,
-            consumer: None,
+            backlog: Backlog::default(),
+            tasks: None,
             manual: None,
             job,
         }
@@ -159,59 +189,100 @@ impl StepState {
     }
 
     /// Marks the start of a training loader. Until it ends, each push needs one of its steps.
-    pub fn begin_loader(&mut self, steps: &Steps) {
-        self.loading = true;
-        self.consumer = steps.tasks.as_ref().map(|(tasks, _)| {
-            tasks.set_look_ahead(0);
-            Consumer {
-                tasks: tasks.clone(),
-                fetched: 0,
-                fetched_at_push: 0,
-                fetched_at_start: None,
-                look_ahead: None,
-                is_complete: false,
-                held: None,
+    ///
+    /// `look_ahead` is the number of batches that the program has fetched and not yet computed
+    /// whenever it pushes. `None` stands for 0, and makes the loader check that.
+    pub fn begin_loader(&mut self, steps: &Steps, look_ahead: Option<usize>) {
+        self.backlog = Backlog::new(look_ahead);
+        self.tasks = steps.tasks.as_ref().map(|(tasks, _)| tasks.clone());
+        self.tasks.iter().for_each(|tasks| tasks.defer_skipped_steps());
+    }
+
+    /// Waits for the next batch of the training loader. If the previous one was not pushed, its
+    /// gradients may accumulate, so it counts as trained with a later push.
+    ///
+    /// `has_computed` tells whether the model has run a forward pass since the previous call.
+    ///
+    /// # Errors
+    /// Fails if the program fetches ahead without having declared it, if the job could not keep
+    /// track of more batches without a push, or as [`Steps::next_event`] does.
+    pub fn receive(&mut self, steps: &mut Steps, has_computed: bool) -> Result<Received<'_>> {
+        self.forget_rows();
+        if let Some(step) = &self.step {
+            if has_computed {
+                self.backlog.compute();
             }
+            self.backlog.fetch(|| fingerprints(step))?;
+        }
+        if let Some(tasks) = self.tasks.as_ref().filter(|_| self.backlog.has_trained()) {
+            tasks.check_accumulation()?;
+        }
+        self.step = None;
+        match steps.next_event()? {
+            Some(Event::Step(mut step)) => {
+                self.backlog.deliver();
+                let mut parameters = self.load(&mut step);
+                if self.backlog.checks_lookups() {
+                    // The binding would serve the batch's own keys without a call of `lookup`.
+                    parameters.rows = BatchRows::default();
+                }
+                let is_next = self.backlog.is_latest_next();
+                Ok(Received::Step { step: self.step.insert(step), parameters, is_next })
+            }
+            Some(Event::Validate) => Ok(Received::Validate { held: self.postpone(steps)? }),
+            None if self.job.stopping() => Err(Error::Stopped),
+            None => {
+                steps.finish()?;
+                self.backlog.end(steps.ends_on_best_model());
+                Ok(Received::End)
+            }
+        }
+    }
+
+    /// Lets the program push the batches that it has fetched ahead, if the validation that is due
+    /// should see them. Returns their number.
+    fn postpone(&mut self, steps: &Steps) -> Result<usize> {
+        let held = self.backlog.fetched_ahead();
+        let is_assistant = matches!(steps.sharing(), Some(Sharing::Assistant(_)));
+        let waits = self.tasks.as_ref().is_some_and(|tasks| tasks.validates_whole_epochs());
+        if held == 0 || is_assistant || !waits {
+            return Ok(0);
+        }
+        let metrics = MetricsLogger::disabled();
+        self.manual = Some(ManualLoop::new(&self.job, metrics, self.on_nonfinite, steps.clock)?);
+        self.backlog.postpone();
+        Ok(held)
+    }
+
+    /// Gives the steps back to the loader, if a validation was postponed.
+    fn resume(&mut self) -> Result<()> {
+        if self.backlog.resume() { self.end_manual() } else { Ok(()) }
+    }
+
+    /// Answers [`Received::Validate`].
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pause`] and [`Steps::validated`] do.
+    pub fn validated(&mut self, steps: &mut Steps, metrics: &serde_json::Value) -> Result<()> {
+        self.resume()?;
+        steps.validated(metrics)
+    }
+
+    /// Moves the parameters of a loader's step to where lookups find them, and returns a copy.
+    pub fn load(&mut self, step: &mut Step) -> Parameters {
+        let rows = BatchRows::new(step);
+        self.rows =
+            step.rows.drain(..).map(|rows| (rows.table.name().into(), rows.into())).collect();
+        let dense = step.weights.take().and_then(|weights| {
+            self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
         });
-    }
-
-    /// Records that the training loader has reached the end of its data. Its batches without a step
-    /// now count as done, unless the program fetches ahead and has their step still before it.
-    pub fn complete_loader(&mut self) {
-        self.consumer.take_if(|consumer| consumer.look_ahead.unwrap_or(0) == 0);
-        if let Some(consumer) = &mut self.consumer {
-            consumer.is_complete = true;
-        }
-    }
-
-    /// Returns true if the latest training loader has trained, but has not reached its end.
-    #[must_use]
-    pub fn is_midway(&self) -> bool {
-        let consumer = self.consumer.as_ref();
-        consumer.is_some_and(|consumer| consumer.look_ahead.is_some() && !consumer.is_complete)
-    }
-
-    /// Returns true if the latest training loader has completed the last task of the job.
-    #[must_use]
-    pub fn has_finished_the_data(&self) -> bool {
-        let consumer = self.consumer.as_ref();
-        consumer.is_some_and(|consumer| consumer.tasks.finished_by() == self.job.session().id())
-    }
-
-    /// Returns the batches that the program will no longer train to the job. Call it after a loader
-    /// was left, or the program has failed. It has no effect while a loader runs.
-    pub fn return_untrained(&mut self) {
-        if let Some(consumer) = self.consumer.take_if(|_| !self.loading)
-            && let Err(error) = consumer.tasks.reopen_untrained(&self.job)
-        {
-            tracing::warn!("cannot return the last batches, so this epoch skips them: {error}");
-        }
+        Parameters { rows, dense }
     }
 
     /// Records that the loader's current batch does not reach the program.
     pub fn withhold_batch(&mut self) {
-        if let Some(consumer) = &mut self.consumer {
-            consumer.fetched = consumer.fetched.saturating_sub(1);
+        if self.step.is_some() {
+            self.backlog.withhold();
         }
     }
 
@@ -220,94 +291,75 @@ impl StepState {
     pub fn reject_batch(&mut self) -> String {
         self.withhold_batch();
         let Some(step) = &self.step else { return String::new() };
-        if let Some((consumer, place)) = self.consumer.as_ref().zip(step.task_step) {
-            consumer.tasks.report_block(place.task as u32, 0, step.batch().rows() as u64, 0);
+        if let Some((tasks, place)) = self.tasks.as_ref().zip(step.task_step) {
+            tasks.report_block(place.task as u32, 0, step.batch().rows() as u64, 0);
         }
         let mut batch = step.batch().clone();
         batch.origins.sort_by(|one, other| (&one.split, one.row).cmp(&(&other.split, other.row)));
         batch.describe_rows()
     }
 
-    /// Records that a training lookup was served from the [`BatchRows`] of the latest batch.
-    pub fn train_latest_batch(&mut self) {
-        if let Some(consumer) = &mut self.consumer {
-            consumer.infer_look_ahead(true);
-        }
+    /// Records that the program gets an earlier batch again, because the data has ended during a
+    /// validation for which it held batches. Its next step [is void](StepState::is_step_void).
+    pub fn repeat_batch(&mut self) {
+        self.backlog.repeat();
     }
 
-    /// Returns the number of batches that the program fetches beyond the one that it trains.
+    /// Returns true if the next step must end with [`StepState::drop_step`] instead of a push. Its
+    /// batch is a repeated one, or the loader has left the job with its best model.
     #[must_use]
-    pub fn look_ahead(&self) -> usize {
-        self.consumer.as_ref().and_then(|consumer| consumer.look_ahead).unwrap_or(0)
+    pub fn is_step_void(&self) -> bool {
+        self.backlog.is_step_void()
     }
 
-    /// Lets the program push the `held` batches that it has fetched ahead, before it answers
-    /// [`Event::Validate`](super::Event::Validate). Returns false if the validation need not wait.
-    ///
-    /// # Errors
-    /// Fails if a dense variable no longer exists.
-    pub fn postpone_validation(&mut self, steps: &Steps, held: usize) -> Result<bool> {
-        let consumer = self.consumer.as_mut();
-        let Some(consumer) = consumer.filter(|consumer| consumer.tasks.validates_whole_epochs())
-        else {
-            return Ok(false);
-        };
-        let metrics = MetricsLogger::disabled();
-        self.manual = Some(ManualLoop::new(&self.job, metrics, self.on_nonfinite, steps.clock)?);
-        self.loading = false;
-        consumer.held = Some(held);
-        Ok(true)
-    }
-
-    /// Gives the steps back to the loader, if a validation was postponed.
-    ///
-    /// # Errors
-    /// Fails as [`ManualLoop::pause`] does.
-    pub fn resume_loader(&mut self) -> Result<()> {
-        if self.consumer.as_mut().and_then(|consumer| consumer.held.take()).is_none() {
-            return Ok(());
+    /// Ends a void step.
+    pub fn drop_step(&mut self) {
+        self.forget_rows();
+        self.backlog.drop_step();
+        let message = format!(
+            "job {:?} has finished training with its validation, so the step for a batch that was \
+             fetched or accumulated before then is dropped",
+            self.job.job_name()
+        );
+        if self.backlog.delivered() > 0 {
+            tracing::warn!("{message}");
+        } else {
+            tracing::info!("{message}");
         }
-        self.loading = true;
-        self.end_manual()
     }
 
     /// Marks the end of a training loader, and drops its step.
     pub fn end_loader(&mut self) {
-        if let Err(error) = self.resume_loader() {
+        if let Err(error) = self.resume() {
             tracing::warn!("cannot tell the other workers that this one has paused: {error}");
         }
         self.step = None;
-        self.loading = false;
+        self.backlog.close();
     }
 
-    /// Moves the parameters of a loader's step to where lookups find them. Returns the dense
-    /// values, if the step has them.
-    pub fn load(&mut self, step: &mut Step) -> Option<DenseValues> {
-        self.rows =
-            step.rows.drain(..).map(|rows| (rows.table.name().into(), rows.into())).collect();
-        let weights = step.weights.take()?;
-        self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
+    /// Returns true if the program has left the latest training loader in the middle of training.
+    #[must_use]
+    pub fn is_left_midway(&self) -> bool {
+        self.backlog.is_left_midway()
     }
 
-    /// Sets the step of a training loader that the next push ends. If the previous step was not
-    /// pushed, its gradients may accumulate, so its batch counts as trained with the next push.
-    pub fn set_step(&mut self, step: Option<Step>) {
-        if let Some(consumer) = &mut self.consumer {
-            consumer.fetched += usize::from(step.is_some());
+    /// Returns true if the latest training loader has completed the last task of the job.
+    #[must_use]
+    pub fn has_finished_the_data(&self) -> bool {
+        self.tasks.as_ref().is_some_and(|tasks| tasks.finished_by() == self.job.session().id())
+    }
+
+    /// Returns the batches that the program will no longer train to the job. Call it after a loader
+    /// was left, or the program has failed. It has no effect while a loader runs.
+    pub fn return_untrained(&mut self) {
+        if let Some(tasks) = self.tasks.take_if(|_| self.backlog.has_batches_to_return())
+            && let Err(error) = tasks.reopen_untrained(&self.job)
+        {
+            tracing::warn!("cannot return the last batches, so this epoch skips them: {error}");
         }
-        self.step = step;
     }
 
-    /// Checks that a program that trains may take another batch before its next push.
-    ///
-    /// # Errors
-    /// Fails if the job could not keep track of more batches without a push.
-    pub fn check_accumulation(&self) -> Result<()> {
-        let consumer = self.consumer.as_ref().filter(|consumer| consumer.look_ahead.is_some());
-        consumer.map_or(Ok(()), |consumer| consumer.tasks.check_accumulation())
-    }
-
-    /// Returns true from [`StepState::set_step`] until that step is pushed.
+    /// Returns true from the arrival of a training loader's step until its push.
     #[must_use]
     pub fn has_step(&self) -> bool {
         self.step.is_some()
@@ -316,7 +368,7 @@ impl StepState {
     /// Returns true between the push of a training loader's step and its next step.
     #[must_use]
     pub fn is_pushed(&self) -> bool {
-        self.loading && self.step.is_none()
+        self.backlog.is_running() && self.step.is_none()
     }
 
     /// Forgets the rows of the step, so that the next lookup pulls them again.
@@ -359,8 +411,11 @@ impl StepState {
     /// # Errors
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
-        if let Some(consumer) = self.consumer.as_mut().filter(|_| trains) {
-            consumer.infer_look_ahead(false);
+        if let Some(step) = self.step.as_ref().filter(|_| self.backlog.checks_lookups()) {
+            let latest = fingerprints(step);
+            for Lookup { table, keys, .. } in groups.iter().flatten() {
+                self.backlog.look_up(fingerprint(table, keys), &latest);
+            }
         }
         let mut located = Vec::new();
         for Lookup { table, keys, padding } in groups.iter().flatten() {
@@ -374,7 +429,7 @@ impl StepState {
         let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
         let pulled = match &self.step {
             _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
-            _ if trains && !self.loading => self.manual()?.pull(&wanted)?,
+            _ if trains && !self.backlog.is_running() => self.manual()?.pull(&wanted)?,
             Some(step) if trains => self.job.pull_during(step, &wanted)?,
             _ => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
         };
@@ -430,18 +485,31 @@ impl StepState {
     }
 
     /// Ends the step. `dense` has the gradients of the dense variables, each with its position.
-    /// Returns the new dense values, unless a loader's next step brings them.
+    /// `has_computed` is as for [`StepState::receive`]. Returns the new dense values, unless a
+    /// loader's next step brings them.
     ///
     /// # Errors
-    /// Fails if the loader's step has been pushed, or as [`Step::push`] does.
+    /// Fails if the loader's step has been pushed, if the step is void, if the program fetches
+    /// ahead without having declared it, or as [`Step::push`] does.
     pub fn push(
         &mut self,
+        has_computed: bool,
         samples: u64,
         loss: Option<f64>,
         tables: Vec<TableGradient>,
         dense: Vec<(usize, Vec<f32>)>,
     ) -> Result<Option<DenseValues>> {
         self.rows.clear();
+        if self.is_pushed() {
+            return Err(Error::usage("the step of the loader has already been pushed"));
+        }
+        if self.is_step_void() {
+            return Err(Error::usage("the step is void, because the loader has ended; drop it"));
+        }
+        if has_computed {
+            self.backlog.compute();
+        }
+        let coverage = self.backlog.push()?;
         let dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
@@ -452,31 +520,16 @@ impl StepState {
             if step.samples == 0 {
                 step.samples = samples;
             }
-            // A model without tables has no lookup that could show how far it fetches ahead.
-            if let Some(consumer) = &mut self.consumer {
-                consumer.infer_look_ahead(consumer.look_ahead.is_some());
-                // A shard may drop a push only if it has the gradients of this batch and no other.
-                let before = std::mem::replace(&mut consumer.fetched_at_push, consumer.fetched);
-                if consumer.look_ahead != Some(0) || consumer.fetched != before + 1 {
-                    step.task_step = None;
-                }
-            }
+            step.held = coverage.held;
+            // A shard may drop a push only if it has the gradients of this batch and no other.
+            step.task_step.take_if(|_| !coverage.is_latest_batch());
             return step.push(loss, tables, dense).map(|()| None);
-        }
-        if self.is_pushed() {
-            return Err(Error::usage("the step of the loader has already been pushed"));
         }
         let ids = self.dense.clone();
         let manual = self.manual()?;
         manual.push(samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
-        if let Some(Consumer { tasks, held: Some(held), .. }) = &mut self.consumer {
-            *held = held.saturating_sub(1);
-            tasks.cover_released(*held);
-        } else {
-            // This was the step of the batches that a loader had left with the program.
-            self.consumer = None;
-        }
+        self.tasks.iter().for_each(|tasks| tasks.cover_released(coverage.held));
         Ok(weights)
     }
 

@@ -21,19 +21,18 @@ pub(crate) struct TaskRows {
 /// How a step has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum StepEnd {
-    /// Its push was acknowledged.
-    #[default]
-    Pushed,
+    /// Its push was acknowledged. It covers all batches so far but the latest `held`.
+    Pushed { held: usize },
     /// The caller moved on without a push.
+    #[default]
     Skipped,
 }
 
 /// The batches that have been read and are not known to be trained. Each queue is oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The number of batches that the caller has fetched beyond the one that it pushes. `None` if
-    /// the caller pushes each batch with its own step or not at all.
-    look_ahead: Option<usize>,
+    /// False if the caller pushes each batch with its own step or not at all.
+    defers_skipped: bool,
     /// Batches whose steps have not ended.
     in_flight: VecDeque<TaskRows>,
     /// Batches whose steps have ended, and which wait for a later push.
@@ -46,8 +45,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn set_look_ahead(&mut self, batches: usize) {
-        self.look_ahead = Some(batches);
+    pub(super) fn defer_skipped_steps(&mut self) {
+        self.defers_skipped = true;
     }
 
     pub(super) fn admit(&mut self, batch: TaskRows) {
@@ -58,10 +57,10 @@ impl Ledger {
     pub(super) fn end_step(&mut self, end: StepEnd, clock: u64) -> Vec<v1::TaskProgress> {
         self.clock = clock;
         self.waiting.extend(self.in_flight.pop_front());
-        let untrained = match (self.look_ahead, end) {
-            (None, _) => 0,
-            (Some(batches), StepEnd::Pushed) => batches,
-            (Some(_), StepEnd::Skipped) => return Vec::new(),
+        let untrained = match end {
+            StepEnd::Pushed { held } => held,
+            StepEnd::Skipped if self.defers_skipped => return Vec::new(),
+            StepEnd::Skipped => 0,
         };
         let trained = (self.released.len() + self.waiting.len()).saturating_sub(untrained);
         let reported = trained.min(self.released.len());
@@ -145,9 +144,11 @@ mod tests {
     use super::StepEnd::{Pushed, Skipped};
     use super::*;
 
+    const PUSHED: StepEnd = Pushed { held: 0 };
+
     /// Reads a task of three batches of 10 rows. Returns the trained rows after each step.
-    fn train(look_ahead: Option<usize>, ends: [StepEnd; 3]) -> (Ledger, [u64; 3]) {
-        let mut ledger = Ledger { look_ahead, ..Ledger::default() };
+    fn train(defers_skipped: bool, ends: [StepEnd; 3]) -> (Ledger, [u64; 3]) {
+        let mut ledger = Ledger { defers_skipped, ..Ledger::default() };
         for end in [10, 20, 30] {
             let rows = end - 10..end;
             ledger.admit(TaskRows { epoch: 2, position: 5, rows, ends_task: end == 30 });
@@ -162,14 +163,15 @@ mod tests {
 
     #[test]
     fn batch_counts_once_a_push_covers_it() {
-        assert_eq!(train(None, [Skipped, Pushed, Skipped]).1, [10, 20, 30]);
-        assert_eq!(train(Some(0), [Skipped, Pushed, Skipped]).1, [0, 20, 20]);
-        assert_eq!(train(Some(1), [Skipped, Pushed, Pushed]).1, [0, 10, 20]);
+        assert_eq!(train(false, [Skipped, PUSHED, Skipped]).1, [10, 20, 30]);
+        assert_eq!(train(true, [Skipped, PUSHED, Skipped]).1, [0, 20, 20]);
+        let one_ahead = Pushed { held: 1 };
+        assert_eq!(train(true, [Skipped, one_ahead, one_ahead]).1, [0, 10, 20]);
     }
 
     #[test]
     fn long_accumulation_is_reopened_whole() {
-        let mut ledger = Ledger { look_ahead: Some(0), ..Ledger::default() };
+        let mut ledger = Ledger { defers_skipped: true, ..Ledger::default() };
         for end in 1..=1000 {
             let rows = end - 1..end;
             ledger.admit(TaskRows { epoch: 0, position: 5, rows, ends_task: end == 1000 });
@@ -183,11 +185,11 @@ mod tests {
     #[test]
     fn released_batches_are_reopened_unless_a_push_follows() {
         for pushes in [false, true] {
-            let (mut ledger, _) = train(Some(0), [Pushed, Skipped, Skipped]);
+            let (mut ledger, _) = train(true, [PUSHED, Skipped, Skipped]);
             assert_eq!(ledger.release(), [v1::TaskProgress { position: 5, clock: 0, rows: 30 }]);
             assert_eq!(ledger.unfinished(), None);
             ledger.admit(TaskRows { epoch: 3, position: 6, rows: 0..10, ends_task: false });
-            assert!(ledger.end_step(if pushes { Pushed } else { Skipped }, 1).is_empty());
+            assert!(ledger.end_step(if pushes { PUSHED } else { Skipped }, 1).is_empty());
             let task = v1::UnpushedTask { epoch: 2, position: 5, offset: 10, rows: 30 };
             assert_eq!(ledger.take_unpushed(), (!pushes).then_some(task).as_slice());
         }

@@ -1,0 +1,437 @@
+//! Decides which batches of a training loader a push covers (docs/internals/protocol.md 7.10). A
+//! pure state machine.
+//!
+//! A program declares its *look-ahead*: the number of batches that it has fetched and not yet
+//! computed whenever it pushes. A push covers all other batches, whether the program has computed
+//! or skipped them.
+//!
+//! A program that declares nothing has a look-ahead of 0. If it fetches a batch before it has
+//! computed the previous one, it has either skipped that one or fetches ahead. It must then look up
+//! the keys of the latest batch, or else it gets an error before any batch counts as trained.
+
+use std::collections::VecDeque;
+
+/// Hashes of the lists of keys that a model may look up for a batch.
+pub(super) type Fingerprints = Vec<u64>;
+
+/// The program has not declared its look-ahead, and may be training an earlier batch.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Undeclared;
+
+/// The batches that a push covers: the oldest ones that no earlier push has covered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Coverage {
+    /// The number of covered batches that have reached the program.
+    pub(super) batches: usize,
+    /// The number of later batches, including withheld ones, that wait for another push.
+    pub(super) held: usize,
+}
+
+impl Coverage {
+    /// Returns true if the push has the gradients of the latest batch and of no other.
+    pub(super) fn is_latest_batch(self) -> bool {
+        self.batches == 1 && self.held == 0
+    }
+}
+
+/// What has become of a fetched batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Batch {
+    Delivered,
+    /// The program has not got the batch, or has rejected it.
+    Withheld,
+}
+
+/// Where the loader is. While it hands out no batches, `steps` bounds the pushes that the program
+/// may still make for those that it holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// No loader has started, or the program has left it before its end.
+    #[default]
+    Idle,
+    Running,
+    /// A validation waits until the program has trained the batches that it holds.
+    Postponed {
+        steps: usize,
+    },
+    /// The data has ended. Steps that are void must not change the model.
+    Ended {
+        steps: usize,
+        are_void: bool,
+    },
+    /// The data has ended, and a program without a declaration has computed none of its batches.
+    Collected,
+}
+
+/// The batches that the latest training loader has fetched, and that no push has covered.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// `None` if the program has declared none.
+    look_ahead: Option<usize>,
+    phase: Phase,
+    /// The oldest batch comes first.
+    unpushed: VecDeque<Batch>,
+    /// The number of batches delivered since the program last computed or pushed.
+    uncomputed: usize,
+    /// Whether the program has computed or pushed at all.
+    has_trained: bool,
+    /// The oldest batch that a program without a declaration has passed over, until a lookup shows
+    /// that it was skipped.
+    passed_over: Option<Fingerprints>,
+}
+
+impl Backlog {
+    /// Returns the backlog of a loader that has just started.
+    pub(super) fn new(look_ahead: Option<usize>) -> Self {
+        Self { look_ahead, phase: Phase::Running, ..Self::default() }
+    }
+
+    /// Records that the program has run a forward pass since it got the latest batch.
+    pub(super) fn compute(&mut self) {
+        self.uncomputed = 0;
+        self.has_trained = true;
+    }
+
+    /// Records that the program asks for another batch. `latest` describes the one that it has.
+    pub(super) fn fetch(
+        &mut self,
+        latest: impl FnOnce() -> Fingerprints,
+    ) -> Result<(), Undeclared> {
+        match (self.look_ahead, &self.passed_over, self.uncomputed) {
+            (None, Some(_), 0) => return Err(Undeclared),
+            (None, None, 1..) => self.passed_over = Some(latest()),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Records that the program gets a batch.
+    pub(super) fn deliver(&mut self) {
+        self.unpushed.push_back(Batch::Delivered);
+        self.uncomputed += 1;
+    }
+
+    /// Takes the latest batch back. It counts as skipped with the next push that reaches it.
+    pub(super) fn withhold(&mut self) {
+        if let Some(latest @ Batch::Delivered) = self.unpushed.back_mut() {
+            *latest = Batch::Withheld;
+            self.uncomputed = self.uncomputed.saturating_sub(1);
+        }
+    }
+
+    /// Returns true while the lookups must be reported to [`Backlog::look_up`].
+    pub(super) fn checks_lookups(&self) -> bool {
+        self.is_running() && self.passed_over.is_some()
+    }
+
+    /// Records a lookup. Keys that only the latest batch has show that the others were skipped.
+    pub(super) fn look_up(&mut self, keys: u64, latest: &[u64]) {
+        self.passed_over.take_if(|earlier| latest.contains(&keys) && !earlier.contains(&keys));
+    }
+
+    /// Records a push, and returns the batches that it covers.
+    pub(super) fn push(&mut self) -> Result<Coverage, Undeclared> {
+        let held = match (&mut self.phase, self.look_ahead) {
+            (Phase::Idle, _) => 0,
+            (Phase::Collected, _) => return Err(Undeclared),
+            (Phase::Running, Some(look_ahead)) => look_ahead,
+            (Phase::Running, None) => {
+                let omits_latest = self.uncomputed > 0 && self.delivered() > 1;
+                if omits_latest || self.passed_over.is_some() {
+                    return Err(Undeclared);
+                }
+                0
+            }
+            (Phase::Postponed { steps } | Phase::Ended { steps, .. }, _) => {
+                *steps = steps.saturating_sub(1);
+                *steps
+            }
+        };
+        self.compute();
+        let newest_first = self.unpushed.iter().enumerate().rev();
+        let oldest_held = newest_first.filter(|(_, batch)| **batch == Batch::Delivered).take(held);
+        let end = oldest_held.last().map_or(self.unpushed.len(), |(position, _)| position);
+        let batches = self.unpushed.drain(..end).filter(|batch| *batch == Batch::Delivered).count();
+        Ok(Coverage { batches, held: self.unpushed.len() })
+    }
+
+    /// Returns the number of batches that the program has fetched ahead.
+    pub(super) fn fetched_ahead(&self) -> usize {
+        self.delivered().min(self.look_ahead.unwrap_or(0))
+    }
+
+    /// Lets the program push the batches that it has fetched ahead, without fetching others.
+    pub(super) fn postpone(&mut self) {
+        self.phase = Phase::Postponed { steps: self.fetched_ahead() };
+    }
+
+    /// Undoes [`Backlog::postpone`]. Returns false if nothing was postponed.
+    pub(super) fn resume(&mut self) -> bool {
+        let is_postponed = matches!(self.phase, Phase::Postponed { .. });
+        if is_postponed {
+            self.phase = Phase::Running;
+        }
+        is_postponed
+    }
+
+    /// Records the end of the data. If the model `is_final`, the remaining steps are void.
+    pub(super) fn end(&mut self, is_final: bool) {
+        let delivered = self.delivered();
+        self.phase = if self.look_ahead.is_none() && !self.has_trained && delivered > 1 {
+            Phase::Collected
+        } else {
+            // Accumulated gradients take a step too.
+            let steps = delivered.min(self.fetched_ahead().max(1));
+            Phase::Ended { steps, are_void: is_final }
+        };
+    }
+
+    /// Records that the program gets an earlier batch again after the end, in place of one that it
+    /// was promised. Any remaining step could include that batch, so all of them are void.
+    pub(super) fn repeat(&mut self) {
+        if let Phase::Ended { steps, .. } = self.phase {
+            self.phase = Phase::Ended { steps: steps + 1, are_void: true };
+        }
+    }
+
+    /// Returns true if the next step must be dropped instead of pushed.
+    pub(super) fn is_step_void(&self) -> bool {
+        matches!(self.phase, Phase::Ended { steps: 1.., are_void: true })
+    }
+
+    /// Records that a void step was dropped.
+    pub(super) fn drop_step(&mut self) {
+        if let Phase::Ended { steps, .. } = &mut self.phase {
+            *steps = steps.saturating_sub(1);
+        }
+    }
+
+    /// Records that the loader is closed, which may be before the end of its data.
+    pub(super) fn close(&mut self) {
+        if matches!(self.phase, Phase::Running | Phase::Postponed { .. }) {
+            self.phase = Phase::Idle;
+        }
+    }
+
+    /// Returns true while each push needs a batch of the loader.
+    pub(super) fn is_running(&self) -> bool {
+        self.phase == Phase::Running
+    }
+
+    /// Returns true if the program has left the loader in the middle of training.
+    pub(super) fn is_left_midway(&self) -> bool {
+        self.phase == Phase::Idle && (self.has_trained || self.fetched_ahead() > 0)
+    }
+
+    /// Returns true if the job must train batches again if the program fails now, and no running
+    /// loader would tell it so.
+    pub(super) fn has_batches_to_return(&self) -> bool {
+        match self.phase {
+            Phase::Idle | Phase::Collected => true,
+            Phase::Running | Phase::Postponed { .. } => false,
+            Phase::Ended { .. } => self.delivered() > 0,
+        }
+    }
+
+    /// Returns true if the next forward pass is known to be for the latest batch.
+    pub(super) fn is_latest_next(&self) -> bool {
+        self.look_ahead.unwrap_or(0) == 0 && self.uncomputed == 1
+    }
+
+    pub(super) fn has_trained(&self) -> bool {
+        self.has_trained
+    }
+
+    /// Returns the number of batches that the program has got and that no push has covered.
+    pub(super) fn delivered(&self) -> usize {
+        self.unpushed.iter().filter(|batch| **batch == Batch::Delivered).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fetches batches that each have one list of keys, with the given fingerprint.
+    fn fetch(backlog: &mut Backlog, previous: u64, count: u64) -> Result<(), Undeclared> {
+        for latest in previous..previous + count {
+            backlog.fetch(|| vec![latest])?;
+            backlog.deliver();
+        }
+        Ok(())
+    }
+
+    fn holding(look_ahead: Option<usize>, batches: u64) -> Backlog {
+        let mut backlog = Backlog::new(look_ahead);
+        fetch(&mut backlog, 0, batches).unwrap();
+        backlog
+    }
+
+    /// Computes and pushes. Returns the numbers of covered and of held batches.
+    fn train(backlog: &mut Backlog) -> Result<(usize, usize), Undeclared> {
+        backlog.compute();
+        backlog.push().map(|coverage| (coverage.batches, coverage.held))
+    }
+
+    fn void_steps(backlog: &mut Backlog) -> usize {
+        let mut steps = 0;
+        while backlog.is_step_void() {
+            backlog.drop_step();
+            steps += 1;
+        }
+        steps
+    }
+
+    #[test]
+    fn plain_loop_pushes_each_batch_by_itself() {
+        let mut backlog = Backlog::new(None);
+        for previous in 0..3 {
+            fetch(&mut backlog, previous, 1).unwrap();
+            assert!(backlog.is_latest_next() && !backlog.checks_lookups());
+            backlog.compute();
+            assert!(backlog.push().unwrap().is_latest_batch());
+        }
+        backlog.end(true);
+        assert!(!backlog.is_step_void() && !backlog.has_batches_to_return());
+    }
+
+    #[test]
+    fn push_covers_accumulated_batches() {
+        let mut backlog = holding(None, 1);
+        backlog.compute();
+        fetch(&mut backlog, 1, 1).unwrap();
+        backlog.compute();
+        let coverage = backlog.push().unwrap();
+        assert_eq!(coverage, Coverage { batches: 2, held: 0 });
+        assert!(!coverage.is_latest_batch());
+    }
+
+    #[test]
+    fn push_leaves_the_declared_batches() {
+        let mut backlog = holding(Some(2), 3);
+        assert!(!backlog.is_latest_next() && !backlog.checks_lookups());
+        assert_eq!(train(&mut backlog), Ok((1, 2)));
+        fetch(&mut backlog, 3, 2).unwrap();
+        assert_eq!(train(&mut backlog), Ok((2, 2)));
+    }
+
+    #[test]
+    fn too_high_a_look_ahead_covers_nothing_early() {
+        assert_eq!(train(&mut holding(Some(3), 2)), Ok((0, 2)));
+    }
+
+    #[test]
+    fn withheld_batch_is_not_part_of_the_look_ahead() {
+        let mut backlog = holding(Some(2), 3);
+        backlog.withhold();
+        fetch(&mut backlog, 3, 1).unwrap();
+        assert_eq!(train(&mut backlog), Ok((1, 3)));
+    }
+
+    #[test]
+    fn withheld_batch_is_not_passed_over() {
+        let mut backlog = holding(None, 1);
+        backlog.withhold();
+        fetch(&mut backlog, 1, 1).unwrap();
+        backlog.compute();
+        assert!(backlog.push().unwrap().is_latest_batch());
+    }
+
+    #[test]
+    fn undeclared_look_ahead_is_refused() {
+        let mut backlog = holding(None, 2);
+        backlog.look_up(1, &[2]);
+        assert_eq!(train(&mut backlog), Err(Undeclared));
+        assert_eq!(fetch(&mut backlog, 2, 1), Err(Undeclared), "accumulation hides nothing");
+        assert_eq!(backlog.delivered(), 2);
+    }
+
+    #[test]
+    fn fetch_between_forward_pass_and_push_is_refused() {
+        let mut backlog = holding(None, 1);
+        backlog.compute();
+        fetch(&mut backlog, 1, 1).unwrap();
+        assert_eq!(backlog.push(), Err(Undeclared));
+    }
+
+    #[test]
+    fn lookup_of_the_latest_keys_shows_a_skip() {
+        let mut backlog = holding(None, 3);
+        assert!(backlog.checks_lookups());
+        backlog.look_up(3, &[3]);
+        assert_eq!(train(&mut backlog), Ok((3, 0)));
+    }
+
+    #[test]
+    fn keys_that_both_batches_have_show_nothing() {
+        let mut backlog = holding(None, 2);
+        backlog.look_up(1, &[1, 2]);
+        assert_eq!(train(&mut backlog), Err(Undeclared));
+    }
+
+    #[test]
+    fn declared_zero_may_fetch_whole_groups() {
+        assert_eq!(train(&mut holding(Some(0), 3)), Ok((3, 0)));
+    }
+
+    #[test]
+    fn postponed_validation_lets_the_held_batches_drain() {
+        let mut backlog = holding(Some(2), 3);
+        assert_eq!(backlog.fetched_ahead(), 2);
+        backlog.postpone();
+        assert_eq!([train(&mut backlog), train(&mut backlog)], [Ok((2, 1)), Ok((1, 0))]);
+        assert!(backlog.resume() && backlog.is_running() && !backlog.resume());
+    }
+
+    #[test]
+    fn batches_are_returned_until_their_last_push() {
+        let mut backlog = holding(Some(2), 2);
+        assert!(!backlog.has_batches_to_return());
+        backlog.end(false);
+        backlog.close();
+        assert_eq!(train(&mut backlog), Ok((1, 1)));
+        assert!(backlog.has_batches_to_return());
+        assert_eq!(train(&mut backlog), Ok((1, 0)));
+        assert!(!backlog.has_batches_to_return() && !backlog.is_left_midway());
+    }
+
+    #[test]
+    fn training_collected_batches_is_refused() {
+        let mut backlog = holding(None, 2);
+        backlog.end(false);
+        backlog.close();
+        assert_eq!(train(&mut backlog), Err(Undeclared));
+        assert!(backlog.has_batches_to_return());
+    }
+
+    #[test]
+    fn final_model_makes_the_remaining_steps_void() {
+        for (look_ahead, steps) in [(Some(0), 1), (Some(2), 2), (None, 1)] {
+            let mut backlog = holding(look_ahead, 3);
+            backlog.compute();
+            backlog.end(true);
+            assert_eq!(void_steps(&mut backlog), steps);
+        }
+    }
+
+    #[test]
+    fn repeated_batch_is_void() {
+        let mut backlog = holding(Some(1), 1);
+        backlog.postpone();
+        train(&mut backlog).unwrap();
+        backlog.resume();
+        backlog.end(false);
+        assert!(!backlog.is_step_void());
+        backlog.repeat();
+        assert_eq!((void_steps(&mut backlog), backlog.delivered()), (1, 0));
+    }
+
+    #[test]
+    fn looking_at_a_batch_is_not_leaving_midway() {
+        for (look_ahead, is_midway) in [(None, false), (Some(1), true)] {
+            let mut backlog = holding(look_ahead, 1);
+            backlog.close();
+            assert_eq!(backlog.is_left_midway(), is_midway);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! What [`Loop::receive`](crate::loader::Loop) returns to Python.
+
+use downpour_engine::{BatchRows, Parameters, Sharing, Step, Steps, metrics};
+use numpy::PyArray1;
+use pyo3::IntoPyObjectExt as _;
+use pyo3::prelude::*;
+
+use crate::arrays::{array, key_array};
+use crate::data::{ColumnArrays, Columns};
+
+/// What Python must do next. A helper thread makes it, without the GIL.
+pub(crate) enum Event {
+    Step(Box<Loaded>),
+    Validate(ValidationDue),
+    End(Box<LoopEnd>),
+}
+
+impl Event {
+    pub(crate) fn into_object(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+        match self {
+            Self::Step(loaded) => loaded.into_arrays(py)?.into_bound_py_any(py),
+            Self::Validate(due) => due.into_bound_py_any(py),
+            Self::End(end) => (*end).into_bound_py_any(py),
+        }
+    }
+}
+
+/// A [`LoopStep`] whose buffers are not yet arrays.
+pub(crate) struct Loaded {
+    columns: Option<Columns>,
+    parameters: Parameters,
+    number: u64,
+    is_new: bool,
+    is_next: bool,
+    depth: usize,
+    job_samples: (u64, Option<u64>),
+}
+
+impl Loaded {
+    pub(crate) fn new(step: &mut Step, parameters: Parameters) -> Self {
+        let order = std::mem::take(&mut step.order);
+        let batch = step.batch();
+        Self {
+            columns: (batch.rows() > 0).then(|| Columns::new(batch, step.epoch(), order)),
+            parameters,
+            number: step.number(),
+            is_new: step.is_new(),
+            is_next: true,
+            depth: 1,
+            job_samples: (0, None),
+        }
+    }
+
+    /// Adds what only a training loop knows.
+    pub(crate) fn in_training(self, steps: &Steps, is_next: bool) -> Self {
+        Self { is_next, depth: steps.depth(), job_samples: steps.job_samples(), ..self }
+    }
+
+    fn into_arrays(self, py: Python<'_>) -> PyResult<LoopStep> {
+        let Parameters { rows, dense } = self.parameters;
+        let columns = self.columns.map(|columns| Py::new(py, columns.into_arrays(py)));
+        let to_array = |values| array(py, values).unbind();
+        Ok(LoopStep {
+            columns: columns.transpose()?,
+            rows: Py::new(py, StepRows::new(py, rows))?,
+            dense: dense.map(|dense| dense.into_iter().map(to_array).collect()),
+            number: self.number,
+            is_new: self.is_new,
+            is_next: self.is_next,
+            depth: self.depth,
+            job_samples: self.job_samples,
+        })
+    }
+}
+
+/// A batch with its parameters.
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct LoopStep {
+    /// `None` if the program has read the batch itself.
+    columns: Option<Py<ColumnArrays>>,
+    rows: Py<StepRows>,
+    /// `None` if the model keeps its dense values.
+    dense: Option<Vec<Py<PyArray1<f32>>>>,
+    /// See [`Step::number`].
+    number: u64,
+    /// See [`Step::is_new`].
+    is_new: bool,
+    /// Whether the program's next forward pass is known to be for this batch.
+    is_next: bool,
+    /// See [`Steps::depth`].
+    depth: usize,
+    /// See [`Steps::job_samples`].
+    job_samples: (u64, Option<u64>),
+}
+
+/// [`BatchRows`] as NumPy arrays.
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct StepRows {
+    tables: Vec<(String, usize, usize)>,
+    keys: Py<PyArray1<i64>>,
+    values: Py<PyArray1<f32>>,
+    ids: Py<PyArray1<i64>>,
+    positions: Py<PyArray1<i64>>,
+}
+
+impl StepRows {
+    fn new(py: Python<'_>, rows: BatchRows) -> Self {
+        Self {
+            tables: rows.tables,
+            keys: key_array(py, rows.selection.keys).unbind(),
+            values: array(py, rows.selection.values).unbind(),
+            ids: key_array(py, rows.ids).unbind(),
+            positions: array(py, rows.positions).unbind(),
+        }
+    }
+}
+
+/// A validation that this worker must run, or help with.
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct ValidationDue {
+    /// Identifies the evaluation, if workers can divide it.
+    id: Option<u64>,
+    /// Whether another worker is in charge.
+    is_assistant: bool,
+    /// The number of batches, fetched ahead, that the program should train first.
+    held: usize,
+}
+
+impl ValidationDue {
+    pub(crate) fn new(sharing: Option<Sharing>, held: usize) -> Self {
+        let id = sharing.map(|sharing| match sharing {
+            Sharing::Validator(id) | Sharing::Assistant(id) | Sharing::Peer(id) => id,
+        });
+        Self { id, is_assistant: matches!(sharing, Some(Sharing::Assistant(_))), held }
+    }
+}
+
+/// The outcome of a loop.
+#[derive(Default)]
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct LoopEnd {
+    /// The job has moved on from this data.
+    is_skipped: bool,
+    /// The other workers have taken the tasks of this loop.
+    is_stalled: bool,
+    /// The job had done all its `epochs` before this loop started.
+    is_already_done: bool,
+    epochs: u64,
+    /// See [`Steps::finished_the_job`].
+    has_finished_the_job: bool,
+    has_stopped_early: bool,
+    /// See [`Steps::ends_on_best_model`].
+    has_best_model: bool,
+    /// See [`StepState::is_step_void`](downpour_engine::StepState::is_step_void).
+    is_step_void: bool,
+    best: Option<BestScore>,
+    /// `None` if the loop had nothing to train.
+    timing: Option<LoopTiming>,
+    /// The result of `Job.evaluate`, whose names depend on the schema, as a JSON object.
+    metrics: Option<String>,
+}
+
+impl LoopEnd {
+    pub(crate) fn skipped(is_step_void: bool) -> Self {
+        Self { is_skipped: true, is_step_void, ..Self::default() }
+    }
+
+    pub(crate) fn stalled() -> Self {
+        Self { is_stalled: true, ..Self::default() }
+    }
+
+    pub(crate) fn of_evaluation(report: &metrics::Report) -> Self {
+        Self { metrics: Some(serde_json::json!(report).to_string()), ..Self::default() }
+    }
+
+    pub(crate) fn of_training(steps: &Steps, is_step_void: bool) -> Self {
+        let start = steps.start_position();
+        let summary = steps.validation_summary();
+        Self {
+            is_already_done: start.done,
+            epochs: start.epochs,
+            has_finished_the_job: steps.finished_the_job(),
+            has_stopped_early: summary.stopped_early,
+            has_best_model: steps.ends_on_best_model(),
+            is_step_void,
+            best: summary.best.map(BestScore::from),
+            timing: (!start.done).then(|| LoopTiming::new(steps)),
+            ..Self::default()
+        }
+    }
+}
+
+/// See [`downpour_engine::BestScore`].
+#[derive(Clone)]
+#[pyclass(frozen, get_all, skip_from_py_object, module = "downpour._native")]
+pub(crate) struct BestScore {
+    metric: String,
+    maximize: bool,
+    value: f64,
+    clock: u64,
+    epoch: u64,
+    saved: bool,
+}
+
+impl From<downpour_engine::BestScore> for BestScore {
+    fn from(best: downpour_engine::BestScore) -> Self {
+        let downpour_engine::BestScore { monitor, value, clock, epoch, saved } = best;
+        Self { metric: monitor.metric, maximize: monitor.maximize, value, clock, epoch, saved }
+    }
+}
+
+/// See [`LoopReport`](downpour_engine::LoopReport).
+#[derive(Clone)]
+#[pyclass(frozen, get_all, skip_from_py_object, module = "downpour._native")]
+pub(crate) struct LoopTiming {
+    reading: f64,
+    waiting: f64,
+    computing: f64,
+    bottleneck: &'static str,
+    remedy: &'static str,
+    received_bytes_per_step: u64,
+    sent_bytes_per_step: u64,
+    pipeline_depth: f64,
+    /// All of this as a sentence.
+    text: String,
+}
+
+impl LoopTiming {
+    fn new(steps: &Steps) -> Self {
+        let report = steps.report();
+        let [reading, waiting, computing] = report.timing.shares();
+        let [received_bytes_per_step, sent_bytes_per_step] = report.traffic.bytes_per_step();
+        let (bottleneck, remedy) = report.bottleneck();
+        Self {
+            reading,
+            waiting,
+            computing,
+            bottleneck,
+            remedy,
+            received_bytes_per_step,
+            sent_bytes_per_step,
+            pipeline_depth: steps.staleness().depth,
+            text: report.to_string(),
+        }
+    }
+}
