@@ -1,13 +1,16 @@
 """Trains with Hugging Face Accelerate on a job (docs/guides/trainers.md)."""
 
+import os
 from contextlib import ExitStack
-from typing import Any
 
 import accelerate
+import torch
 
 from downpour import Job
 
 __all__ = ["Accelerator"]
+
+_Path = str | os.PathLike[str]
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -29,7 +32,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         ```
     """
 
-    def __init__(self, job: Job, **options: Any) -> None:
+    def __init__(self, job: Job, **options: object) -> None:
         if not isinstance(job, Job):
             raise TypeError(f"job must be the result of cluster.job(), got {type(job).__name__}")
         super().__init__(**options)
@@ -38,23 +41,30 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self.register_load_state_pre_hook(lambda _, path: self._support.load_from(_folder(path)))
 
     def prepare_model(
-        self, model: Any, device_placement: Any = None, evaluation_mode: bool = False
-    ) -> Any:
+        self,
+        model: torch.nn.Module,
+        device_placement: bool | None = None,
+        evaluation_mode: bool = False,
+    ) -> torch.nn.Module:
         # This mode only leaves out DistributedDataParallel, which other models still need.
         is_shared = self._support.is_on_servers(model)
-        return super().prepare_model(model, device_placement, evaluation_mode or is_shared)
+        model = super().prepare_model(model, device_placement, evaluation_mode or is_shared)
+        return model
 
-    def prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
+    def prepare_optimizer(self, *args: object, **kwargs: object) -> torch.optim.Optimizer:
         self._support.check_optimizer()
-        return super().prepare_optimizer(*args, **kwargs)
+        optimizer: torch.optim.Optimizer = super().prepare_optimizer(*args, **kwargs)
+        return optimizer
 
     def wait_for_everyone(self) -> None:
         """Waits for all workers and their pushes, so that each has the same model."""
         self._support.synchronize()
         super().wait_for_everyone()
 
-    def save_state(self, *args: Any, **kwargs: Any) -> Any:
-        def save_job(models: list[Any], states: list[Any], path: Any) -> None:
+    def save_state(self, *args: object, **kwargs: object) -> _Path:
+        def save_job(
+            models: list[torch.nn.Module], states: list[dict[str, object]], path: _Path
+        ) -> None:
             saving.enter_context(self._support.saving_to(_folder(path)))
             for model, state in zip(models, states, strict=True):
                 self._support.complete(state, model)
@@ -64,11 +74,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             # Accelerate takes the state dicts before it tells the hook where they go.
             saving.enter_context(self._support.without_saving())
             saving.enter_context(self.register_save_state_pre_hook(save_job))
-            path = super().save_state(*args, **kwargs)
+            path: _Path = super().save_state(*args, **kwargs)
         self._support.barrier()
         return path
 
-    def load_state(self, *args: Any, **kwargs: Any) -> None:
+    def load_state(self, *args: object, **kwargs: object) -> None:
         self.wait_for_everyone()
         # safetensors takes a state dict to list the model's tensors.
         with self._support.without_saving():
@@ -76,5 +86,5 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._support.barrier()
 
 
-def _folder(checkpoint: Any) -> str:
+def _folder(checkpoint: _Path) -> str:
     return f"{checkpoint}/downpour"

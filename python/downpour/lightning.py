@@ -2,15 +2,21 @@
 
 import inspect
 import os
-from typing import Any
+from collections.abc import MutableMapping
+from typing import TypeVar
 
+import torch
 import torch.distributed as dist
+from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
 from lightning.pytorch.utilities import rank_zero_only
 
 from downpour import Job, Loader
 
 __all__ = ["Strategy"]
+
+_Value = TypeVar("_Value")
+_Path = str | os.PathLike[str]
 
 
 class Strategy(ParallelStrategy):  # type: ignore[misc]
@@ -39,15 +45,16 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
         self._support = job.trainer_support
 
     @property
-    def root_device(self) -> Any:
-        return self.parallel_devices[self.local_rank]
+    def root_device(self) -> torch.device:
+        device: torch.device = self.parallel_devices[self.local_rank]
+        return device
 
     @property
     def is_distributed(self) -> bool:
         return bool(self.world_size > 1)
 
     @property
-    def distributed_sampler_kwargs(self) -> Any:
+    def distributed_sampler_kwargs(self) -> dict[str, int] | None:
         return super().distributed_sampler_kwargs if self.is_distributed else None
 
     def setup_environment(self) -> None:
@@ -60,7 +67,7 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
     def model_to_device(self) -> None:
         self.model.to(self.root_device)
 
-    def setup(self, trainer: Any) -> None:
+    def setup(self, trainer: Trainer) -> None:
         super().setup(trainer)
         if self._job.model not in self.lightning_module.modules():
             if trainer.state.fn == "fit":
@@ -79,13 +86,13 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
     def barrier(self, name: str | None = None) -> None:
         self._support.barrier()
 
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
+    def broadcast(self, obj: _Value, src: int = 0) -> _Value:
         objects = [obj]
         if self._support.is_distributed:
             dist.broadcast_object_list(objects, src)
         return objects[0]
 
-    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+    def reduce(self, tensor: object, group: object = None, reduce_op: object = "mean") -> object:
         # Lightning's own reduction needs nothing of its strategy.
         return DDPStrategy.reduce(self, tensor, group, reduce_op)
 
@@ -98,24 +105,30 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
     def on_train_end(self) -> None:
         self._support.synchronize()
 
-    def lightning_module_state_dict(self) -> Any:
+    def lightning_module_state_dict(self) -> dict[str, object]:
         self._support.synchronize()
         with self._support.without_saving():
-            return super().lightning_module_state_dict()
+            state: dict[str, object] = super().lightning_module_state_dict()
+        return state
 
-    def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(
+        self,
+        checkpoint: dict[str, MutableMapping[str, object]],
+        filepath: _Path,
+        storage_options: object = None,
+    ) -> None:
         with self._support.saving_to(_folder(filepath)):
             self._support.complete(checkpoint["state_dict"], self.lightning_module)
             super().save_checkpoint(checkpoint, filepath, storage_options)
 
-    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
+    def load_checkpoint(self, checkpoint_path: _Path, *args: object, **kwargs: object) -> object:
         self._support.load_from(_folder(checkpoint_path))
         return super().load_checkpoint(checkpoint_path, *args, **kwargs)
 
-    def remove_checkpoint(self, filepath: Any) -> None:
+    def remove_checkpoint(self, filepath: _Path) -> None:
         super().remove_checkpoint(filepath)
         self._support.remove(_folder(filepath))
 
 
-def _folder(checkpoint: Any) -> str:
+def _folder(checkpoint: _Path) -> str:
     return f"{os.fspath(checkpoint)}.downpour"

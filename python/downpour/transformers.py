@@ -1,9 +1,9 @@
 """Trains with the Transformers `Trainer` on a job (docs/guides/trainers.md)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
 
+import torch
 import transformers
 
 from downpour import Job, Loader
@@ -18,7 +18,7 @@ class _Inputs:
         self._loader = loader
         self._is_resumed = is_resumed
 
-    def __iter__(self) -> Iterator[dict[str, Any]]:
+    def __iter__(self) -> Iterator[dict[str, object]]:
         for batch in self._loader:
             self._is_resumed = False
             yield {"batch": batch, "labels": batch.labels}
@@ -32,11 +32,11 @@ class _Callback(transformers.TrainerCallback):  # type: ignore[misc]
     def __init__(self, job: Job) -> None:
         self._support = job.trainer_support
 
-    def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+    def on_train_begin(self, *args: object, **kwargs: object) -> None:
         self._support.check_optimizer()
         self._support.synchronize()
 
-    def on_epoch_end(self, *args: Any, **kwargs: Any) -> None:
+    def on_epoch_end(self, *args: object, **kwargs: object) -> None:
         # After `max_steps`, this hands the exact position to the job before it is saved.
         self._support.end_loop()
         self._support.synchronize()
@@ -61,7 +61,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         ```
     """
 
-    def __init__(self, job: Job, **options: Any) -> None:
+    def __init__(self, job: Job, **options: object) -> None:
         if not isinstance(job, Job):
             raise TypeError(f"job must be the result of cluster.job(), got {type(job).__name__}")
         super().__init__(**options)
@@ -74,37 +74,42 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         accelerator = self.accelerator
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)
 
-    def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        if self.optimizer is None:
+    def create_optimizer(self, *args: object, **kwargs: object) -> torch.optim.Optimizer:
+        optimizer: torch.optim.Optimizer | None = self.optimizer
+        if optimizer is None:
             raise ValueError(
                 "the servers train the model; pass optimizers=(job.optimizer(model), None)"
             )
-        return self.optimizer
+        return optimizer
 
-    def get_train_dataloader(self) -> Any:
+    def get_train_dataloader(self) -> Iterable[object]:
         if isinstance(self.train_dataset, Loader):
             # The Trainer fetches all batches of a step at once, but none of the next step.
             self.train_dataset.look_ahead = 0
             return _Inputs(self.train_dataset, is_resumed=self._resumes_loader)
-        return super().get_train_dataloader()
+        batches: Iterable[object] = super().get_train_dataloader()
+        return batches
 
-    def get_eval_dataloader(self, eval_dataset: Any = None) -> Any:
+    def get_eval_dataloader(self, eval_dataset: object = None) -> Iterable[object]:
         data = self.eval_dataset if eval_dataset is None else eval_dataset
         data = self.eval_dataset[data] if isinstance(data, str) else data
         if isinstance(data, Loader):
             return self.get_test_dataloader(data)
-        return super().get_eval_dataloader(eval_dataset)
+        batches: Iterable[object] = super().get_eval_dataloader(eval_dataset)
+        return batches
 
-    def get_test_dataloader(self, test_dataset: Any) -> Any:
+    def get_test_dataloader(self, test_dataset: object) -> Iterable[object]:
         if not isinstance(test_dataset, Loader):
-            return super().get_test_dataloader(test_dataset)
+            batches: Iterable[object] = super().get_test_dataloader(test_dataset)
+            return batches
         if test_dataset.train:
             raise ValueError("a job.loader for evaluation needs train=False")
         return _Inputs(test_dataset)
 
-    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+    def evaluate(self, *args: object, **kwargs: object) -> dict[str, float]:
         self._support.synchronize()
-        return super().evaluate(*args, **kwargs)
+        metrics: dict[str, float] = super().evaluate(*args, **kwargs)
+        return metrics
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         # Users often call this on one rank only.
@@ -115,13 +120,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if _internal_call:
             self._support.barrier()
 
-    def _load_from_checkpoint(self, path: str, *args: Any, **kwargs: Any) -> None:
+    def _load_from_checkpoint(self, path: str, *args: object, **kwargs: object) -> None:
         self._support.load_from(_folder(path))
         super()._load_from_checkpoint(path, *args, **kwargs)
         self._resumes_loader = isinstance(self.train_dataset, Loader)
 
-    def _init_training_state(self, *args: Any, **kwargs: Any) -> Any:
-        position = super()._init_training_state(*args, **kwargs)
+    def _init_training_state(self, *args: object, **kwargs: object) -> tuple[int, int]:
+        position: tuple[int, int] = super()._init_training_state(*args, **kwargs)
         if not self._resumes_loader:
             return position
         self._resumes_loader = False
@@ -133,5 +138,5 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         super()._load_best_model()
 
 
-def _folder(checkpoint: Any) -> str:
+def _folder(checkpoint: str) -> str:
     return f"{checkpoint}/downpour"

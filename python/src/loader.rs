@@ -124,10 +124,11 @@ impl Running {
         let mut state = shared.state.lock();
         let is_pass = matches!(self, Self::Training(_));
         match self {
-            Self::Training(steps) | Self::Fed(steps, _) => match state.receive(steps, has_computed) {
-                Ok(Received::Step { step, parameters, is_next }) => {
-                    Ok(Event::Step(Loaded::new(step, parameters).in_training(steps, is_next).into()))
-                }
+            Self::Training(steps) | Self::Fed(steps, _) => match state.receive(steps, has_computed)
+            {
+                Ok(Received::Step { step, parameters, is_next }) => Ok(Event::Step(
+                    Loaded::new(step, parameters).in_training(steps, is_next).into(),
+                )),
                 Ok(Received::Validate { held }) => {
                     Ok(Event::Validate(ValidationDue::new(steps.sharing(), held)))
                 }

@@ -88,9 +88,9 @@ pub use spec::{
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
-    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Parameters, Passes, Plateau,
-    Position, Received, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder, Validation,
-    ValidationSummary,
+    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Parameters, Passes,
+    Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder,
+    Validation, ValidationSummary,
 };
 
 // Bindings move these types between threads. PyO3 classes must also be `Sync`.

@@ -302,7 +302,7 @@ class Loader:
         """
         self.options = replace(self.options, first_epoch=_check.integer("epoch", epoch))
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, object]:
         """Returns the number of epochs that this program has completed, and on which data.
 
         The model's state dict has this too, together with the position within the epoch.

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -31,7 +31,7 @@ _RULES: dict[type, Callable[..., Rule]] = {
 class _Group:
     """The variables of a parameter group, and the settings that the servers have for them."""
 
-    def __init__(self, members: list[_Member], rule: Rule, name: Any = None) -> None:
+    def __init__(self, members: list[_Member], rule: Rule, name: object = None) -> None:
         is_dense = isinstance(members[0], Variable)
         if is_dense and (rule.is_for_tables_only or "clip_row_norm" in rule.options):
             what = type(rule).__name__ if rule.is_for_tables_only else "clip_row_norm"
@@ -49,7 +49,7 @@ class _Group:
         ]
         self.entry = {"params": params, **rule.options, **({} if name is None else {"name": name})}
 
-    def apply(self, entry: dict[str, Any], model: AttachedModel, force: bool = False) -> None:
+    def apply(self, entry: Mapping[str, object], model: AttachedModel, force: bool = False) -> None:
         """Sends the changes that a scheduler or the user has made to the group's `entry`."""
         options = {name: entry[name] for name in self.rule.options if name != "lr"}
         if any(value != self.rule.options[name] for name, value in options.items()):
@@ -88,12 +88,12 @@ def _rule(argument: str, rule: object) -> Rule:
     return _check.instance(argument, rule, Rule, "a rule such as downpour.optim.Adam(lr=1e-3)")
 
 
-def _is_several(params: object) -> bool:
+def _is_several(params: object) -> TypeGuard[Iterable[object]]:
     return isinstance(params, Iterable) and not isinstance(params, Tensor | str)
 
 
 def _groups(
-    model: AttachedModel, sparse: Rule, dense: Rule | None, given: Iterable[Mapping[str, Any]]
+    model: AttachedModel, sparse: Rule, dense: Rule | None, given: Iterable[Mapping[str, object]]
 ) -> list[_Group]:
     """Returns the given groups, and then one each for the other tables and dense weights."""
     known: dict[object, _Member] = {}
@@ -103,7 +103,7 @@ def _groups(
     unused: dict[_Member, None] = dict.fromkeys(known.values())
     groups = []
 
-    def add(members: list[_Member], options: dict[str, Any]) -> None:
+    def add(members: list[_Member], options: dict[str, object]) -> None:
         name = options.pop("name", None)
         own = options.pop("rule", None)
         for kind, rule in ((TableRows, sparse), (Variable, dense)):
@@ -162,7 +162,7 @@ class Optimizer(torch.optim.Optimizer):
         model: AttachedModel,
         sparse: RuleSource,
         dense: RuleSource | None,
-        groups: Iterable[Mapping[str, Any]],
+        groups: Iterable[Mapping[str, object]],
         skip_nonfinite: bool,
     ) -> None:
         self._model = model
@@ -197,7 +197,7 @@ class Optimizer(torch.optim.Optimizer):
         for group in self.param_groups:
             yield from group["params"]
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
+    def add_param_group(self, param_group: dict[str, object]) -> None:
         """Raises `UsageError`: pass `groups` to `Job.optimizer` instead."""
         if self._is_built:
             raise UsageError("param_group cannot be added later; pass `groups` to job.optimizer()")
@@ -211,7 +211,9 @@ class Optimizer(torch.optim.Optimizer):
         super().zero_grad(set_to_none)
 
     @torch.compiler.disable
-    def step(self, closure: Callable[[], Any] | None = None, *, loss: Any = None) -> Any:
+    def step(
+        self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None
+    ) -> Any:
         """Pushes the gradients. The servers apply them exactly once.
 
         With `Job.loader` and `Job.prefetch`, the push continues in the background, and the next
@@ -255,5 +257,5 @@ class Optimizer(torch.optim.Optimizer):
         model.step.push(loss)
         return result
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")

@@ -4,7 +4,6 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any
 
 from torch.profiler import record_function
 
@@ -143,9 +142,9 @@ class Session:
         if loop is not None:
             loop.close()
 
-    def passes(self) -> dict[str, Any]:
+    def passes(self) -> dict[str, object]:
         """Returns how far this program has come through its training loaders."""
-        passes: dict[str, Any] = json.loads(self.native.passes())
+        passes: dict[str, object] = json.loads(self.native.passes())
         return passes
 
     def set_passes(self, passes: Mapping[str, object]) -> None:

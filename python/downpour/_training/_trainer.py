@@ -9,7 +9,6 @@ import re
 import uuid
 from collections.abc import Iterator, MutableMapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -159,7 +158,7 @@ class TrainerSupport:
         """
         return self._worker.state_dicts.saving_to(None)
 
-    def complete(self, state_dict: MutableMapping[str, Any], model: torch.nn.Module) -> None:
+    def complete(self, state_dict: MutableMapping[str, object], model: torch.nn.Module) -> None:
         """Saves the job within `saving_to`, and names that checkpoint in an earlier state dict.
 
         Args:
