@@ -17,11 +17,11 @@ mod metrics_log;
 mod overlap;
 mod passes;
 mod pipeline;
-mod predictor;
 mod progress;
 mod progressive;
 mod pulled_rows;
 mod reader;
+mod replay;
 mod report;
 mod sharing;
 mod step;
@@ -479,13 +479,13 @@ impl Steps {
         if depth == Some(0) {
             return Err(Error::usage("the pipeline depth must be positive"));
         }
-        let predicts = metrics.is_some() && !in_order;
-        let overlap = (predicts && depth.is_none()).then(Overlap::default);
+        let replays = metrics.is_some() && !in_order;
+        let overlap = (replays && depth.is_none()).then(Overlap::default);
         let open_max = depth.unwrap_or(1);
         let depth_max = depth.unwrap_or(STEPS_MAX);
         let (data, losses) = data.unzip();
         let context = Arc::new(Context {
-            predictor: predicts.then(Mutex::default),
+            replayer: replays.then(Mutex::default),
             losses: Mutex::new(losses.unwrap_or_default()),
             ..Context::new(&job, metrics, on_nonfinite)
         });
@@ -501,15 +501,15 @@ impl Steps {
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
         let (depth, depth_rx) = watch::channel(open_max);
         let reporter = Reporter::new(job.session().traffic(), job.is_remote(), context.compresses);
-        let predictor = context.predictor.as_ref();
+        let replayer = context.replayer.as_ref();
         let pipeline = TrainPipeline {
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
             takes_slots: context.trains && job.asynchrony().lock().takes_slots(),
             depth: depth_rx,
-            own_pushes: predicts.then(|| job.in_flight().clone()),
-            keys_in_flight: predictor.map(|predictor| predictor.lock().keys_in_flight()),
+            own_pushes: replays.then(|| job.in_flight().clone()),
+            keys_in_flight: replayer.map(|replayer| replayer.lock().keys_in_flight()),
             asynchrony: job.asynchrony().clone(),
             is_duplex: overlap.is_some() && job.is_remote(),
             compresses: context.compresses,
@@ -632,7 +632,7 @@ impl Steps {
         self.job.warn_of_staleness();
         if let Some(overlap) = &mut self.overlap {
             for push in &loaded.finished {
-                let own = push.predicted.unwrap_or(0.0) + push.unpredicted;
+                let own = push.replayed.unwrap_or(0.0) + push.unreplayed;
                 overlap.observe_staleness(push.staleness - own);
             }
         }
@@ -646,8 +646,8 @@ impl Steps {
         }
         self.context.metrics.lock().started(self.depth());
         let mut wait = wait_start.elapsed();
-        let predicted = self.context.predict(&mut loaded);
-        if predicted.is_none() {
+        let replayed = self.context.replay(&mut loaded);
+        if replayed.is_none() {
             match self.pull_again(&mut loaded) {
                 Err(Error::Stopped) => {
                     drop(commands);
@@ -664,7 +664,7 @@ impl Steps {
             wait_start + wait,
             Timing { reading, waiting: wait - reading, ..Timing::default() },
         ));
-        let dense = predicted.unwrap_or_default();
+        let dense = replayed.unwrap_or_default();
         Ok(Some(Event::Step(Step::new(
             loaded,
             dense,
@@ -674,7 +674,7 @@ impl Steps {
         ))))
     }
 
-    /// Replaces the values of a step once the pushes that could not be predicted are applied.
+    /// Replaces the values of a step once the pushes that could not be replayed are applied.
     fn pull_again(&mut self, loaded: &mut LoadedBatch) -> Result<()> {
         self.overlap.iter_mut().for_each(Overlap::pause);
         let session = self.job.session();

@@ -43,7 +43,7 @@ fn prefetched_steps_see_the_same_parameters_as_at_depth_1() {
     };
 
     let (refreshed, staleness) = train(&cluster, 8, false);
-    assert!(staleness.predicted > 0.0 && staleness.steps < 0.5, "{staleness:?}");
+    assert!(staleness.replayed > 0.0 && staleness.steps < 0.5, "{staleness:?}");
     assert_eq!(refreshed, exact);
 
     let (stale, staleness) = train(&cluster, 8, true);

@@ -1,4 +1,4 @@
-//! The optimizer state that comes with a pull, from which a worker predicts the effect of its own
+//! The optimizer state that comes with a pull, with which a worker replays its own
 //! later pushes (docs/internals/protocol.md 2.16).
 
 use std::collections::BTreeMap;

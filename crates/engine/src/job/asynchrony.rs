@@ -34,7 +34,7 @@ pub(crate) struct Asynchrony {
     missed: Mean,
     /// A moving average of the steps of other workers among these.
     recent: f64,
-    /// The same for the worker's own steps that it has not predicted, because it is not alone.
+    /// The same for the worker's own steps that it has not replayed, because it is not alone.
     recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,
@@ -69,16 +69,16 @@ impl Asynchrony {
 
     /// Records a push that missed `steps` steps, of which at least `of_others` were not this
     /// worker's.
-    pub(crate) fn observe(&mut self, steps: f64, of_others: f64, unpredicted: f64) {
+    pub(crate) fn observe(&mut self, steps: f64, of_others: f64, unreplayed: f64) {
         let assignments = f64::from(std::mem::take(&mut self.assignments));
         let of_others = of_others - assignments.min(of_others.max(0.0));
         self.missed.add(steps, 1.0);
         self.steps = RECENT_STEPS.min(self.steps + 1);
         self.recent += (of_others - self.recent) / f64::from(self.steps);
-        self.recent_own += (unpredicted - self.recent_own) / f64::from(self.steps);
+        self.recent_own += (unreplayed - self.recent_own) / f64::from(self.steps);
         self.has_corrected |= self.missed_steps() > 0;
         let mean = self.missed.value().unwrap_or_default();
-        let is_uncorrected = !self.corrects || steps - of_others - unpredicted > Self::HIGH_STEPS;
+        let is_uncorrected = !self.corrects || steps - of_others - unreplayed > Self::HIGH_STEPS;
         let limit = if is_uncorrected { Self::HIGH_STEPS } else { HIGH_CORRECTED_STEPS };
         self.is_high = self.steps == RECENT_STEPS && mean > limit;
     }

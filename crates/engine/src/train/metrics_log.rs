@@ -139,7 +139,7 @@ pub(crate) struct MetricsLogger {
     /// Staleness over all steps.
     staleness: StalenessMeans,
     /// The number of this worker's pushes that were added to each step's parameters locally.
-    predicted: Mean,
+    replayed: Mean,
     /// The pipeline depth in effect at each step.
     depth: Mean,
     asynchrony: Arc<Mutex<Asynchrony>>,
@@ -157,9 +157,9 @@ pub struct Staleness {
     /// Mean number of steps, of all workers together, whose updates were missing from the
     /// parameters that a gradient was computed from. Synchronous rounds count as 0.
     pub steps: f64,
-    /// Mean number of this worker's updates that a pull missed and that were predicted locally.
+    /// Mean number of this worker's updates that a pull missed and that were replayed locally.
     /// They count toward `records` and `clocks`, but not toward `steps`.
-    pub predicted: f64,
+    pub replayed: f64,
     /// Mean pipeline depth in effect.
     pub depth: f64,
     /// Mean number of records that a shard applied in between.
@@ -283,7 +283,7 @@ impl MetricsLogger {
             planned_samples: None,
             saved: 0,
             skipped_in_a_row: 0,
-            predicted: Mean::default(),
+            replayed: Mean::default(),
             depth: Mean::default(),
             asynchrony: Arc::default(),
             staleness: StalenessMeans::default(),
@@ -384,14 +384,14 @@ impl MetricsLogger {
     }
 
     fn observe_staleness(&mut self, push: &PushStats) {
-        let predicted = push.predicted;
-        self.predicted.add(predicted.unwrap_or(0.0), 1.0);
-        // Without predictions, the pipeline is always full of this worker's own steps.
-        let own = predicted.unwrap_or_else(|| self.depth.value().unwrap_or(1.0) - 1.0);
+        let replayed = push.replayed;
+        self.replayed.add(replayed.unwrap_or(0.0), 1.0);
+        // Without a replay, the pipeline is always full of this worker's own steps.
+        let own = replayed.unwrap_or_else(|| self.depth.value().unwrap_or(1.0) - 1.0);
         // Hybrid mode has rounds too, and its tables still need the correction.
-        let of_others = push.staleness - own - push.unpredicted;
-        let steps = if push.in_round { 0.0 } else { push.staleness - predicted.unwrap_or(0.0) };
-        self.asynchrony.lock().observe(steps, of_others, push.unpredicted);
+        let of_others = push.staleness - own - push.unreplayed;
+        let steps = if push.in_round { 0.0 } else { push.staleness - replayed.unwrap_or(0.0) };
+        self.asynchrony.lock().observe(steps, of_others, push.unreplayed);
     }
 
     /// Returns the staleness over all steps so far.
@@ -399,12 +399,12 @@ impl MetricsLogger {
         let StalenessMeans { updates, records, clocks, clocks_max, .. } = self.staleness;
         let mean = |mean: Mean| mean.value().unwrap_or_default();
         let clocks_max = clocks_max.unwrap_or_default();
-        let predicted = mean(self.predicted);
+        let replayed = mean(self.replayed);
         let depth = mean(self.depth);
-        let steps = (mean(updates) - predicted).max(0.0);
+        let steps = (mean(updates) - replayed).max(0.0);
         let records = mean(records);
         let clocks = mean(clocks);
-        Staleness { steps, predicted, depth, records, clocks, clocks_max }
+        Staleness { steps, replayed, depth, records, clocks, clocks_max }
     }
 
     /// Records a step skipped for a non-finite value. Returns the number of consecutive skipped

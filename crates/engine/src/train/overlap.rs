@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_failures_to_predict_end_the_overlap() {
+    fn repeated_failures_to_replay_end_the_overlap() {
         let overlap = &mut Overlap::default();
         overlap.pause();
         assert_eq!(run(overlap, 5, 0), 2);

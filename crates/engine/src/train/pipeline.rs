@@ -7,7 +7,7 @@
 //! step sees all of this worker's earlier pushes.
 //!
 //! A training loop chooses its depth unless it is given one (`overlap`), and applies the pushes
-//! that a pull missed to its values (`predictor`). Evaluations and in-order mode do neither.
+//! that a pull missed to its values (`replay`). Evaluations and in-order mode do neither.
 //!
 //! At depth 1, a worker that shares a remote cluster with others still pulls while its last push
 //! is on its way. That uses both directions of its link, and adds one step to the staleness.
@@ -52,9 +52,9 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::predictor::{Basis, KeysInFlight, Receipt};
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
+use super::replay::{Basis, KeysInFlight, Receipt};
 use super::traces;
 use crate::Result;
 use crate::batch::{PreparedBatch, UniqueKeys, pull};
@@ -98,9 +98,9 @@ pub(crate) struct PushStats {
     /// touched.
     pub(crate) staleness: f64,
     /// How many of those were this worker's. `None` if the step did not see them.
-    pub(crate) predicted: Option<f64>,
-    /// How many were this worker's, in a loop that predicts only while the worker is alone.
-    pub(crate) unpredicted: f64,
+    pub(crate) replayed: Option<f64>,
+    /// How many were this worker's, in a loop that replays only while the worker is alone.
+    pub(crate) unreplayed: f64,
     /// Number of steps that the fastest worker advanced in that time, as the maximum over shards.
     /// `None` if no server reported it.
     pub(crate) stale_clocks: Option<u64>,
@@ -207,7 +207,7 @@ struct PendingBatch {
 struct OpenStep {
     /// The state of the shards at the time of the pull.
     pulled: Arc<PullPosition>,
-    is_predicted: bool,
+    is_replayed: bool,
     number: u64,
     batch: Batch,
     since: Instant,
@@ -261,7 +261,7 @@ impl TrainPipeline {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
         let mut scheduler = Scheduler::new(self.in_order, step_barriers, self.clock);
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
-        let predicts = self.own_pushes.is_some();
+        let replays = self.own_pushes.is_some();
         let mut keys_in_flight = self.keys_in_flight.take();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
@@ -387,7 +387,7 @@ impl TrainPipeline {
                         let pulled = step.pulled.clone();
                         let sent = push.send(&self.session, round, task_step, pulled, &span).await;
                         let ticket = step.span.check(span.check(sent))?;
-                        let receipt = predicts.then(|| push.receipt.clone());
+                        let receipt = replays.then(|| push.receipt.clone());
                         pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));
                     }
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
@@ -516,9 +516,9 @@ impl PushStats {
         let records = &outcome.stale_records;
         let staleness = records.iter().sum::<u64>() as f64 / records.len().max(1) as f64;
         let stale_clocks = outcome.stale_clocks;
-        let predicted =
+        let replayed =
             own_parts.map(|parts| staleness.min(parts as f64 / records.len().max(1) as f64));
-        Self { staleness, predicted, unpredicted: 0.0, stale_clocks, ahead, in_round, rejected }
+        Self { staleness, replayed, unreplayed: 0.0, stale_clocks, ahead, in_round, rejected }
     }
 }
 
@@ -552,12 +552,12 @@ async fn load(
     let tables = prepared.tables();
     let traceparent = span.traceparent();
     let state = basis.as_mut().map(|basis| &mut basis.state);
-    let is_predicted = state.as_ref().is_some_and(|state| !state.variables.is_empty());
+    let is_replayed = state.as_ref().is_some_and(|state| !state.variables.is_empty());
     let options = PullOptions { state, ..options };
     let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), options).await)?;
     let pulled = Arc::new(pulled);
     let since = Instant::now();
-    let step = OpenStep { pulled, is_predicted, number, batch, since, ahead, slot, round, span };
+    let step = OpenStep { pulled, is_replayed, number, batch, since, ahead, slot, round, span };
     let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
@@ -582,14 +582,14 @@ async fn acknowledged(
     in_flight: InFlightGuard,
     _kept_tasks: Option<Arc<()>>,
 ) -> Result<AckedStep> {
-    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_predicted } = step;
+    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_replayed } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
     drop(slot);
     let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
     let mut stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
-    if !is_predicted && let Some(own) = &mut stats.predicted {
-        stats.unpredicted = std::mem::take(own);
+    if !is_replayed && let Some(own) = &mut stats.replayed {
+        stats.unreplayed = std::mem::take(own);
     }
     let late = outcome.late();
     if let Some(receipt) = receipt {

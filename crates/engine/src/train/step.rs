@@ -19,8 +19,8 @@ use super::OnNonFinite;
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
-use super::predictor::UpdatePredictor;
 use super::pulled_rows::PulledRows;
+use super::replay::PushReplayer;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
 use crate::job::{Asynchrony, DenseVariable, InFlight, Job, Optimizers};
 use crate::spec::{Layout, TableHandle};
@@ -88,7 +88,7 @@ pub(crate) struct Context {
     pub(crate) session: Session,
     /// `None` if steps use exactly the pulled values: in order, in an evaluation, and in a
     /// manual loop.
-    pub(crate) predictor: Option<Mutex<UpdatePredictor>>,
+    pub(crate) replayer: Option<Mutex<PushReplayer>>,
     pub(super) asynchrony: Arc<Mutex<Asynchrony>>,
     pub(super) pulled_rows: Mutex<PulledRows>,
     /// The time that the current step has waited for further rows.
@@ -122,7 +122,7 @@ impl Context {
     pub(super) fn new(job: &Job, metrics: Option<MetricsLogger>, policy: OnNonFinite) -> Self {
         Self {
             session: job.session().clone(),
-            predictor: None,
+            replayer: None,
             asynchrony: job.asynchrony().clone(),
             pulled_rows: Mutex::default(),
             lookup_time: Mutex::default(),
@@ -239,13 +239,13 @@ impl Context {
 
     /// Applies the worker's pushes that the pull missed to the rows of `loaded`, and returns the
     /// dense weights that they change. Returns `None` if the step must be pulled again.
-    pub(super) fn predict(
+    pub(super) fn replay(
         &self,
         loaded: &mut LoadedBatch,
     ) -> Option<BTreeMap<VariableId, Vec<f32>>> {
-        let Some(predictor) = &self.predictor else { return Some(BTreeMap::new()) };
+        let Some(replayer) = &self.replayer else { return Some(BTreeMap::new()) };
         let assigned = self.asynchrony.lock().assigned;
-        predictor.lock().predict(loaded, &self.session.state().view, assigned)
+        replayer.lock().replay(loaded, &self.session.state().view, assigned)
     }
 }
 
@@ -477,8 +477,8 @@ impl StepGuard {
     /// Ends the step by queueing `push`.
     fn push(mut self, push: Push) {
         let push = Arc::new(push);
-        if let Some(predictor) = &self.context.predictor {
-            predictor.lock().record(push.clone());
+        if let Some(replayer) = &self.context.replayer {
+            replayer.lock().record(push.clone());
         }
         (self.pushed, self.span) = (true, Span::default());
         self.context.open.fetch_sub(1, Ordering::Relaxed);

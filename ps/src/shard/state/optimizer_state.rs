@@ -1,4 +1,4 @@
-//! Reads the optimizer state that a worker needs to predict its own pushes
+//! Reads the optimizer state that a worker needs to replay its own pushes
 //! (docs/internals/protocol.md 2.16).
 
 use bytes::BytesMut;

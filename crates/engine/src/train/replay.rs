@@ -9,7 +9,7 @@
 //! Every step changes all dense weights, so their state is pulled rarely. In between, the worker
 //! keeps a copy up to date, and compares its step counts with those of each pull.
 //!
-//! Only a lone worker predicts. Among several, most of what a pull misses comes from the others.
+//! Only a lone worker does this. Among several, most of what a pull misses comes from the others.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -49,7 +49,7 @@ pub(crate) struct KeysInFlight {
     batches: BTreeMap<u64, BatchKeys>,
     /// The number of further pulls that need no dense state.
     kept_pulls: u32,
-    /// See [`UpdatePredictor::needs_state`].
+    /// See [`PushReplayer::needs_state`].
     needs_state: Arc<AtomicBool>,
 }
 
@@ -59,7 +59,7 @@ struct BatchKeys {
     is_skipped: bool,
 }
 
-/// What the prediction of a step needs, besides its pulled values.
+/// What the replay for a step needs, besides its pulled values.
 #[derive(Debug)]
 pub(crate) struct Basis {
     pub(super) state: OptimizerState,
@@ -88,11 +88,11 @@ impl KeysInFlight {
         is_alone: bool,
     ) -> Option<Basis> {
         let is_needed = self.batches.values().any(|earlier| !earlier.is_skipped);
-        let predicts = is_needed && is_alone;
-        if self.needs_state.swap(false, Ordering::Relaxed) || !predicts {
+        let replays = is_needed && is_alone;
+        if self.needs_state.swap(false, Ordering::Relaxed) || !replays {
             self.kept_pulls = 0;
         }
-        let basis = if predicts {
+        let basis = if replays {
             let basis = self.basis(job, batch, dense);
             self.kept_pulls = self.kept_pulls.checked_sub(1).unwrap_or(KEPT_PULLS_MAX);
             Some(basis)
@@ -155,9 +155,9 @@ fn trained(view: &JobView, id: VariableId) -> Option<&Variable> {
 /// The values of dense variables.
 type DenseValues = BTreeMap<VariableId, Vec<f32>>;
 
-/// Predicts the steps of a loop, in the order of their pulls.
+/// Replays missed pushes for the steps of a loop, in the order of their pulls.
 #[derive(Debug, Default)]
-pub(crate) struct UpdatePredictor {
+pub(crate) struct PushReplayer {
     /// The pushes that a pull may still have missed, oldest first.
     pushes: Vec<Arc<Push>>,
     kept: Option<KeptDense>,
@@ -176,8 +176,8 @@ struct KeptDense {
     pending: Vec<Arc<Push>>,
 }
 
-impl UpdatePredictor {
-    /// Returns the pipeline's side of this predictor.
+impl PushReplayer {
+    /// Returns the pipeline's side of this replayer.
     pub(super) fn keys_in_flight(&self) -> KeysInFlight {
         let needs_state = self.needs_state.clone();
         KeysInFlight { batches: BTreeMap::new(), kept_pulls: 0, needs_state }
@@ -194,7 +194,7 @@ impl UpdatePredictor {
     /// Applies the pushes that the pull missed to the rows of `loaded`, and returns the dense
     /// weights that they change. `assigned` is when the worker last overwrote values. Returns
     /// `None`, and leaves arbitrary rows, if the step must be pulled again.
-    pub(super) fn predict(
+    pub(super) fn replay(
         &mut self,
         loaded: &mut LoadedBatch,
         now: &JobView,
